@@ -111,7 +111,8 @@ impl Machine {
     /// Formats the description as one line.
     pub(crate) fn line(&self) -> String {
         format!(
-            "{} cores ({}), {}, kernel {}, disk {} (write cache: {}; interrupts on cores {:?}), load {}, commit {}",
+            "{} cores ({}), {}, kernel {}, disk {} (write cache: {}; interrupts on cores {:?}), \
+             load {}, commit {}",
             self.cores,
             self.processor,
             self.memory,

@@ -144,7 +144,8 @@ pub enum BootError {
     },
     /// The kernel does not support io_uring (ENOSYS).
     #[error(
-        "this kernel does not support io_uring: Linux 5.8 or newer, built with io_uring, is required"
+        "this kernel does not support io_uring: Linux 5.8 or newer, built with io_uring, is \
+         required"
     )]
     NoIoUring,
     /// A seccomp filter blocks io_uring.
@@ -169,8 +170,8 @@ pub enum BootError {
     },
     /// The kernel's io_uring lacks a feature that the `uring` engine requires.
     #[error(
-        "the uring engine requires {missing}, which Linux {release} lacks: use Linux 5.19 or newer \
-         (6.1 or newer recommended)"
+        "the uring engine requires {missing}, which Linux {release} lacks: use Linux 5.19 or \
+         newer (6.1 or newer recommended)"
     )]
     UringLacks {
         /// The missing flag, feature or opcode.
@@ -246,11 +247,12 @@ impl BootError {
                 );
             }
             BootError::LockedMemoryUsedUp => {
-                "ulimit -l unlimited (systemd: LimitMEMLOCK=infinity, container: --ulimit memlock=-1)"
+                "ulimit -l unlimited (systemd: LimitMEMLOCK=infinity, container: --ulimit \
+                 memlock=-1)"
             }
             BootError::IoUringForbidden => {
-                "--security-opt seccomp=packaging/seccomp.json (Docker, podman; localhostProfile in \
-                 Kubernetes)"
+                "--security-opt seccomp=packaging/seccomp.json (Docker, podman; localhostProfile \
+                 in Kubernetes)"
             }
             BootError::IoUringDisabled { .. } => "sysctl -w kernel.io_uring_disabled=0",
             BootError::NoIoUring

@@ -13,7 +13,8 @@ pub(crate) struct Playground(PathBuf);
 
 /// Suggested commands, printed after startup.
 const NEXT_STEPS: &str = "
-Playground: producing demo records to the topic `orders`. Everything is deleted on exit. Try in another terminal:
+Playground: producing demo records to the topic `orders`. Everything is deleted on exit. Try in \
+                          another terminal:
   tailwater consume orders --follow
   tailwater consume orders --tail 5 --jq .value.item
   tailwater top

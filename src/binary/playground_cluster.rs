@@ -261,7 +261,8 @@ fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
     let first = nodes.first().map_or(0, Node::pid);
     text + &format!(
         "
-Producing demo records to the topic `orders`. Everything is deleted on exit. Try in another terminal:
+Producing demo records to the topic `orders`. Everything is deleted on exit. Try in another \
+         terminal:
   export TAILWATER_BOOTSTRAP={bootstrap}
   tailwater consume orders --follow
   tailwater cluster status

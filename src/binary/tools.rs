@@ -36,8 +36,10 @@ pub(super) fn augment(root: Command) -> Command {
 fn with_shell_commands(root: Command) -> Command {
     let restore = Restore::augment_args(Command::new("restore"))
         .about("Restore a broker, a cluster or one topic from a bucket");
-    let quickstart = Quickstart::augment_args(Command::new("quickstart"))
-        .about("Set up a first broker: answer a few questions, check the host and write a configuration file");
+    let quickstart = Quickstart::augment_args(Command::new("quickstart")).about(
+        "Set up a first broker: answer a few questions, check the host and write a configuration \
+         file",
+    );
     let recover = Confirmation::augment_args(Recover::augment_args(Command::new("recover")))
         .about("Form a new quorum from one stopped node, after most voters have lost their disks");
     let add_recover = |command: Command| match command.get_name() {
@@ -64,9 +66,19 @@ fn with_playground_flags(command: Command) -> Command {
             .value_parser(value_parser!(u16).range(1..=9))
             .requires("playground")
             .conflicts_with_all([
-                "node-id", "rack", "voters", "advertise", "cluster-listen", "cluster-advertise", "wal-dir", "admin-tls",
+                "node-id",
+                "rack",
+                "voters",
+                "advertise",
+                "cluster-listen",
+                "cluster-advertise",
+                "wal-dir",
+                "admin-tls",
             ])
-            .help("With --playground, run a cluster of this many local processes, to try failover. Their ports count up from those of --listen and --admin"),
+            .help(
+                "With --playground, run a cluster of this many local processes, to try failover. \
+                 Their ports count up from those of --listen and --admin",
+            ),
     )
 }
 
@@ -185,17 +197,21 @@ mod tests {
     #[test]
     fn accepts_everyday_kafka_and_rpk_invocations() {
         for line in [
-            "topics --bootstrap-server h --create --topic t --partitions 3 --replication-factor 1 --config a=b --if-not-exists",
+            "topics --bootstrap-server h --create --topic t --partitions 3 --replication-factor 1 \
+             --config a=b --if-not-exists",
             "topics --list --exclude-internal --command-config f",
             "topics --alter --topic t --partitions 6",
-            "consume --bootstrap-server h --topic t --from-beginning --max-messages 1 --group g --consumer.config f",
-            "produce --broker-list h --topic t --producer-property client.id=c --request-required-acks -1",
+            "consume --bootstrap-server h --topic t --from-beginning --max-messages 1 --group g \
+             --consumer.config f",
+            "produce --broker-list h --topic t --producer-property client.id=c \
+             --request-required-acks -1",
             "consumer-groups --describe --all-groups --members",
             "groups --reset-offsets --group g --all-topics --to-earliest --dry-run",
             "groups --reset-offsets --group g --topic t --shift-by -2 --execute",
             "configs --entity-type brokers --entity-default --alter --add-config a=b",
             "configs --describe --entity-type topics --entity-name t --all",
-            "acls --add --allow-principal User:a --operation Read --topic t --resource-pattern-type PREFIXED",
+            "acls --add --allow-principal User:a --operation Read --topic t \
+             --resource-pattern-type PREFIXED",
             "acls --remove --allow-principal User:a --consumer --topic t --group g",
             "acls --list --topic t",
             "transactions --bootstrap-server h describe --transactional-id x",

@@ -49,8 +49,9 @@ impl BarChart {
     pub(crate) fn svg(&self) -> String {
         let bottom = ROWS_TOP + self.rows.len() as f64 * ROW_HEIGHT;
         let mut svg = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {}\" font-family=\"sans-serif\" font-size=\"13\">\
-             <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>",
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {}\" \
+             font-family=\"sans-serif\" font-size=\"13\"><rect width=\"100%\" height=\"100%\" \
+             fill=\"#fff\"/>",
             bottom + 30.0
         );
         text(
@@ -126,7 +127,8 @@ fn bar(svg: &mut String, (x, y): (f64, f64), width: f64, system: usize, label: &
     put(
         svg,
         format_args!(
-            "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{BAR_HEIGHT}\" fill=\"{colour}\"/>"
+            "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{BAR_HEIGHT}\" \
+             fill=\"{colour}\"/>"
         ),
     );
     text(svg, (x + width + 5.0, y + BAR_HEIGHT - 2.5), "", label);

@@ -44,8 +44,9 @@ impl Chart {
         let legend = self.lines.len() as f64 * LEGEND_LINE;
         let height = TOP + PLOT_HEIGHT + 50.0 + legend;
         let mut svg = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\
-             <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/><text x=\"{LEFT}\" y=\"22\" font-size=\"15\">{}, {}</text>",
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
+             font-family=\"sans-serif\" font-size=\"12\"><rect width=\"100%\" height=\"100%\" \
+             fill=\"#fff\"/><text x=\"{LEFT}\" y=\"22\" font-size=\"15\">{}, {}</text>",
             escape(&self.title),
             escape(&self.unit)
         );
@@ -58,8 +59,9 @@ impl Chart {
             put(
                 &mut svg,
                 format_args!(
-                    "<line x1=\"{LEFT}\" x2=\"{}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>\
-                 <text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{label}</text>",
+                    "<line x1=\"{LEFT}\" x2=\"{}\" y1=\"{y:.1}\" y2=\"{y:.1}\" \
+                     stroke=\"#ddd\"/><text x=\"{}\" y=\"{:.1}\" \
+                     text-anchor=\"end\">{label}</text>",
                     WIDTH - RIGHT,
                     LEFT - 6.0,
                     y + 4.0
@@ -111,7 +113,8 @@ impl Chart {
         put(
             svg,
             format_args!(
-                "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\" stroke-dasharray=\"{dashes}\"/>",
+                "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\" \
+                 stroke-dasharray=\"{dashes}\"/>",
                 points.join(" ")
             ),
         );
@@ -121,7 +124,8 @@ impl Chart {
             put(
                 svg,
                 format_args!(
-                    "<circle cx=\"{:.1}\" cy=\"{:.1}\" r=\"3\" fill=\"{colour}\"><title>{}: {} {}</title></circle>",
+                    "<circle cx=\"{:.1}\" cy=\"{:.1}\" r=\"3\" fill=\"{colour}\"><title>{}: {} \
+                     {}</title></circle>",
                     point.0,
                     point.1,
                     escape(&line.name),
@@ -136,8 +140,9 @@ impl Chart {
         put(
             svg,
             format_args!(
-                "<line x1=\"{LEFT}\" x2=\"{}\" y1=\"{y}\" y2=\"{y}\" stroke=\"{colour}\" stroke-width=\"3\" stroke-dasharray=\"{dashes}\"/>\
-             <text x=\"{}\" y=\"{}\">{}</text>",
+                "<line x1=\"{LEFT}\" x2=\"{}\" y1=\"{y}\" y2=\"{y}\" stroke=\"{colour}\" \
+                 stroke-width=\"3\" stroke-dasharray=\"{dashes}\"/><text x=\"{}\" \
+                 y=\"{}\">{}</text>",
                 LEFT + 24.0,
                 LEFT + 32.0,
                 y + 4.0,

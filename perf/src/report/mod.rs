@@ -35,12 +35,14 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
         None => format!("{} {:?}", settings.broker.display(), settings.broker_flags),
     };
     page.text(&format!(
-        "Broker: {broker} on CPUs {:?}, clients on {:?}. Measurements of {:?}, at {}% of the standard data sizes.",
+        "Broker: {broker} on CPUs {:?}, clients on {:?}. Measurements of {:?}, at {}% of the \
+         standard data sizes.",
         settings.broker_cpus, settings.client_cpus, settings.duration, settings.size_percent
     ));
     page.text(
-        "Values are medians of the rounds, with their range. A ratio is the first system's median over that in the \
-         column before. Tailwater fsyncs before it acknowledges a record, unless a scenario says otherwise.",
+        "Values are medians of the rounds, with their range. A ratio is the first system's median \
+         over that in the column before. Tailwater fsyncs before it acknowledges a record, unless \
+         a scenario says otherwise.",
     );
 
     for rows in rows.chunk_by(|a, b| a.section() == b.section()) {

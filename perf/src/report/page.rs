@@ -2,10 +2,10 @@
 
 use comfy_table::{Table, presets};
 
-const STYLE: &str = "body{font:15px/1.5 sans-serif;max-width:70em;margin:2em auto;padding:0 1em;color:#222}\
-table{border-collapse:collapse;font-size:13px;display:block;overflow-x:auto;margin:1em 0}\
-td,th{border-bottom:1px solid #ddd;padding:.3em .6em;text-align:left;vertical-align:top}\
-svg{max-width:60em;width:100%}";
+const STYLE: &str = "body{font:15px/1.5 sans-serif;max-width:70em;margin:2em auto;padding:0 \
+                     1em;color:#222}table{border-collapse:collapse;font-size:13px;display:block;\
+                     overflow-x:auto;margin:1em 0}td,th{border-bottom:1px solid #ddd;padding:.3em \
+                     .6em;text-align:left;vertical-align:top}svg{max-width:60em;width:100%}";
 
 /// Escapes text for HTML and SVG.
 pub(super) fn escape(text: &str) -> String {
@@ -32,7 +32,8 @@ impl Page {
         Self {
             markdown: format!("# {title}\n"),
             html: format!(
-                "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">{head}<style>{STYLE}</style>{heading}"
+                "<!doctype html><html lang=\"en\"><meta \
+                 charset=\"utf-8\">{head}<style>{STYLE}</style>{heading}"
             ),
         }
     }

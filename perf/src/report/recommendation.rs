@@ -100,8 +100,8 @@ fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'
     let candidates = &candidates[..candidates.iter().take_while(fits).count()];
     if candidates.len() < 2 {
         return Recommendation::keep_default(format!(
-            "There are too few CPUs to tell: comparing shard counts needs at least 2 beside the load generator's, \
-             and the broker had {}.",
+            "There are too few CPUs to tell: comparing shard counts needs at least 2 beside the \
+             load generator's, and the broker had {}.",
             cpus.broker
         ));
     }
@@ -111,7 +111,8 @@ fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'
         advice.reason += " No larger count was measured with a CPU for each shard.";
     } else {
         advice.reason += &format!(
-            " The load generator may have been the limit: it had {} of the CPUs, and --client-cpus gives it more.",
+            " The load generator may have been the limit: it had {} of the CPUs, and \
+             --client-cpus gives it more.",
             cpus.client
         );
     }
@@ -149,7 +150,8 @@ fn cheapest_unbeaten<'a>(
         .find(|candidate| candidate.rounds.len() < ROUNDS_MIN)
     {
         return Recommendation::keep_default(format!(
-            "Telling a difference from noise needs {ROUNDS_MIN} rounds, and the value {} has results for {}.",
+            "Telling a difference from noise needs {ROUNDS_MIN} rounds, and the value {} has \
+             results for {}.",
             short.value,
             short.rounds.len()
         ));

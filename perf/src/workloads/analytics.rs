@@ -127,7 +127,8 @@ impl Service {
         let addr = free_addr()?;
         let dir = deployment.dir();
         let mut command = deployment.tailwater(&format!(
-            "services -b {broker} --services analytics --analytics {addr} --analytics-postgres none"
+            "services -b {broker} --services analytics --analytics {addr} --analytics-postgres \
+             none"
         ));
         command.arg("--analytics-dir").arg(dir.join("analytics"));
         command.arg("--analytics-secrets-dir").arg(dir);

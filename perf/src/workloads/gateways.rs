@@ -83,7 +83,8 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
 
     let duration = deployment.duration;
     let flags = format!(
-        "{flags} -target={TOPIC} -protocol={protocol} -address={addr} -pid={pid} -duration={duration:?}"
+        "{flags} -target={TOPIC} -protocol={protocol} -address={addr} -pid={pid} \
+         -duration={duration:?}"
     );
     deployment.testbed.sync()?;
     let result: DriverResult =

@@ -159,10 +159,12 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
          producer.linger.ms=0"
     );
     let connector = format!(
-        "name=mirror connector.class=org.apache.kafka.connect.mirror.MirrorSourceConnector topics={BULK},{name} \
-         tasks.max=2 source.cluster.alias=a source.cluster.bootstrap.servers={from} target.cluster.bootstrap.servers={to} \
-         replication.policy.class=org.apache.kafka.connect.mirror.IdentityReplicationPolicy replication.factor=1 \
-         offset-syncs.topic.replication.factor=1 offset-syncs.topic.location=target sync.topic.acls.enabled=false"
+        "name=mirror connector.class=org.apache.kafka.connect.mirror.MirrorSourceConnector \
+         topics={BULK},{name} tasks.max=2 source.cluster.alias=a \
+         source.cluster.bootstrap.servers={from} target.cluster.bootstrap.servers={to} \
+         replication.policy.class=org.apache.kafka.connect.mirror.IdentityReplicationPolicy \
+         replication.factor=1 offset-syncs.topic.replication.factor=1 \
+         offset-syncs.topic.location=target sync.topic.acls.enabled=false"
     );
 
     let mut connect = command(script("peers/kafka"), &[]);

@@ -17,10 +17,14 @@ use crate::{http, machine};
 
 pub(crate) const CPU_RATE: &str = "records per CPU second";
 pub(crate) const FLINK_CPU_RATE: &str = "Flink, records per CPU second";
-pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) AS total FROM tumble(orders, _timestamp, interval '1 minute') GROUP BY 1, 2, 3";
+pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) \
+                                 AS total FROM tumble(orders, _timestamp, interval '1 minute') \
+                                 GROUP BY 1, 2, 3";
 /// Joins each order with one of the first 10,000 orders, which all have different customers.
-pub(crate) const JOIN: &str = "SELECT o.id, o.price, c.item FROM orders o JOIN orders c ON o.customer = c.customer WHERE c.id < 10000";
-const TWO_KEYS_PER_ORDER: &str = "SELECT id, count(*) FROM (SELECT id FROM orders UNION ALL SELECT -1 - id FROM orders) GROUP BY id";
+pub(crate) const JOIN: &str = "SELECT o.id, o.price, c.item FROM orders o JOIN orders c ON \
+                               o.customer = c.customer WHERE c.id < 10000";
+const TWO_KEYS_PER_ORDER: &str = "SELECT id, count(*) FROM (SELECT id FROM orders UNION ALL \
+                                  SELECT -1 - id FROM orders) GROUP BY id";
 const PYTHON_RECORDS_MAX: usize = 500_000;
 
 /// A job that has processed all orders. The job is deleted on drop.

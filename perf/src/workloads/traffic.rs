@@ -263,7 +263,8 @@ impl Traffic {
         ensure!(
             !self.has_config("retention.bytes")
                 || deployment.control()?.log_start(&load.topic)? > 0,
-            "retention deleted no segment; run for longer, with log.retention.check.interval.ms at about 1000"
+            "retention deleted no segment; run for longer, with log.retention.check.interval.ms \
+             at about 1000"
         );
         let read_bytes = result.read_bytes as f64;
         if let Some(Background::ColdBackfill(_)) = self.background {
@@ -380,7 +381,8 @@ pub(super) fn latencies(result: &LoadResult) -> Sample {
 pub(super) fn ensure_cold(disk_bytes: f64, consumed_bytes: f64) -> Result<()> {
     ensure!(
         consumed_bytes > 0.0 && disk_bytes >= FROM_DISK_MIN * consumed_bytes,
-        "the reads were served from a cache: {consumed_bytes} bytes consumed, but only {disk_bytes} read from disk"
+        "the reads were served from a cache: {consumed_bytes} bytes consumed, but only \
+         {disk_bytes} read from disk"
     );
     Ok(())
 }

@@ -120,7 +120,10 @@ pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
         let metadata = file.metadata()?;
         let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
         if !is_owner || !metadata.is_file() || metadata.len() > bytes_max {
-            tracing::warn!(path = %path.display(), "ignoring staging file with unexpected owner, type or size");
+            tracing::warn!(
+                path = %path.display(),
+                "ignoring staging file with unexpected owner, type or size"
+            );
             return Err(io::ErrorKind::NotFound.into());
         }
 

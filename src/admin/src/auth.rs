@@ -30,7 +30,9 @@ const PUBLIC_PATHS: [&str; 5] = [
     "/readyz/in-sync",
 ];
 
-const UNAUTHORIZED_MESSAGE: &str = "authentication required: remote clients must present a token (--admin-token) or a client certificate (--admin-client-ca); /healthz and /readyz need no authentication\n";
+const UNAUTHORIZED_MESSAGE: &str = "authentication required: remote clients must present a token \
+                                    (--admin-token) or a client certificate (--admin-client-ca); \
+                                    /healthz and /readyz need no authentication\n";
 
 impl AdminAuth {
     /// Returns a 401 response if the request is not authorized.

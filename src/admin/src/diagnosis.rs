@@ -160,8 +160,12 @@ impl Evidence {
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Preempted) {
             findings.push(Finding::new(
                 "shard_preempted",
-                format!("shard {} competed with other threads for its CPU for {duration:.1?}", shard.0),
-                "give each shard a CPU that nothing else uses (--cpus), and remove any container CPU limit",
+                format!(
+                    "shard {} competed with other threads for its CPU for {duration:.1?}",
+                    shard.0
+                ),
+                "give each shard a CPU that nothing else uses (--cpus), and remove any container \
+                 CPU limit",
             ));
         }
 
@@ -225,18 +229,21 @@ impl Evidence {
 
         let summary = if wait >= PAUSE_MIN {
             format!(
-                "a request waited {wait:.1?} in its socket, because the process was paused or its shard was too busy to read it"
+                "a request waited {wait:.1?} in its socket, because the process was paused or its \
+                 shard was too busy to read it"
             )
         } else {
             let paused = self.shortages.get(&Shortage::Paused)?;
             format!(
-                "the process was paused for at least {paused:.1?}; requests that arrived meanwhile took longer than these latencies show"
+                "the process was paused for at least {paused:.1?}; requests that arrived \
+                 meanwhile took longer than these latencies show"
             )
         };
         Some(Finding::new(
             "paused",
             summary,
-            "check for a container CPU limit, swapping, SIGSTOP or a suspended virtual machine, and for stalls in the log",
+            "check for a container CPU limit, swapping, SIGSTOP or a suspended virtual machine, \
+             and for stalls in the log",
         ))
     }
 
@@ -279,7 +286,8 @@ impl Evidence {
         Some(Finding::new(
             "quota",
             summary,
-            "`tailwater quotas list` shows the limits, and the users and client IDs that they apply to",
+            "`tailwater quotas list` shows the limits, and the users and client IDs that they \
+             apply to",
         ))
     }
 
@@ -290,7 +298,8 @@ impl Evidence {
             format!(
                 "{percent:.0}% of the time is spent waiting for the journal of diskless topics"
             ),
-            "such waits are normal, and depend on --remote-journal-interval and the bucket's latency",
+            "such waits are normal, and depend on --remote-journal-interval and the bucket's \
+             latency",
         ))
     }
 
@@ -360,7 +369,8 @@ impl Evidence {
             return Finding::new(
                 "disk_latency",
                 summary(disk_share, "waiting for the disk"),
-                "if that is too slow, put --wal-dir on a faster device, or set write.caching=true on topics that may lose their last records in a power cut",
+                "if that is too slow, put --wal-dir on a faster device, or set write.caching=true \
+                 on topics that may lose their last records in a power cut",
             );
         }
 
@@ -372,7 +382,8 @@ impl Evidence {
                     network_share,
                     "receiving the request and sending the response",
                 ),
-                "if that is too slow, check the network and the clients that `tailwater latency --slow` lists",
+                "if that is too slow, check the network and the clients that `tailwater latency \
+                 --slow` lists",
             );
         }
 

@@ -131,7 +131,8 @@ const CLUSTER_GAUGES: [(&str, &str); 13] = [
     ("fenced_brokers", "Registered brokers that are fenced."),
     (
         "balancer_moves",
-        "Partition moves that the balancer has in progress. Only the active controller reports them.",
+        "Partition moves that the balancer has in progress. Only the active controller reports \
+         them.",
     ),
     (
         "balancer_blocked",
@@ -269,7 +270,8 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
     single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
 
     let name = "tailwater_latency_error_budget_remaining_ratio";
-    let help = "Unspent fraction of the last hour's error budget, which allows one durable acknowledgement in 1,000 to exceed --latency-target. Negative if overspent.";
+    let help = "Unspent fraction of the last hour's error budget, which allows one durable \
+                acknowledgement in 1,000 to exceed --latency-target. Negative if overspent.";
     single(
         out,
         name,
@@ -290,7 +292,8 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
     })?;
 
     let name = "tailwater_background_io_limit_ratio";
-    let help = "Current background I/O limit as a fraction of its maximum. Below 1 while throttled to meet the latency target.";
+    let help = "Current background I/O limit as a fraction of its maximum. Below 1 while \
+                throttled to meet the latency target.";
     by_shard(out, serving, name, help, |shard| {
         ConstGauge::new(f64::from(acks.share(shard)) / f64::from(FULL_SHARE))
     })
@@ -376,11 +379,13 @@ fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
         ),
         (
             "lag_seconds",
-            "Age of the newest copied record while the mirror lags, or time since the source last responded, in seconds.",
+            "Age of the newest copied record while the mirror lags, or time since the source last \
+             responded, in seconds.",
         ),
         (
             "stalled",
-            "1 if the topic is not being mirrored. Without a topic, 1 if the link has an error. See `tailwater links status` for the error.",
+            "1 if the topic is not being mirrored. Without a topic, 1 if the link has an error. \
+             See `tailwater links status` for the error.",
         ),
         (
             "warnings",
@@ -426,7 +431,8 @@ fn latency_snapshots(
 
 fn requests(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let name = "tailwater_request_seconds";
-    let help = "Request latency in seconds, from the first byte received until the response is written to the socket.";
+    let help = "Request latency in seconds, from the first byte received until the response is \
+                written to the socket.";
     let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
     for (api, snapshot) in latency_snapshots(serving, ApiKey::ALL) {
         let labels = [("api", name_of(api))];

@@ -11,7 +11,8 @@ use crate::broker_state::BrokerState;
 use crate::history::EVENTS;
 use crate::latency;
 
-const ENDPOINTS: &str = "Endpoints: /metrics /healthz /readyz /v1/latency /v1/slow /v1/history /v1/shards /v1/connections /v1/partitions /v1/node /v1/diagnostics";
+const ENDPOINTS: &str = "Endpoints: /metrics /healthz /readyz /v1/latency /v1/slow /v1/history \
+                         /v1/shards /v1/connections /v1/partitions /v1/node /v1/diagnostics";
 
 /// Handles `/`: says where the web console is, and lists the endpoints.
 pub(crate) async fn index(State(state): State<Arc<BrokerState>>) -> String {

@@ -30,7 +30,9 @@ pub enum BrokerError {
     UnsupportedVersion(String),
     /// Another shard or broker leads the partition.
     #[error(
-        "For requests intended only for the leader, this error indicates that the broker is not the current leader. For requests intended for any replica, this error indicates that the broker is not a replica of the topic partition."
+        "For requests intended only for the leader, this error indicates that the broker is not \
+         the current leader. For requests intended for any replica, this error indicates that the \
+         broker is not a replica of the topic partition."
     )]
     NotLeaderOrFollower,
     /// The ISR is smaller than `min.insync.replicas`, so the batch was not appended.
@@ -38,7 +40,8 @@ pub enum BrokerError {
     NotEnoughReplicas,
     /// The ISR became smaller than `min.insync.replicas` after the batch was appended.
     #[error(
-        "The records were appended, but the partition has fewer in-sync replicas than min.insync.replicas."
+        "The records were appended, but the partition has fewer in-sync replicas than \
+         min.insync.replicas."
     )]
     NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.
@@ -78,7 +81,8 @@ pub enum BrokerError {
     CorruptMessage(String),
     /// A batch is larger than `max.message.bytes`.
     #[error(
-        "The record batch size in the append to {topic}-{partition} is {bytes} bytes which exceeds the maximum configured value of {limit}."
+        "The record batch size in the append to {topic}-{partition} is {bytes} bytes which \
+         exceeds the maximum configured value of {limit}."
     )]
     MessageTooLarge {
         /// The topic's name.
@@ -143,7 +147,8 @@ pub enum BrokerError {
     TopicDenied,
     /// The principal may not make this topic a group's dead-letter topic.
     #[error(
-        "Setting the dead-letter topic needs permission to write {0} and to read the group's topics."
+        "Setting the dead-letter topic needs permission to write {0} and to read the group's \
+         topics."
     )]
     DeadLetterTopicDenied(String),
     /// The principal is not authorized for this cluster operation.
@@ -163,12 +168,14 @@ pub enum BrokerError {
     },
     /// The bucket has records at the offsets that an append would use.
     #[error(
-        "The bucket has records that this partition lacks, as after a start from disk snapshots. See `tailwater cluster bucket --help` for how to resume writes."
+        "The bucket has records that this partition lacks, as after a start from disk snapshots. \
+         See `tailwater cluster bucket --help` for how to resume writes."
     )]
     BehindBucket,
     /// The partition has reached `max.partition.bytes`, which has this value.
     #[error(
-        "The partition has reached max.partition.bytes={0}. Raise the limit, delete records, or wait for retention."
+        "The partition has reached max.partition.bytes={0}. Raise the limit, delete records, or \
+         wait for retention."
     )]
     PartitionFull(u64),
     /// An in-memory broker is at its size limit.

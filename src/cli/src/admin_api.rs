@@ -62,7 +62,8 @@ impl AdminApiClient {
         // Send the request with the token, if one is set, and the Kafka client's TLS settings.
         let no_response = |error: String| {
             NoResponse(format!(
-                "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`, or select another broker with --admin HOST:PORT"
+                "cannot reach the admin API at {address} ({error}); enable it with `tailwater \
+                 serve --admin {address}`, or select another broker with --admin HOST:PORT"
             ))
         };
         let token = std::env::var(TOKEN)

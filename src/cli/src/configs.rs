@@ -358,7 +358,8 @@ impl ChangeOptions {
                 let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = change;
                 if is_broker && !BrokerSettings::is_known_key(key) {
                     notice!(
-                        "warning: `{key}` is not a broker configuration of Kafka 4: check its spelling"
+                        "warning: `{key}` is not a broker configuration of Kafka 4: check its \
+                         spelling"
                     );
                 }
             }

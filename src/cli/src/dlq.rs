@@ -197,7 +197,8 @@ impl Replay {
             sources.values().map(|progress| progress.count).sum::<u64>(),
             "record",
         );
-        let advice = "nothing was sent: confirm the original topic with --origin TOPIC, or name another with --to TOPIC";
+        let advice = "nothing was sent: confirm the original topic with --origin TOPIC, or name \
+                      another with --to TOPIC";
         match self.destination() {
             Some(topic) => _ = report_change(self.dry_run, &format!("sent {records} to {topic}")),
             None if self.dry_run => notice!("{advice}"),
@@ -325,7 +326,8 @@ impl Replay {
             if is_new {
                 ensure!(
                     known < SOURCES_MAX,
-                    "the records name more than {SOURCES_MAX} jobs and origins: select one with --job and --origin"
+                    "the records name more than {SOURCES_MAX} jobs and origins: select one with \
+                     --job and --origin"
                 );
                 progress.replayed = client.committed(&self.group(&source)).await?;
             }

@@ -147,7 +147,8 @@ impl Export {
                 self.export(target).map(|()| true)
             }),
             None if self.cluster_args.output.is_json() => {
-                let text = "an export has one JSON object per line: use --format jsonl, or `consume --format json` for an array";
+                let text = "an export has one JSON object per line: use --format jsonl, or \
+                            `consume --format json` for an array";
                 Err(Usage(text.to_owned()).into())
             }
             // The export itself goes to standard output, so print nothing else there.
@@ -266,7 +267,8 @@ impl Import {
             let word = shell_word(&topic.name);
             let more = needed - count;
             anyhow::bail!(
-                "topic {name} has {}, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first",
+                "topic {name} has {}, but the export needs {needed}: run `tailwater topics \
+                 add-partitions {word} {more}` first",
                 counted(count, "partition")
             );
         }

@@ -340,7 +340,8 @@ impl Enroll {
 
         let path = path.display();
         notice!(
-            "enrolled site {name}; copy {path} to the site and run: tailwater serve --services edge --edge-upstream {path}"
+            "enrolled site {name}; copy {path} to the site and run: tailwater serve --services \
+             edge --edge-upstream {path}"
         );
         if !uses_tls {
             notice!("warning: the site will connect without TLS, because this command did");

@@ -162,7 +162,8 @@ fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
     if let Some((follower, ns)) = slowest_follower(&node.api.json("/v1/slow")?) {
         let total = duration(ns);
         notice!(
-            "the slowest follower was broker {follower}: recent slow requests waited {total} for it in total"
+            "the slowest follower was broker {follower}: recent slow requests waited {total} for \
+             it in total"
         );
     }
     Ok(())

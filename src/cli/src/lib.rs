@@ -331,8 +331,9 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const GROUP_UNKNOWN: i16 = 69;
     const OFFSET_NOT_AVAILABLE: i16 = 78;
     const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
-    const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
-         which needs a majority of the voters, or all of them for a new cluster";
+    const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it \
+                              has joined the cluster, which needs a majority of the voters, or \
+                              all of them for a new cluster";
 
     // Errors of the schema registry, the analytics service and links have their own hints.
     if let Some(error) = error.downcast_ref() {
@@ -343,7 +344,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     }
     if error.is::<links::SourceUnreachable>() {
         return Some(
-            "check --from; for TLS or SASL, pass --from-config FILE, because only the brokers read the link's --secret",
+            "check --from; for TLS or SASL, pass --from-config FILE, because only the brokers \
+             read the link's --secret",
         );
     }
 
@@ -359,26 +361,32 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }
         Error::AdvertisedUnreachable { .. } => {
-            "if it is running, the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
+            "if it is running, the broker must advertise an address that clients can reach: set \
+             --advertise (advertised.listeners in Kafka)"
         }
         Error::NotKafka { .. } => {
-            "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
+            "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client \
+             properties file (-F FILE)"
         }
         Error::SaslRequired { .. } => {
-            "set security.protocol=SASL_SSL (SASL_PLAINTEXT without TLS), sasl.mechanism, sasl.username and \
-             sasl.password, with -X KEY=VALUE or in a client properties file (-F FILE)"
+            "set security.protocol=SASL_SSL (SASL_PLAINTEXT without TLS), sasl.mechanism, \
+             sasl.username and sasl.password, with -X KEY=VALUE or in a client properties file (-F \
+             FILE)"
         }
         Error::TlsHandshake { .. } => {
-            "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
-             this host name, and the client certificate (ssl.keystore.location) if one is required"
+            "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's \
+             certificate has this host name, and the client certificate (ssl.keystore.location) if \
+             one is required"
         }
         _ => match error.code() {
             Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
             Some(NO_LEADER) => {
-                "check the partition leaders with `tailwater topics describe`, or select other partitions with -p"
+                "check the partition leaders with `tailwater topics describe`, or select other \
+                 partitions with -p"
             }
             Some(REQUEST_TIMED_OUT) => {
-                "the request may still take effect; `tailwater cluster status` shows whether the controller or a replica is missing"
+                "the request may still take effect; `tailwater cluster status` shows whether the \
+                 controller or a replica is missing"
             }
             Some(SASL_AUTHENTICATION_FAILED) => {
                 "check the credentials; the broker's log has the reason"
@@ -387,10 +395,12 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
                 "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
             }
             Some(STORAGE_ERROR) => {
-                "the broker cannot use its disk or its bucket for this partition; its log has the reason"
+                "the broker cannot use its disk or its bucket for this partition; its log has the \
+                 reason"
             }
             Some(OFFSET_NOT_AVAILABLE) => {
-                "the end of the log is unknown; see `tailwater cluster status`, or read with `tailwater consume --from-beginning --follow`"
+                "the end of the log is unknown; see `tailwater cluster status`, or read with \
+                 `tailwater consume --from-beginning --follow`"
             }
             Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
             Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
@@ -399,7 +409,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             }
             Some(INVALID_CONFIG) => tiered_storage_hint(&error.to_string())?,
             Some(SECURITY_DISABLED) => {
-                "ACLs need an authorizer: start the broker with --secure, or set authorizer.class.name"
+                "ACLs need an authorizer: start the broker with --secure, or set \
+                 authorizer.class.name"
             }
             _ if error.is_unauthorized() => {
                 "an administrator can grant the permission with `tailwater acls allow`"
@@ -422,11 +433,13 @@ fn tiered_storage_hint(message: &str) -> Option<&'static str> {
         ),
         (
             "Tiered Storage functionality is disabled",
-            "start every broker with --remote-storage URL (remote.log.storage.system.enable in Kafka)",
+            "start every broker with --remote-storage URL (remote.log.storage.system.enable in \
+             Kafka)",
         ),
         (
             "only supports topics with cleanup.policy=delete",
-            "a topic cannot be both compacted and tiered; with --remote-storage, compacted topics are backed up anyway",
+            "a topic cannot be both compacted and tiered; with --remote-storage, compacted topics \
+             are backed up anyway",
         ),
         (
             "When `remote.log.copy.disable` is set",

@@ -93,7 +93,8 @@ impl Node {
         match Self::connect(&address, kafka) {
             Ok(node) if node.is(listener) => Ok(node),
             _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
-                "its admin API at {address} accepts only local clients; start it with --admin 0.0.0.0:PORT --admin-token FILE"
+                "its admin API at {address} accepts only local clients; start it with --admin \
+                 0.0.0.0:PORT --admin-token FILE"
             )),
             Ok(_) => Err(anyhow!(
                 "from this host, {address} reaches another process instead of its admin API"

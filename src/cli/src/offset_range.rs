@@ -25,13 +25,14 @@ pub(crate) fn report_reset(reset: &OffsetReset) {
     let to = reset.to;
     if from < to {
         notice!(
-            "{topic}-{index}: skipped offsets {from} to {}, which have been deleted; the log now starts at {to}",
+            "{topic}-{index}: skipped offsets {from} to {}, which have been deleted; the log now \
+             starts at {to}",
             to - 1
         )
     } else {
         notice!(
-            "{topic}-{index}: offset {from} is past the end of the log, which was truncated or recreated; \
-             continuing at {to}"
+            "{topic}-{index}: offset {from} is past the end of the log, which was truncated or \
+             recreated; continuing at {to}"
         )
     }
 }
@@ -225,11 +226,13 @@ impl RangeReader {
             let topic = &self.topic;
             if from > end && matches!(range.from, OffsetSpec::Offset(_)) {
                 notice!(
-                    "{topic}-{index}: offset {from} is past the end; starting at the end offset, {end}"
+                    "{topic}-{index}: offset {from} is past the end; starting at the end offset, \
+                     {end}"
                 );
             } else if from < first && matches!(range.from, OffsetSpec::Offset(_)) {
                 notice!(
-                    "{topic}-{index}: offset {from} has been deleted; starting at the log start offset, {first}"
+                    "{topic}-{index}: offset {from} has been deleted; starting at the log start \
+                     offset, {first}"
                 );
             }
 
@@ -310,7 +313,8 @@ impl RangeReader {
             // After a truncation the stop offset might never be reached, so fail unless following.
             anyhow::ensure!(
                 reset.from < reset.to || self.follows,
-                "{topic}-{index} was truncated or recreated while it was being read, and no longer has offset {}",
+                "{topic}-{index} was truncated or recreated while it was being read, and no \
+                 longer has offset {}",
                 reset.from
             );
             report_reset(reset);
@@ -342,7 +346,8 @@ impl RangeReader {
                 count => format!(", and records of {}", counted(count, "other partition")),
             };
             notice!(
-                "open transactions hide the records of {}-{index} from offset {}{others}; see `tailwater transactions list`",
+                "open transactions hide the records of {}-{index} from offset {}{others}; see \
+                 `tailwater transactions list`",
                 self.topic,
                 self.stop_offset(*index)
             );

@@ -46,7 +46,8 @@ impl Range {
 fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
     let invalid = || {
         Usage(format!(
-            "invalid offset `{text}`: expected start, end, 100, 100:200, -5 (last five), +5 (skip five) or @TIME"
+            "invalid offset `{text}`: expected start, end, 100, 100:200, -5 (last five), +5 (skip \
+             five) or @TIME"
         ))
     };
     let count = |text: &str| text.parse::<u64>().map_err(|_| invalid());

@@ -204,7 +204,9 @@ impl Output {
     pub(crate) fn check_repeatable(&self) -> Result<(), Usage> {
         match self.format {
             Format::Json => Err(Usage(
-                "--format json cannot be used for repeated output: use --format jsonl, or print only once".to_owned(),
+                "--format json cannot be used for repeated output: use --format jsonl, or print \
+                 only once"
+                    .to_owned(),
             )),
             _ => Ok(()),
         }

@@ -54,10 +54,12 @@ impl RegistryArgs {
 pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
     match error {
         RegistryError::Unreachable(_) => Some(
-            "start it with `tailwater serve --services registry`, or select another one with --registry-url URL",
+            "start it with `tailwater serve --services registry`, or select another one with \
+             --registry-url URL",
         ),
         RegistryError::Rejected { status: 401, .. } => Some(
-            "the registry requires your Kafka credentials, which are sent only if you name it with --registry-url URL",
+            "the registry requires your Kafka credentials, which are sent only if you name it \
+             with --registry-url URL",
         ),
         RegistryError::Rejected {
             error_code: 40401, ..
@@ -130,7 +132,8 @@ impl RecordEncoder {
             if let (Some(bytes), Some(schema)) = (part, schema) {
                 let context = || {
                     format!(
-                        "cannot encode the {name} with schema {} (to select another, write --schema=SUBJECT with the `=`)",
+                        "cannot encode the {name} with schema {} (to select another, write \
+                         --schema=SUBJECT with the `=`)",
                         schema.id
                     )
                 };

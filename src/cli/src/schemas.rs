@@ -131,7 +131,8 @@ impl SchemaFile {
     fn read(&self) -> anyhow::Result<SchemaSource> {
         let unknown = || {
             Usage(format!(
-                "cannot tell the format of {} from its extension: pass --type avro, protobuf or json",
+                "cannot tell the format of {} from its extension: pass --type avro, protobuf or \
+                 json",
                 self.file.display()
             ))
         };

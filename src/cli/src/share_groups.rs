@@ -74,7 +74,8 @@ pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &
     for ((topic, index), partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
         if let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
             notice!(
-                "warning: group {group} has {} in {topic}-{index}; resetting or deleting that offset discards them",
+                "warning: group {group} has {} in {topic}-{index}; resetting or deleting that \
+                 offset discards them",
                 tailwater_terminal::counted(count, "pending dead letter")
             );
         }

@@ -9,7 +9,8 @@ use tailwater_terminal::Usage;
 pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     let invalid = || {
         Usage(format!(
-            "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or Unix milliseconds"
+            "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or \
+             Unix milliseconds"
         ))
     };
     let ms = |at: &Zoned| at.timestamp().as_millisecond();

@@ -82,7 +82,8 @@ const LOAD: [Column; 7] = [
     Column("percent", "share of the topic's traffic"),
     Column(
         "hot",
-        "whether the partition has at least 64 KiB/s, and over twice the mean of the other partitions",
+        "whether the partition has at least 64 KiB/s, and over twice the mean of the other \
+         partitions",
     ),
     Column(
         "suggested_partitions",
@@ -193,7 +194,8 @@ impl Describe {
         let keys = block_on(client.hot_keys(&topic, load.as_ref()))?;
         if keys.is_empty() {
             notice!(
-                "no hot keys: no key accounts for a tenth of the newest records of a sampled partition"
+                "no hot keys: no key accounts for a tenth of the newest records of a sampled \
+                 partition"
             );
         }
         Ok(keys.iter().map(hot_key_row).collect())

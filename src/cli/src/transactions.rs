@@ -197,7 +197,8 @@ fn require_coordinators(cluster: &Cluster) -> anyhow::Result<()> {
 
     match problem {
         Some(problem) => bail!(
-            "cannot tell whether a transaction is hanging while {problem}: try again when the cluster has recovered"
+            "cannot tell whether a transaction is hanging while {problem}: try again when the \
+             cluster has recovered"
         ),
         None => Ok(()),
     }
@@ -352,7 +353,8 @@ impl FindHanging {
 
         if let Some(first) = hanging.first() {
             bail!(
-                "found {}; abort the first with `tailwater transactions abort --topic {} --partition {} --start-offset {}`",
+                "found {}; abort the first with `tailwater transactions abort --topic {} \
+                 --partition {} --start-offset {}`",
                 counted(hanging.len(), "hanging transaction"),
                 shell_word(&first.partition.0),
                 first.partition.1,
@@ -361,7 +363,8 @@ impl FindHanging {
         }
         if client.is_some() {
             notice!(
-                "no hanging transaction is older than {age}; `tailwater transactions list` shows the ongoing transactions, which also block consumers"
+                "no hanging transaction is older than {age}; `tailwater transactions list` shows \
+                 the ongoing transactions, which also block consumers"
             );
         }
         Ok(())
@@ -392,7 +395,8 @@ impl Abort {
             match &*block_on(client.describe_transaction(id))?.state {
                 ONGOING | "PrepareCommit" | "CompleteCommit" => {
                     bail!(
-                        "the producer of {id} ended the transaction first: run the command again to abort its next one"
+                        "the producer of {id} ended the transaction first: run the command again \
+                         to abort its next one"
                     )
                 }
                 _ => notice!("fenced the producer of {id}, which aborts its open transaction"),
@@ -420,7 +424,8 @@ impl Abort {
         if !self.force {
             if let Some(id) = owners(client, &open)?.into_iter().flatten().next() {
                 bail!(
-                    "the transaction is not hanging: its coordinator will end it. To abort it now, run `tailwater transactions abort {}`",
+                    "the transaction is not hanging: its coordinator will end it. To abort it \
+                     now, run `tailwater transactions abort {}`",
                     shell_word(&id)
                 );
             }
@@ -434,13 +439,18 @@ impl Abort {
                 .any(|transaction| Some(transaction.last_write_ms) > before_ms)
             {
                 bail!(
-                    "the transaction may not be hanging: its producer wrote less than {TRANSACTION_TIMEOUT_MAX} ago, and may use a transactional ID that you lack permission to describe. Try again later, or pass --force"
+                    "the transaction may not be hanging: its producer wrote less than \
+                     {TRANSACTION_TIMEOUT_MAX} ago, and may use a transactional ID that you lack \
+                     permission to describe. Try again later, or pass --force"
                 );
             }
         }
 
         open.pop().with_context(|| {
-            format!("no open transaction starts at that offset of {topic}-{index}: see `tailwater transactions find-hanging`")
+            format!(
+                "no open transaction starts at that offset of {topic}-{index}: see `tailwater \
+                 transactions find-hanging`"
+            )
         })
     }
 

@@ -149,7 +149,8 @@ pub enum Error {
     /// The consumer left its group because it was not polled in time. Its uncommitted records are
     /// consumed again.
     #[error(
-        "left group {group} because poll was not called for {interval:?}; poll more often or raise max_poll_interval"
+        "left group {group} because poll was not called for {interval:?}; poll more often or \
+         raise max_poll_interval"
     )]
     MaxPollIntervalExceeded {
         /// The group ID.

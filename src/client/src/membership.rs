@@ -55,7 +55,8 @@ impl GroupConfig {
             Ok(())
         } else {
             Err(Error::Usage(format!(
-                "heartbeat_interval ({interval:?}) must be above zero and below session_timeout ({timeout:?})"
+                "heartbeat_interval ({interval:?}) must be above zero and below session_timeout \
+                 ({timeout:?})"
             )))
         }
     }

@@ -118,7 +118,8 @@ impl TopicLoad {
         let suggested = self.suggested_partitions();
         let count_advice = if suggested > self.partition_count {
             format!(
-                "Suggested partition count: {suggested}. Adding partitions moves keys, and does not split a hot key."
+                "Suggested partition count: {suggested}. Adding partitions moves keys, and does \
+                 not split a hot key."
             )
         } else if hot.is_empty() {
             return None;

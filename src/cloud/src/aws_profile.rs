@@ -45,7 +45,8 @@ pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
         // Falling back to the machine's role would silently use another identity.
         return Err(OpenError::InvalidVariable {
             name: "AWS_PROFILE".to_owned(),
-            reason: "found no such profile with static keys; SSO, role_arn and credential_process are not supported",
+            reason: "found no such profile with static keys; SSO, role_arn and credential_process \
+                     are not supported",
         });
     }
     Ok(())

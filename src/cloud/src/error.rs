@@ -24,7 +24,8 @@ const NO_BUCKET_CODES: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 pub enum OpenError {
     /// The URL is malformed.
     #[error(
-        "expected s3://, gs:// or az:// and then BUCKET/PREFIX, without credentials, a port or a query"
+        "expected s3://, gs:// or az:// and then BUCKET/PREFIX, without credentials, a port or a \
+         query"
     )]
     InvalidUrl,
     /// An environment variable has an unusable value.

@@ -163,7 +163,8 @@ fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'st
             Err("expected an http:// or https:// URL without credentials or a query")
         }
         _ if is_bucket_endpoint && value.starts_with("http://") && !allows_http => Err(
-            "an endpoint without TLS requires AWS_ALLOW_HTTP, AZURE_ALLOW_HTTP or GOOGLE_ALLOW_HTTP to be true",
+            "an endpoint without TLS requires AWS_ALLOW_HTTP, AZURE_ALLOW_HTTP or \
+             GOOGLE_ALLOW_HTTP to be true",
         ),
         "REGION" | "DEFAULT_REGION" | "STORAGE_ACCOUNT_NAME" | "TENANT_ID" if !has_only("-._") => {
             Err("expected only letters, digits, hyphens, dots and underscores")

@@ -45,8 +45,8 @@ pub enum ClusterError {
     },
     /// This node's registration was removed or replaced.
     #[error(
-        "node {node_id} is no longer registered; if it was decommissioned, disable its service, and otherwise \
-         check whether another process has the same --node-id"
+        "node {node_id} is no longer registered; if it was decommissioned, disable its service, \
+         and otherwise check whether another process has the same --node-id"
     )]
     RegistrationLost {
         /// This node's ID.
@@ -54,13 +54,15 @@ pub enum ClusterError {
     },
     /// A restored node cannot rejoin, because no other voter has a leader.
     #[error(
-        "--restored-from-backup needs the rest of the cluster to be running, but no other voter has a controller; \
-         omit the flag after the first start, and when you restore all nodes"
+        "--restored-from-backup needs the rest of the cluster to be running, but no other voter \
+         has a controller; omit the flag after the first start, and when you restore all nodes"
     )]
     RestoredWithoutQuorum,
     /// Another node has formed a new quorum without this one.
     #[error(
-        "the cluster was recovered without this node, according to node {0}; start it with an empty data directory, or once with --restored-from-backup if it has the only copy of a partition"
+        "the cluster was recovered without this node, according to node {0}; start it with an \
+         empty data directory, or once with --restored-from-backup if it has the only copy of a \
+         partition"
     )]
     QuorumReplaced(i32),
     /// A quorum cannot be recovered from the data directory; the message says why.

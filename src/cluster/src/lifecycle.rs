@@ -307,18 +307,21 @@ impl BrokerLifecycle {
 fn warn_disconnected(is_stuck: bool, has_lost_entries: bool, identity: &BrokerIdentity) {
     if has_lost_entries {
         tracing::error!(
-            "this node cannot join, because its metadata log lacks entries that it has acknowledged; if its disk was restored, start it once with --restored-from-backup"
+            "this node cannot join, because its metadata log lacks entries that it has \
+             acknowledged; if its disk was restored, start it once with --restored-from-backup"
         );
     } else if is_stuck {
         let endpoint = &identity.cluster_endpoint;
         tracing::warn!(
             host = %endpoint.host,
             port = endpoint.port,
-            "this node is not receiving metadata; check its disk, and that the other nodes can reach its cluster address"
+            "this node is not receiving metadata; check its disk, and that the other nodes can \
+             reach its cluster address"
         );
     } else {
         tracing::warn!(
-            "no controller is responding; no partition can fail over, and those that have lost their other replicas accept no writes"
+            "no controller is responding; no partition can fail over, and those that have lost \
+             their other replicas accept no writes"
         );
     }
 }

@@ -116,7 +116,8 @@ impl PeerConnector {
         match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
             Err(error) if error.code() == Some(SASL_AUTHENTICATION_FAILED) => {
                 Err(PeerError::Rejected(format!(
-                    "{to} has a different cluster secret; copy --cluster-secret-file or DATA/secure from one node to all others"
+                    "{to} has a different cluster secret; copy --cluster-secret-file or \
+                     DATA/secure from one node to all others"
                 )))
             }
             opened => Ok(opened?),

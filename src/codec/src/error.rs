@@ -26,7 +26,8 @@ pub enum MalformedReason {
     UnexpectedNull,
     /// An array declares more elements than can fit in the rest of the input.
     #[error(
-        "{count} elements of at least {min_bytes_each} bytes each exceed the remaining {remaining} bytes"
+        "{count} elements of at least {min_bytes_each} bytes each exceed the remaining \
+         {remaining} bytes"
     )]
     CountTooLarge {
         /// The declared number of elements.

@@ -31,8 +31,9 @@ pub use zeroize::Zeroizing;
 pub enum EncryptionError {
     /// The data key is intact, but was wrapped by a master key that is not configured.
     #[error(
-        "wrong encryption key: the data needs the master key with ID {needed}, but --encryption-key has ID \
-         {configured}; pass the needed key as --encryption-key, or as --encryption-previous-key to rotate"
+        "wrong encryption key: the data needs the master key with ID {needed}, but \
+         --encryption-key has ID {configured}; pass the needed key as --encryption-key, or as \
+         --encryption-previous-key to rotate"
     )]
     WrongKey {
         /// The master key that wrapped the data key.
@@ -45,7 +46,8 @@ pub enum EncryptionError {
     Corrupt,
     /// The text of a master key is in none of the accepted formats.
     #[error(
-        "a master key must be 32 random bytes in base64 or hexadecimal; create one with `tailwater keys generate`"
+        "a master key must be 32 random bytes in base64 or hexadecimal; create one with \
+         `tailwater keys generate`"
     )]
     InvalidKey,
 }

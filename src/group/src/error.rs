@@ -28,7 +28,8 @@ pub enum GroupError {
     IllegalGeneration,
     /// The member's protocols or protocol type are incompatible with the group's.
     #[error(
-        "The group member's supported protocols are incompatible with those of existing members or first group member tried to join with empty protocol type or empty protocol list."
+        "The group member's supported protocols are incompatible with those of existing members \
+         or first group member tried to join with empty protocol type or empty protocol list."
     )]
     InconsistentGroupProtocol,
     /// The group ID is empty or too long.
@@ -39,7 +40,8 @@ pub enum GroupError {
     UnknownMemberId,
     /// The session timeout is outside the range that the broker allows.
     #[error(
-        "The session timeout is not within the range allowed by the broker (as configured by group.min.session.timeout.ms and group.max.session.timeout.ms)."
+        "The session timeout is not within the range allowed by the broker (as configured by \
+         group.min.session.timeout.ms and group.max.session.timeout.ms)."
     )]
     InvalidSessionTimeout,
     /// The group is rebalancing, and the member must rejoin.
@@ -56,7 +58,8 @@ pub enum GroupError {
     GroupIdNotFound(String),
     /// A new dynamic member must rejoin with the member ID in this response.
     #[error(
-        "The group member needs to have a valid member id before actually entering a consumer group."
+        "The group member needs to have a valid member id before actually entering a consumer \
+         group."
     )]
     MemberIdRequired,
     /// The group has reached its maximum size.
@@ -64,7 +67,8 @@ pub enum GroupError {
     GroupMaxSizeReached,
     /// Another member has taken over this instance ID.
     #[error(
-        "The broker rejected this static consumer since another consumer with the same group.instance.id has registered with a different member.id."
+        "The broker rejected this static consumer since another consumer with the same \
+         group.instance.id has registered with a different member.id."
     )]
     FencedInstanceId,
     /// Another member holds this instance ID and has not left.
@@ -75,7 +79,8 @@ pub enum GroupError {
     FencedMemberEpoch(String),
     /// An offset commit or fetch used an outdated member epoch.
     #[error(
-        "The member epoch is stale. The member must retry after receiving its updated member epoch via the ConsumerGroupHeartbeat API."
+        "The member epoch is stale. The member must retry after receiving its updated member \
+         epoch via the ConsumerGroupHeartbeat API."
     )]
     StaleMemberEpoch,
     /// The requested assignor is not configured on the broker.
@@ -104,7 +109,8 @@ pub enum GroupError {
     UnknownTopicId,
     /// The group is subscribed to the topic.
     #[error(
-        "Deleting offsets of a topic is forbidden while the consumer group is actively subscribed to it."
+        "Deleting offsets of a topic is forbidden while the consumer group is actively subscribed \
+         to it."
     )]
     GroupSubscribedToTopic,
     /// The coordinator's memory or group limit has been reached, so the group or member cannot be

@@ -96,14 +96,16 @@ impl Groups {
             ConsumerGroup::new(id.clone())
         } else if classic.has_denied_topics() {
             return Err(GroupError::GroupIdNotFound(format!(
-                "Cannot upgrade classic group {id} to consumer group because a member subscribes to a topic that it is not authorized to describe."
+                "Cannot upgrade classic group {id} to consumer group because a member subscribes \
+                 to a topic that it is not authorized to describe."
             )));
         } else if classic.is_consumer_protocol_type() {
             let state = classic.migration_state();
             ConsumerGroup::from_classic(&context(step), &state, &mut records)?
         } else {
             return Err(GroupError::GroupIdNotFound(format!(
-                "Cannot upgrade classic group {id} to consumer group because the group does not use the consumer embedded protocol."
+                "Cannot upgrade classic group {id} to consumer group because the group does not \
+                 use the consumer embedded protocol."
             )));
         };
 

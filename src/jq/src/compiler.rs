@@ -6,7 +6,8 @@ use jaq_json::Val;
 
 /// Filters that jaq lacks, or defines differently from jq: its `del` fails below null.
 const DEFINITIONS: &str = "
-    def del(f): . as $all | try (f |= empty) catch ($all | delpaths([path(f) | select(. as $p | $all | getpath($p[:-1]) != null)] | unique | reverse));
+    def del(f): . as $all | try (f |= empty) catch ($all | delpaths([path(f) | select(. as $p | \
+                           $all | getpath($p[:-1]) != null)] | unique | reverse));
     def IN(choices): . as $x | any(choices; . == $x);";
 
 pub(crate) type Filter = jaq_core::Filter<data::JustLut<Val>>;

@@ -28,23 +28,27 @@ pub(crate) enum LinkError {
     #[error("no leader is available on the source")]
     NoLeader,
     #[error(
-        "a local topic with this name already exists; save any records that only it has, and delete it to mirror the source topic"
+        "a local topic with this name already exists; save any records that only it has, and \
+         delete it to mirror the source topic"
     )]
     NameTaken,
     #[error(
-        "the topic was mirrored from cluster {copied}, but the source is now cluster {found}; leaving it unchanged"
+        "the topic was mirrored from cluster {copied}, but the source is now cluster {found}; \
+         leaving it unchanged"
     )]
     OtherCluster { copied: Arc<str>, found: Arc<str> },
     #[error("the source brokers disagree on whether the topic was deleted")]
     MaybeDeleted,
     #[error(
-        "the source has deleted or replaced the topic; fail over to keep its records, or delete the local topic"
+        "the source has deleted or replaced the topic; fail over to keep its records, or delete \
+         the local topic"
     )]
     Deleted,
     #[error("the source is this cluster itself")]
     OwnCluster,
     #[error(
-        "the source topic is a mirror of this one, as after a restore, so neither is writable; fail over on the cluster that has more records"
+        "the source topic is a mirror of this one, as after a restore, so neither is writable; \
+         fail over on the cluster that has more records"
     )]
     Cycle,
     #[error("the source's metadata has not been read yet")]
@@ -52,21 +56,27 @@ pub(crate) enum LinkError {
     #[error("the source's last response is {0} s old")]
     Silent(u64),
     #[error(
-        "the source has lost records below offset {0} that the mirror has; fail over to keep them, or delete the local topic to mirror it again"
+        "the source has lost records below offset {0} that the mirror has; fail over to keep \
+         them, or delete the local topic to mirror it again"
     )]
     SourceLoss(i64),
     #[error(
-        "the source has another batch at offset {offset} (CRC {crc:08x}), as after a restore or in a recreated topic; fail over to keep the mirror, or delete the local topic to mirror it again"
+        "the source has another batch at offset {offset} (CRC {crc:08x}), as after a restore or \
+         in a recreated topic; fail over to keep the mirror, or delete the local topic to mirror \
+         it again"
     )]
     Forked { offset: i64, crc: u32 },
     #[error(
-        "the mirror lagged for longer than delete.retention.ms and may have missed deletions; raise that on the source if copying takes longer, and delete the local topic to mirror it again"
+        "the mirror lagged for longer than delete.retention.ms and may have missed deletions; \
+         raise that on the source if copying takes longer, and delete the local topic to mirror \
+         it again"
     )]
     TombstonesMissed,
     #[error("cannot read the last batch from the bucket, to compare it with the source: {0}")]
     Bucket(String),
     #[error(
-        "a link can copy at most {IMPORTS_MAX} ACLs, so it now adds none; a wildcard or prefix counts once for each topic or group, unless this cluster has the same ACL"
+        "a link can copy at most {IMPORTS_MAX} ACLs, so it now adds none; a wildcard or prefix \
+         counts once for each topic or group, unless this cluster has the same ACL"
     )]
     TooManyAcls,
     #[error("{0} has no local leader")]
@@ -76,19 +86,23 @@ pub(crate) enum LinkError {
     #[error("the batch at offset {offset} is out of sequence ({what}); fetching it again")]
     OutOfSequence { offset: i64, what: String },
     #[error(
-        "offsets {from} to {to} are missing although the topic is not compacted; fetching them again"
+        "offsets {from} to {to} are missing although the topic is not compacted; fetching them \
+         again"
     )]
     Gap { from: i64, to: i64 },
     #[error(
-        "offset {offset} has message format v{magic}, from before Kafka 0.11, and the source does not convert it"
+        "offset {offset} has message format v{magic}, from before Kafka 0.11, and the source does \
+         not convert it"
     )]
     OldFormat { offset: i64, magic: i8 },
     #[error(
-        "the local log up to offset {0} has diverged from the source; delete the local topic to mirror it again"
+        "the local log up to offset {0} has diverged from the source; delete the local topic to \
+         mirror it again"
     )]
     Diverged(i64),
     #[error(
-        "compaction on the source removed the marker of the transaction at offset {0}; delete the local topic to mirror it again"
+        "compaction on the source removed the marker of the transaction at offset {0}; delete the \
+         local topic to mirror it again"
     )]
     MarkerMissed(i64),
     #[error("{0}")]

@@ -243,7 +243,11 @@ impl MirrorFetchState {
         }
 
         self.replica.add_marks(marks).await?;
-        tracing::warn!(topic = %self.topic, warning = %self.describe(marks), "link: the mirror may lack changes of the source");
+        tracing::warn!(
+            topic = %self.topic,
+            warning = %self.describe(marks),
+            "link: the mirror may lack changes of the source"
+        );
         Ok(())
     }
 
@@ -313,7 +317,12 @@ impl MirrorFetchState {
             .insert(FetchFailure::after(before, problem, now()));
         if failure.should_log && self.replica.follows() {
             let problem = &failure.problem;
-            tracing::warn!(topic = %self.topic, partition = self.index(), error = %problem, "link: cannot mirror partition");
+            tracing::warn!(
+                topic = %self.topic,
+                partition = self.index(),
+                error = %problem,
+                "link: cannot mirror partition"
+            );
         }
     }
 

@@ -324,7 +324,9 @@ impl MetadataSync<'_> {
         for name in topics {
             let since = earlier.get(&name).copied().unwrap_or_else(now);
             if since.elapsed() >= REVERSAL_TIME {
-                let note = "the source does not mirror this topic; repeat the switchover if it was interrupted. After a restore or failover of the source, both are writable: compare them with `tailwater links verify`";
+                let note = "the source does not mirror this topic; repeat the switchover if it \
+                            was interrupted. After a restore or failover of the source, both are \
+                            writable: compare them with `tailwater links verify`";
                 self.report
                     .topic_notes
                     .insert(name.to_string(), note.to_owned());
@@ -365,7 +367,9 @@ impl MetadataSync<'_> {
         let ends = client.offsets(&queries).await?;
         for (((name, ..), end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
             if end.is_some_and(|end| end != mirrored_end) {
-                let note = "the source has later records or was restored, and is no longer mirrored; stop its producers, and compare it with `tailwater links verify`";
+                let note = "the source has later records or was restored, and is no longer \
+                            mirrored; stop its producers, and compare it with `tailwater links \
+                            verify`";
                 self.report
                     .topic_notes
                     .insert(name.to_string(), note.to_owned());
@@ -436,7 +440,10 @@ impl MetadataSync<'_> {
         if !self.source.link.follows_loss || origin.held.is_some() {
             return Err(LinkError::Deleted);
         }
-        tracing::warn!(topic = %topic.name, "link: topic was deleted on the source; deleting the local copy");
+        tracing::warn!(
+            topic = %topic.name,
+            "link: topic was deleted on the source; deleting the local copy"
+        );
         Ok(self
             .link
             .broker
@@ -480,7 +487,8 @@ impl MetadataSync<'_> {
             Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
                 let retain_all =
                     RETAIN_ALL_CONFIGS.map(|(name, value)| (name.to_owned(), value.to_owned()));
-                let note = "configurations are not copied: the user lacks DESCRIBE_CONFIGS permission on the source topic";
+                let note = "configurations are not copied: the user lacks DESCRIBE_CONFIGS \
+                            permission on the source topic";
                 let overrides = match &local {
                     Some(local) => local.overrides.clone(),
                     None => retain_all.into(),

@@ -141,9 +141,9 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             let result = Box::pin(offsets.sync_groups(&mut client, groups, is_requested)).await;
             if let Some(group) = offsets.group_ahead.take() {
                 report.notes.push(format!(
-            "some groups, such as {group}, have offsets here that are ahead of the source's \
-                                 or that it lacks; they keep them unless you delete the groups here"
-            ));
+                    "some groups, such as {group}, have offsets here that are ahead of the \
+                     source's or that it lacks; they keep them unless you delete the groups here"
+                ));
             }
             report.groups = offsets.seen.len();
             report.groups_problem = result.err().map(|error| error.to_string());

@@ -253,7 +253,8 @@ impl<'a> AclSync<'a> {
         let notes = [
             note("local ACLs that the source does not have", extra),
             note(
-                "wildcard or prefix ACLs that apply here only to mirrored topics and groups, and to no transactional ID",
+                "wildcard or prefix ACLs that apply here only to mirrored topics and groups, and \
+                 to no transactional ID",
                 self.grants_to_narrow(),
             ),
         ];

@@ -50,7 +50,8 @@ pub enum MetadataError {
     /// The request would modify a mirror topic, which is a read-only mirror of a topic in another
     /// cluster.
     #[error(
-        "Topic {topic} is a mirror of the cluster at {of}: write there, or make it writable with `tailwater links switchover`."
+        "Topic {topic} is a mirror of the cluster at {of}: write there, or make it writable with \
+         `tailwater links switchover`."
     )]
     Mirrored {
         /// The topic's name.
@@ -60,7 +61,8 @@ pub enum MetadataError {
     },
     /// The request would modify a topic that is read-only for a switchover.
     #[error(
-        "Topic {0} is read-only, because it is being switched over to another cluster. See `tailwater links status`."
+        "Topic {0} is read-only, because it is being switched over to another cluster. See \
+         `tailwater links status`."
     )]
     Frozen(Arc<str>),
     /// There is no link with this name.
@@ -69,7 +71,8 @@ pub enum MetadataError {
     /// The request would change records or metadata on a broker that serves another cluster's
     /// bucket.
     #[error(
-        "This broker is a read-only view of {0}. Send writes and changes to the cluster that owns that bucket."
+        "This broker is a read-only view of {0}. Send writes and changes to the cluster that owns \
+         that bucket."
     )]
     ReadOnlyBroker(Arc<str>),
     /// `delete.topic.enable` is false.

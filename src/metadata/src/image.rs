@@ -363,7 +363,8 @@ impl MetadataImage {
         match self.tiered_topics().next() {
             Some(topic) if !self.settings.has_remote_storage() => {
                 Err(MetadataError::InvalidConfig(format!(
-                    "topic {} has remote.storage.enable=true, but this broker has no bucket; start it with --remote-storage URL",
+                    "topic {} has remote.storage.enable=true, but this broker has no bucket; \
+                     start it with --remote-storage URL",
                     topic.name
                 )))
             }
@@ -555,8 +556,8 @@ impl MetadataImage {
             return None;
         }
         Some(format!(
-            "{} clamped to {} bytes, the largest batch that fits a shard's request \
-                         memory; raise --memory or lower --shards for batches of up to 1 GiB",
+            "{} clamped to {} bytes, the largest batch that fits a shard's request memory; raise \
+             --memory or lower --shards for batches of up to 1 GiB",
             clamped.join(", "),
             settings.batch_bytes_max
         ))

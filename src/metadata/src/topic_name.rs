@@ -20,7 +20,8 @@ pub fn check_topic_name(name: &str) -> Result<(), MetadataError> {
         )
     } else if !name.bytes().all(is_legal) {
         format!(
-            "'{name}' contains one or more characters other than ASCII alphanumerics, '.', '_' and '-'"
+            "'{name}' contains one or more characters other than ASCII alphanumerics, '.', '_' \
+             and '-'"
         )
     } else {
         return Ok(());

@@ -79,11 +79,15 @@ fn secure() -> Arg {
     Arg::new("secure")
         .long("secure")
         .action(ArgAction::SetTrue)
-        .help("Require TLS and SASL authentication. The first startup generates certificates, an admin user and client configuration files in the data directory")
+        .help(
+            "Require TLS and SASL authentication. The first startup generates certificates, an \
+             admin user and client configuration files in the data directory",
+        )
 }
 
 fn doctor_command(service_keys: &'static [Key]) -> Command {
-    let about = "Check this host against the given broker settings and suggest fixes, without changing anything";
+    let about = "Check this host against the given broker settings and suggest fixes, without \
+                 changing anything";
     let client = Arg::new("command-config")
         .short('F')
         .long("command-config")
@@ -103,7 +107,8 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
 }
 
 fn tune_command(service_keys: &'static [Key]) -> Command {
-    let about = "Measure the disk and the network, and print the broker and host settings that suit them. Saturates the disk, so stop the broker first";
+    let about = "Measure the disk and the network, and print the broker and host settings that \
+                 suit them. Saturates the disk, so stop the broker first";
     CommandLine::augment(
         Tune::augment_args(Command::new("tune")).about(about),
         service_keys,
@@ -115,7 +120,10 @@ fn verify_command() -> Command {
     Target::augment_args(command)
         .about("Verify the checksums and indexes of a data directory (offline) or a bucket")
         .mut_arg("bootstrap", |arg| {
-            arg.help("Brokers of the cluster that uses the bucket, to check that diskless topics lack no acknowledged records")
+            arg.help(
+                "Brokers of the cluster that uses the bucket, to check that diskless topics lack \
+                 no acknowledged records",
+            )
         })
         .arg(
             Arg::new("dir")

@@ -115,9 +115,8 @@ fn cluster(info: &ClusterInfo) -> String {
         .collect();
 
     format!(
-        "  node      {}{rack}; accepts clients once it has joined the cluster\n  \
-         cluster   on {addr} (advertised as {}; {})\n  \
-         voters    {}\n",
+        "  node      {}{rack}; accepts clients once it has joined the cluster\n  cluster   on \
+         {addr} (advertised as {}; {})\n  voters    {}\n",
         info.node_id,
         advertised.as_deref().unwrap_or_default(),
         protocol.name(),
@@ -188,7 +187,8 @@ fn loopback_warning(info: &ListenerInfo) -> String {
 
     let variable = key.replace('-', "_").to_uppercase();
     format!(
-        "  clients   on this machine only; for remote clients, set --{key} or TAILWATER_{variable} to an address they can reach\n"
+        "  clients   on this machine only; for remote clients, set --{key} or \
+         TAILWATER_{variable} to an address they can reach\n"
     )
 }
 

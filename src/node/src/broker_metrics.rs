@@ -37,12 +37,14 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     let mut families = vec![
         MetricFamily::gauge(
             "tailwater_metrics_complete",
-            "1 if all shards responded to this scrape in time. Otherwise 0, and some metrics are missing.",
+            "1 if all shards responded to this scrape in time. Otherwise 0, and some metrics are \
+             missing.",
         )
         .value(Some(u64::from(is_complete))),
         MetricFamily::gauge(
             "tailwater_metrics_omitted",
-            "Topics, partitions, or pairs of group and topic that have no series of their own because of a limit.",
+            "Topics, partitions, or pairs of group and topic that have no series of their own \
+             because of a limit.",
         )
         .samples(["kind"], omitted),
         MetricFamily::gauge("tailwater_memory_limit_bytes", "The value of --memory.")
@@ -95,12 +97,14 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
         gauge("tailwater_memory_used_bytes", "Memory in use, by pool.").samples(["pool"], memory),
         MetricFamily::counter(
             "tailwater_request_errors",
-            "Errors in responses to clients, one for each failed partition, topic, group or request.",
+            "Errors in responses to clients, one for each failed partition, topic, group or \
+             request.",
         )
         .samples(["api", "error"], errors),
         MetricFamily::counter(
             "tailwater_share_gaps",
-            "Times that a share group skipped records because they were deleted or compacted before it consumed them.",
+            "Times that a share group skipped records because they were deleted or compacted \
+             before it consumed them.",
         )
         .value(Some(totals.share_gaps)),
     ]
@@ -204,17 +208,24 @@ fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
         ),
         by_topic(
             "tailwater_topic_upload_lag_seconds",
-            "Age of the oldest closed segment that this broker has yet to upload, or 0 if there is none.",
-            |remote| Duration::from_millis(remote.upload_lag_ms).as_secs_f64().into(),
+            "Age of the oldest closed segment that this broker has yet to upload, or 0 if there \
+             is none.",
+            |remote| {
+                Duration::from_millis(remote.upload_lag_ms)
+                    .as_secs_f64()
+                    .into()
+            },
         ),
         MetricFamily::gauge(
             "tailwater_remote_conflicted_partitions",
-            "Replicas that have stopped uploading and deleting because the bucket does not match their logs.",
+            "Replicas that have stopped uploading and deleting because the bucket does not match \
+             their logs.",
         )
         .value(Some(totals.remote_conflicts)),
         MetricFamily::gauge(
             "tailwater_remote_snapshot_lag_seconds",
-            "Longest time for which the snapshot of a compacted partition has been due, or 0 if all are complete.",
+            "Longest time for which the snapshot of a compacted partition has been due, or 0 if \
+             all are complete.",
         )
         .value(Some(totals.snapshot_lag.as_secs_f64())),
         MetricFamily::gauge(
@@ -224,7 +235,8 @@ fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
         .value(Some(totals.journal_pending_bytes)),
         MetricFamily::gauge(
             "tailwater_diskless_recovering_partitions",
-            "Diskless partitions that are unavailable until this broker has loaded them from the bucket.",
+            "Diskless partitions that are unavailable until this broker has loaded them from the \
+             bucket.",
         )
         .value(Some(totals.recovering_partitions)),
     ]

@@ -17,7 +17,8 @@ pub(crate) fn abort_on_panic() {
         // Nothing can be done about a closed standard error.
         let _ = writeln!(
             std::io::stderr(),
-            "thread '{name}' {panic}\n{backtrace}This is a bug in Tailwater. Aborting; acknowledged records are recovered at restart."
+            "thread '{name}' {panic}\n{backtrace}This is a bug in Tailwater. Aborting; \
+             acknowledged records are recovered at restart."
         );
         std::process::abort();
     }));

@@ -84,7 +84,8 @@ impl Recover {
         print_losses(&survivor, self.format.is_json())?;
         if self.skip_verify {
             notice!(
-                "warning: the records were not verified; once the node runs, `tailwater cluster status` lists the damage that it finds"
+                "warning: the records were not verified; once the node runs, `tailwater cluster \
+                 status` lists the damage that it finds"
             );
         }
 
@@ -101,8 +102,12 @@ impl Recover {
         let steps = [
             format!("make node {id} the only voter, with new epochs and producer IDs"),
             format!("unregister the nodes {other_ids:?}, and reject them until they are wiped"),
-            "acknowledge writes with one replica, whatever min.insync.replicas is, until a second is back".to_owned(),
-            "take over the bucket, if there is one, unless the node starts with --set remote.storage.conflict=detach".to_owned(),
+            "acknowledge writes with one replica, whatever min.insync.replicas is, until a second \
+             is back"
+                .to_owned(),
+            "take over the bucket, if there is one, unless the node starts with --set \
+             remote.storage.conflict=detach"
+                .to_owned(),
         ];
         if confirm(&steps)? {
             recover(false)?;
@@ -117,12 +122,14 @@ fn print_next_steps(survivor: &Survivor) {
     let mut partitions = survivor.image.topics().flat_map(|topic| &topic.states);
     if partitions.any(|state| !state.replicas.contains(&id)) {
         notice!(
-            "warning: do not wipe any intact disk until you have rescued the partitions that node {id} lacks; see \"Recover a lost quorum\" in docs/cluster.md"
+            "warning: do not wipe any intact disk until you have rescued the partitions that node \
+             {id} lacks; see \"Recover a lost quorum\" in docs/cluster.md"
         );
     }
 
     notice!(
-        "recovered: start node {id} as before, start the others with empty data directories, and run `tailwater cluster add-voter` for each"
+        "recovered: start node {id} as before, start the others with empty data directories, and \
+         run `tailwater cluster add-voter` for each"
     );
 }
 
@@ -133,7 +140,8 @@ fn check_intact(config: StorageConfig) -> anyhow::Result<()> {
         run_on_shard(async move || verify_directory(&config).await).map_err(anyhow::Error::msg)?;
     if let Some(problem) = report.problems.first() {
         bail!(
-            "this node's data is damaged: {problem}; `tailwater verify` lists all problems. Recover from another node, or accept the loss with --skip-verify"
+            "this node's data is damaged: {problem}; `tailwater verify` lists all problems. \
+             Recover from another node, or accept the loss with --skip-verify"
         );
     }
     Ok(())
@@ -151,7 +159,8 @@ fn check_stopped(broker: &BrokerRegistration) -> anyhow::Result<()> {
         .flatten();
     if addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
         bail!(
-            "node {id} is running at {host}:{port}; if most voters still have their disks, start them instead, and otherwise stop all nodes first"
+            "node {id} is running at {host}:{port}; if most voters still have their disks, start \
+             them instead, and otherwise stop all nodes first"
         );
     }
     Ok(())
@@ -204,7 +213,8 @@ fn print_losses(Survivor { node_id, image }: &Survivor, is_json: bool) -> io::Re
         counted(total, "partition")
     );
     notice!(
-        "if the other nodes ran without it afterwards, their later records, topics and ACL changes are lost too"
+        "if the other nodes ran without it afterwards, their later records, topics and ACL \
+         changes are lost too"
     );
     Ok(())
 }

@@ -42,7 +42,10 @@ const COLUMNS: [Column; 8] = [
 ];
 
 /// The notice after every restore of a diskless topic.
-const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show whether something else has deleted its newest journal objects. If their cluster still runs, `tailwater verify URL -b HOST:PORT` checks this";
+const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the bucket does not show \
+                              whether something else has deleted its newest journal objects. If \
+                              their cluster still runs, `tailwater verify URL -b HOST:PORT` \
+                              checks this";
 
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
@@ -110,7 +113,8 @@ impl Restore {
             return self.copy_to_cluster(remote, topic.clone());
         }
         if self.target.is_explicit() {
-            let message = "a running cluster can receive one topic at a time: pass --topic, and no --data-dir";
+            let message = "a running cluster can receive one topic at a time: pass --topic, and \
+                           no --data-dir";
             return Err(Usage(message.to_owned()).into());
         }
 
@@ -257,7 +261,8 @@ impl Restore {
             .count();
         if not_uploaded > 0 {
             notice!(
-                "warning: the bucket has no records of {} of tiered or compacted topics; if you expect some, check the URL",
+                "warning: the bucket has no records of {} of tiered or compacted topics; if you \
+                 expect some, check the URL",
                 counted(not_uploaded, "partition")
             );
         }
@@ -297,7 +302,8 @@ impl Restore {
             .sum();
         if aborted > 0 {
             notice!(
-                "warning: aborted {} without a marker in the bucket, which the old cluster may have committed",
+                "warning: aborted {} without a marker in the bucket, which the old cluster may \
+                 have committed",
                 counted(aborted, "transaction")
             );
         }
@@ -320,11 +326,13 @@ impl Restore {
         // Say how the topics get their replicas back.
         if self.cluster && replicas == 1 {
             notice!(
-                "start the other voters with empty data directories; the topics had one replica, so then run `tailwater cluster rebalance --replication-factor 3`"
+                "start the other voters with empty data directories; the topics had one replica, \
+                 so then run `tailwater cluster rebalance --replication-factor 3`"
             );
         } else if self.cluster {
             notice!(
-                "start the other voters with empty data directories; the topics need {replicas} voters to get all their replicas back"
+                "start the other voters with empty data directories; the topics need {replicas} \
+                 voters to get all their replicas back"
             );
         } else if replicas != 1 {
             notice!(
@@ -406,7 +414,8 @@ mod tests {
         let restore = Line::try_parse_from(words.split(' ')).unwrap().restore;
         assert_eq!(
             restore.serve_command(Path::new("/data"), true),
-            "tailwater serve --data-dir /data --node-id 7 --remote-storage file:///b --wal-dir /wal --encryption-key SOURCE"
+            "tailwater serve --data-dir /data --node-id 7 --remote-storage file:///b --wal-dir \
+             /wal --encryption-key SOURCE"
         );
     }
 }

@@ -101,7 +101,8 @@ pub(crate) async fn copy_topic(
     };
     let open_transactions = match copied {
         Err(error) if !is_dry_run => bail!(
-            "{error:#}; topic {name} is incomplete, so run `tailwater topics delete {}` before you try again",
+            "{error:#}; topic {name} is incomplete, so run `tailwater topics delete {}` before \
+             you try again",
             shell_word(name)
         ),
         other => other?,
@@ -115,7 +116,8 @@ pub(crate) async fn copy_topic(
     }
     if copy.expired_records > 0 {
         notice!(
-            "warning: the retention.ms of topic {name} will delete {} at once; to avoid that, restore into an empty topic with a longer retention",
+            "warning: the retention.ms of topic {name} will delete {} at once; to avoid that, \
+             restore into an empty topic with a longer retention",
             counted(copy.expired_records, "restored record")
         );
     }
@@ -157,7 +159,12 @@ fn prepare_topic(
     // authorize a change before they look for its topic.
     match block_on(client.alter_configs(name, &changes, true)) {
         Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
-        result => result.with_context(|| format!("nothing was restored, because the cluster would reject setting the configuration of {name} after the copy"))?,
+        result => result.with_context(|| {
+            format!(
+                "nothing was restored, because the cluster would reject setting the configuration \
+                 of {name} after the copy"
+            )
+        })?,
     }
 
     let topic = NewTopic {
@@ -168,7 +175,10 @@ fn prepare_topic(
     };
     block_on(client.create_topic(&topic, is_dry_run)).with_context(|| {
         let partitions = counted(backup.partitions, "partition");
-        format!("cannot create {name} with its former configuration; to use another, first create it with {partitions}")
+        format!(
+            "cannot create {name} with its former configuration; to use another, first create it \
+             with {partitions}"
+        )
     })?;
     Ok(TargetTopic { configs, changes })
 }

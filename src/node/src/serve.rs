@@ -149,7 +149,11 @@ impl Node {
         let dirs_in_memory = dirs_in_memory(&self.config);
         let server = Server::start(self.config).map_err(to_message)?;
         for dir in dirs_in_memory {
-            tracing::warn!(dir = %dir.display(), "directory is on an in-memory file system, so a reboot loses records that were acknowledged with acks=all");
+            tracing::warn!(
+                dir = %dir.display(),
+                "directory is on an in-memory file system, so a reboot loses records that were \
+                 acknowledged with acks=all"
+            );
         }
 
         // From here on, a signal starts a graceful shutdown instead of ending the process.

@@ -137,7 +137,8 @@ fn print_text(findings: &Findings) {
         print_line!("no problems found");
     } else {
         print_line!(
-            "the objects are intact, but only the running cluster knows whether the newest are missing; name it with -b HOST:PORT"
+            "the objects are intact, but only the running cluster knows whether the newest are \
+             missing; name it with -b HOST:PORT"
         );
     }
 }
@@ -194,7 +195,8 @@ async fn check(
             .await?;
         if !absent.is_empty() && !is_deleted(topic.id).await {
             backup_problems.push(format!(
-                "diskless topic {} has no manifest for {}; unless just created, their records are lost",
+                "diskless topic {} has no manifest for {}; unless just created, their records are \
+                 lost",
                 topic.name,
                 describe_partitions(&absent)
             ));
@@ -221,7 +223,8 @@ async fn check(
             unverified_topics.push(name);
         } else if HighWatermarks::is_hidden(target, &name, topic.id)? {
             backup_problems.push(format!(
-                "diskless topic {name} cannot be compared with the cluster without Describe and DescribeConfigs permissions on it"
+                "diskless topic {name} cannot be compared with the cluster without Describe and \
+                 DescribeConfigs permissions on it"
             ));
         }
     }

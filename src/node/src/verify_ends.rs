@@ -34,7 +34,8 @@ impl HighWatermarks {
         let expected = BASE64_URL_SAFE_NO_PAD.encode(cluster_id);
         ensure!(
             found == expected,
-            "the bucket belongs to cluster {expected}, but the brokers belong to cluster {found}; check the URL and -b"
+            "the bucket belongs to cluster {expected}, but the brokers belong to cluster {found}; \
+             check the URL and -b"
         );
 
         let names = Vec::from_iter(cluster.topics.keys().map(|name| &**name));
@@ -80,7 +81,8 @@ impl HighWatermarks {
                 Ok(offsets) => offsets,
                 Err(error) => {
                     add(format!(
-                        "diskless topic {name} is unavailable, as after a takeover that found records missing; see the brokers' logs: {error}"
+                        "diskless topic {name} is unavailable, as after a takeover that found \
+                         records missing; see the brokers' logs: {error}"
                     ));
                     continue;
                 }
@@ -91,7 +93,9 @@ impl HighWatermarks {
                 let end = end.copied().unwrap_or(0);
                 if end < high_watermark {
                     add(format!(
-                        "the bucket lacks the acknowledged offsets {end} to {} of {name}-{index}; put the journal objects back, or copy the records with `tailwater consume` before any broker restarts",
+                        "the bucket lacks the acknowledged offsets {end} to {} of {name}-{index}; \
+                         put the journal objects back, or copy the records with `tailwater \
+                         consume` before any broker restarts",
                         high_watermark - 1
                     ));
                 }

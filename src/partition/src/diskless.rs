@@ -222,7 +222,10 @@ impl Partition {
     /// the metadata soon names that leader too. Otherwise the next takeover finds and reports the
     /// conflict.
     pub(crate) fn step_down(&self) {
-        tracing::info!(partition = %self.name(), "another leader has taken over the diskless partition");
+        tracing::info!(
+            partition = %self.name(),
+            "another leader has taken over the diskless partition"
+        );
         self.leave_journal();
         if let Some(mut replica) = self.replica() {
             replica.isr = None;

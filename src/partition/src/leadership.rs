@@ -111,7 +111,10 @@ impl Partition {
             return false;
         }
         if self.pending_bucket_check(&replica).is_some() {
-            tracing::debug!(partition = %self.name(), "elected; checking remote storage before leading");
+            tracing::debug!(
+                partition = %self.name(),
+                "elected; checking remote storage before leading"
+            );
             replica.context.unchecked_leaders.push(self.tp());
             return false;
         }

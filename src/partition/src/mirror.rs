@@ -130,7 +130,11 @@ impl Partition {
         if self.check_available().is_ok()
             && let Err(error) = self.take_over_if_promoted()
         {
-            tracing::error!(partition = %self.name(), %error, "failed to abort the transactions of a promoted topic's source");
+            tracing::error!(
+                partition = %self.name(),
+                %error,
+                "failed to abort the transactions of a promoted topic's source"
+            );
         }
     }
 

@@ -511,7 +511,8 @@ impl Partition {
         let [log_start, stable_end, high_watermark, log_end] = offsets;
         assert!(
             log_start.max(stable_end) <= high_watermark && high_watermark <= log_end,
-            "{}: log start, last stable offset, high watermark and log end are out of order: {offsets:?}",
+            "{}: log start, last stable offset, high watermark and log end are out of order: \
+             {offsets:?}",
             self.tp
         );
 

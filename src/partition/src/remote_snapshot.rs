@@ -70,7 +70,11 @@ impl RemoteSnapshot {
         }
         if is_discarded {
             count(Counter::RemoteTruncations);
-            tracing::error!(partition = %partition.name(), "replacing a snapshot whose last records an unclean election or a recovery has discarded");
+            tracing::error!(
+                partition = %partition.name(),
+                "replacing a snapshot whose last records an unclean election or a recovery has \
+                 discarded"
+            );
         }
 
         let latest = latest.map(|(manifest, _)| manifest);
@@ -115,7 +119,12 @@ impl RemoteSnapshot {
     pub async fn update(&mut self) -> Result<(), TieringError> {
         if let Some(until) = self.kept_until.filter(|until| now() < *until) {
             count(Counter::RemoteSnapshotErrors);
-            tracing::error!(partition = %self.partition.name(), replaced_in = ?(until - now()), "the log was lost and only its snapshot has the records; copy them from a read-only broker");
+            tracing::error!(
+                partition = %self.partition.name(),
+                replaced_in = ?(until - now()),
+                "the log was lost and only its snapshot has the records; copy them from a \
+                 read-only broker"
+            );
             return Ok(());
         }
 

@@ -166,7 +166,11 @@ impl RaftNode {
         let configured = self.0.config.election_timeout;
         let scale = (1..TIMEOUT_SCALE_MAX).find(|scale| configured * *scale >= round_trip * 2);
         if Clock::set_scale(scale.unwrap_or(TIMEOUT_SCALE_MAX)) {
-            tracing::info!(?round_trip, election_timeout = ?Clock::scaled(configured), "adapted the election timeout to the network");
+            tracing::info!(
+                ?round_trip,
+                election_timeout = ?Clock::scaled(configured),
+                "adapted the election timeout to the network"
+            );
         }
     }
 

@@ -113,7 +113,8 @@ pub enum RecordError {
     },
     /// The batch has a producer ID but a negative epoch or base sequence.
     #[error(
-        "producer id {producer_id} has a negative epoch ({producer_epoch}) or base sequence ({base_sequence})"
+        "producer id {producer_id} has a negative epoch ({producer_epoch}) or base sequence \
+         ({base_sequence})"
     )]
     ProducerFields {
         /// The header's producer id.
@@ -249,7 +250,8 @@ impl RecordProblem {
         match self.kind {
             ProblemKind::KeyMissing => {
                 format!(
-                    "Compacted topic cannot accept message without key in topic partition {partition}"
+                    "Compacted topic cannot accept message without key in topic partition \
+                     {partition}"
                 )
             }
             ProblemKind::TimestampOutOfRange {
@@ -257,13 +259,13 @@ impl RecordProblem {
                 earliest,
                 latest,
             } => format!(
-                "Timestamp {timestamp} of message with offset {} is out of range. \
-                 The timestamp should be within [{earliest}, {latest}]",
+                "Timestamp {timestamp} of message with offset {} is out of range. The timestamp \
+                 should be within [{earliest}, {latest}]",
                 self.batch_index
             ),
             ProblemKind::TimestampTypeNotAllowed => format!(
-                "Invalid timestamp type in message with offset {}. \
-                 Producer should not set timestamp type to LogAppendTime.",
+                "Invalid timestamp type in message with offset {}. Producer should not set \
+                 timestamp type to LogAppendTime.",
                 self.batch_index
             ),
         }
@@ -335,8 +337,8 @@ impl RecordProblems {
             })
             .collect();
         format!(
-            "One or more records have been rejected due to {} record errors in total, \
-             and only showing the first three errors at most: [{}]",
+            "One or more records have been rejected due to {} record errors in total, and only \
+             showing the first three errors at most: [{}]",
             self.count,
             first.join(", ")
         )

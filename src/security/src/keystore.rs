@@ -210,8 +210,9 @@ impl Keystore {
 
         if certificates.is_empty() {
             return Err(format!(
-                "there is no certificate in {} that is marked as trusted; use the CA's PEM file as the truststore, \
-                 or import it: `keytool -importcert -noprompt -alias ca -file ca.pem -keystore truststore.p12`",
+                "there is no certificate in {} that is marked as trusted; use the CA's PEM file \
+                 as the truststore, or import it: `keytool -importcert -noprompt -alias ca -file \
+                 ca.pem -keystore truststore.p12`",
                 self.name()
             ));
         }
@@ -227,25 +228,29 @@ impl Keystore {
             "key.pem"
         };
         let keytool = format!(
-            "`keytool -importkeystore -srckeystore {file} -destkeystore converted.p12 -deststoretype PKCS12`"
+            "`keytool -importkeystore -srckeystore {file} -destkeystore converted.p12 \
+             -deststoretype PKCS12`"
         );
 
         match error {
             StoreError::MalformedPem => format!(
-                "{name} is malformed PEM: a block needs a BEGIN marker, Base64 data and a matching END marker"
+                "{name} is malformed PEM: a block needs a BEGIN marker, Base64 data and a \
+                 matching END marker"
             ),
             StoreError::MalformedPkcs12 => format!(
-                "{name} is neither PEM nor DER-encoded PKCS#12; convert a BER-encoded keystore with {keytool}, \
-                 a DER certificate with `openssl x509 -inform DER -in {file} -out converted.pem`"
+                "{name} is neither PEM nor DER-encoded PKCS#12; convert a BER-encoded keystore \
+                 with {keytool}, a DER certificate with `openssl x509 -inform DER -in {file} -out \
+                 converted.pem`"
             ),
             StoreError::MalformedJks => format!("the JKS keystore {name} is truncated or corrupt"),
             StoreError::MalformedKey => format!("the encrypted private key in {name} is corrupt"),
             StoreError::StorePasswordMissing => format!(
-                "the certificates in {name} are encrypted: set ssl.keystore.password or ssl.truststore.password"
+                "the certificates in {name} are encrypted: set ssl.keystore.password or \
+                 ssl.truststore.password"
             ),
             StoreError::StorePasswordWrong => format!(
-                "the integrity check of {name} failed: ssl.keystore.password or ssl.truststore.password is \
-                 wrong, or the file is corrupt"
+                "the integrity check of {name} failed: ssl.keystore.password or \
+                 ssl.truststore.password is wrong, or the file is corrupt"
             ),
             StoreError::KeyPasswordMissing => {
                 format!("the private key in {name} is encrypted: set ssl.key.password")
@@ -254,16 +259,18 @@ impl Keystore {
                 format!("cannot decrypt the private key in {name}: ssl.key.password is wrong")
             }
             StoreError::UnsupportedPkcs12 => format!(
-                "{name} uses an unsupported cipher or MAC, or more than 1,000,000 iterations; convert it to PEM \
-                 with `openssl pkcs12 -legacy -in {file} -out converted.pem`"
+                "{name} uses an unsupported cipher or MAC, or more than 1,000,000 iterations; \
+                 convert it to PEM with `openssl pkcs12 -legacy -in {file} -out converted.pem`"
             ),
             StoreError::UnsupportedJceks => format!(
-                "{name} is a JCEKS keystore with keys, whose encryption is not supported; convert it with {keytool}"
+                "{name} is a JCEKS keystore with keys, whose encryption is not supported; convert \
+                 it with {keytool}"
             ),
             StoreError::UnsupportedKeyEncryption => format!(
-                "the private key in {name} uses an unsupported encryption scheme (such as MD5, DES or RC4, or \
-                 with more than 1,000,000 iterations); convert it with `openssl pkcs8 -topk8 -v2 aes-256-cbc \
-                 -provider default -provider legacy -in {file} -out converted-key.pem`"
+                "the private key in {name} uses an unsupported encryption scheme (such as MD5, \
+                 DES or RC4, or with more than 1,000,000 iterations); convert it with `openssl \
+                 pkcs8 -topk8 -v2 aes-256-cbc -provider default -provider legacy -in {file} -out \
+                 converted-key.pem`"
             ),
         }
     }

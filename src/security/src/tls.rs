@@ -151,7 +151,11 @@ impl ServerTls {
         let builder = match (self.client_auth, &self.trust) {
             (ClientAuth::None, _) => builder.with_no_client_auth(),
             (_, None) => {
-                return Err("ssl.client.auth needs a truststore: set ssl.truststore.location or tls-client-ca".to_owned());
+                return Err(
+                    "ssl.client.auth needs a truststore: set ssl.truststore.location or \
+                     tls-client-ca"
+                        .to_owned(),
+                );
             }
             (client_auth, Some(store)) => {
                 builder.with_client_cert_verifier(Arc::new(ClientVerifier {

@@ -49,7 +49,8 @@ fn check_connectable((host, port): (&str, u16)) -> Result<(String, u16), String>
         _ => return Ok((host.to_owned(), port)),
     };
     Err(format!(
-        "no client can connect to {host}, {reason}: use a host name or address that clients can reach"
+        "no client can connect to {host}, {reason}: use a host name or address that clients can \
+         reach"
     ))
 }
 
@@ -109,7 +110,8 @@ fn checked_host(host: &str, usual_port: u16) -> Result<&str, String> {
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if let Some(letter) = host.chars().find(|letter| !is_letter(*letter)) {
         return Err(format!(
-            "`{host}` contains `{letter}`, but a host name may contain only letters, digits, `-`, `_` and `.`"
+            "`{host}` contains `{letter}`, but a host name may contain only letters, digits, `-`, \
+             `_` and `.`"
         ));
     }
     let labels = || host.strip_suffix('.').unwrap_or(host).split('.');

@@ -56,20 +56,26 @@ impl CommandLine {
     /// Adds `--config`, `--set` and one flag per configuration key.
     pub fn augment(command: Command, service_keys: &'static [Key]) -> Command {
         let command = command
-        .arg(
-            Arg::new("config")
-                .long("config")
-                .value_name("FILE")
-                .value_parser(value_parser!(PathBuf))
-                .help("Configuration file: TOML, or a Kafka properties file if the name ends in .properties. Environment variables and flags override it"),
-        )
-        .arg(
-            Arg::new("set")
-                .long("set")
-                .value_name("KEY=VALUE")
-                .action(ArgAction::Append)
-                .help("Set any configuration key, including Kafka broker keys (e.g. num.partitions=3)"),
-        );
+            .arg(
+                Arg::new("config")
+                    .long("config")
+                    .value_name("FILE")
+                    .value_parser(value_parser!(PathBuf))
+                    .help(
+                        "Configuration file: TOML, or a Kafka properties file if the name ends in \
+                         .properties. Environment variables and flags override it",
+                    ),
+            )
+            .arg(
+                Arg::new("set")
+                    .long("set")
+                    .value_name("KEY=VALUE")
+                    .action(ArgAction::Append)
+                    .help(
+                        "Set any configuration key, including Kafka broker keys (e.g. \
+                         num.partitions=3)",
+                    ),
+            );
 
         let enable_polling = Arg::new("enable-polling")
             .long("enable-polling")

@@ -35,19 +35,22 @@ const LEADING_KEYS: &[Key] = &[
         name: "listen",
         shape: "LISTENERS",
         default: Some("127.0.0.1:9092"),
-        doc: "Comma-separated addresses to listen on for clients: HOST:PORT, or PROTOCOL://HOST:PORT where PROTOCOL is PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL.",
+        doc: "Comma-separated addresses to listen on for clients: HOST:PORT, or \
+              PROTOCOL://HOST:PORT where PROTOCOL is PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL.",
     },
     Key {
         name: "advertise",
         shape: "LISTENERS",
         default: None,
-        doc: "Address advertised to clients: HOST:PORT, or PROTOCOL://HOST:PORT for each of several listeners. Default: the listen address.",
+        doc: "Address advertised to clients: HOST:PORT, or PROTOCOL://HOST:PORT for each of \
+              several listeners. Default: the listen address.",
     },
     Key {
         name: "tls-cert",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the broker's certificate chain. It is reloaded when it changes, and new connections use the new certificate.",
+        doc: "PEM file with the broker's certificate chain. It is reloaded when it changes, and \
+              new connections use the new certificate.",
     },
     Key {
         name: "tls-key",
@@ -59,19 +62,24 @@ const LEADING_KEYS: &[Key] = &[
         name: "tls-client-ca",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the CA certificates for mutual TLS. Clients must present a certificate, which determines their principal. Default: no client certificates.",
+        doc: "PEM file with the CA certificates for mutual TLS. Clients must present a \
+              certificate, which determines their principal. Default: no client certificates.",
     },
     Key {
         name: "admin",
         shape: "HOST:PORT",
         default: None,
-        doc: "Address of the admin HTTP API, which serves /metrics, /healthz (or /health), /readyz (or /ready), /v1/latency and /v1/slow. Remote clients must authenticate with a bearer token or a client certificate. The health and readiness checks need no authentication. Default: disabled.",
+        doc: "Address of the admin HTTP API, which serves /metrics, /healthz (or /health), \
+              /readyz (or /ready), /v1/latency and /v1/slow. Remote clients must authenticate \
+              with a bearer token or a client certificate. The health and readiness checks need \
+              no authentication. Default: disabled.",
     },
     Key {
         name: "admin-token",
         shape: "FILE",
         default: None,
-        doc: "File whose first line is the admin API token. Remote clients send it as a bearer token or as the HTTP Basic password.",
+        doc: "File whose first line is the admin API token. Remote clients send it as a bearer \
+              token or as the HTTP Basic password.",
     },
     Key {
         name: "admin-tls",
@@ -83,151 +91,195 @@ const LEADING_KEYS: &[Key] = &[
         name: "admin-client-ca",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the CA certificates for admin API clients, which must then present a certificate. Requires admin-tls.",
+        doc: "PEM file with the CA certificates for admin API clients, which must then present a \
+              certificate. Requires admin-tls.",
     },
     Key {
         name: "metrics-max-topics",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of topics with their own series in /metrics. The remaining topics are summed in one series, whose topic label is (other).",
+        doc: "Maximum number of topics with their own series in /metrics. The remaining topics \
+              are summed in one series, whose topic label is (other).",
     },
     Key {
         name: "metrics-max-partitions",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of partitions with their own series in /metrics. The largest partitions are chosen.",
+        doc: "Maximum number of partitions with their own series in /metrics. The largest \
+              partitions are chosen.",
     },
     Key {
         name: "metrics-max-groups",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. The remaining pairs are summed in one series, whose group label is (other).",
+        doc: "Maximum number of pairs of consumer group and topic with their own lag series in \
+              /metrics. The remaining pairs are summed in one series, whose group label is \
+              (other).",
     },
     Key {
         name: "first-user",
         shape: "NAME=FILE",
         default: None,
-        doc: "Initial SASL user, whose password is the first line of FILE. The user is created once; change it later with `tailwater users`. Grant it access with ACLs or super.users=User:NAME.",
+        doc: "Initial SASL user, whose password is the first line of FILE. The user is created \
+              once; change it later with `tailwater users`. Grant it access with ACLs or \
+              super.users=User:NAME.",
     },
     Key {
         name: "read-only",
         shape: "URL",
         default: None,
-        doc: "Serve the tiered and compacted topics in another cluster's bucket, without writing to it. The data directory must be this broker's own; it holds no records except the offsets of local consumer groups.",
+        doc: "Serve the tiered and compacted topics in another cluster's bucket, without writing \
+              to it. The data directory must be this broker's own; it holds no records except the \
+              offsets of local consumer groups.",
     },
     Key {
         name: "read-only-cluster-id",
         shape: "ID",
         default: None,
-        doc: "With read-only, the cluster to serve if the bucket holds several. Default: the bucket's only cluster.",
+        doc: "With read-only, the cluster to serve if the bucket holds several. Default: the \
+              bucket's only cluster.",
     },
     Key {
         name: "encryption-key",
         shape: "SOURCE",
         default: None,
-        doc: "Master key of encryption at rest: file:PATH, env:VARIABLE, or command:COMMAND for a shell command that prints it. Create one with `tailwater keys generate`. Encryption can be enabled only at a data directory's first startup. Default: no encryption.",
+        doc: "Master key of encryption at rest: file:PATH, env:VARIABLE, or command:COMMAND for a \
+              shell command that prints it. Create one with `tailwater keys generate`. Encryption \
+              can be enabled only at a data directory's first startup. Default: no encryption.",
     },
     Key {
         name: "encryption-previous-key",
         shape: "SOURCE",
         default: None,
-        doc: "The old master key, which is still accepted during a rotation. A broker rewraps its data directory's keys with encryption-key at startup.",
+        doc: "The old master key, which is still accepted during a rotation. A broker rewraps its \
+              data directory's keys with encryption-key at startup.",
     },
     Key {
         name: "secure-dir",
         shape: "DIR",
         default: None,
-        doc: "Directory for the private keys and passwords that --secure generates. They are not encrypted, so with encryption-key it must be outside the data directory. Default: `secure` in the data directory.",
+        doc: "Directory for the private keys and passwords that --secure generates. They are not \
+              encrypted, so with encryption-key it must be outside the data directory. Default: \
+              `secure` in the data directory.",
     },
     Key {
         name: "audit-log",
         shape: "FILE|topic:NAME",
         default: None,
-        doc: "File or topic for the audit log: JSON lines in the Open Cybersecurity Schema Framework (OCSF) with the principal, operation, resource, client address and result. A file is rotated at 64 MiB, and nine old files are kept. Default: disabled.",
+        doc: "File or topic for the audit log: JSON lines in the Open Cybersecurity Schema \
+              Framework (OCSF) with the principal, operation, resource, client address and \
+              result. A file is rotated at 64 MiB, and nine old files are kept. Default: disabled.",
     },
     Key {
         name: "services",
         shape: "NAME,...",
         default: None,
-        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics`, `edge` and the gateways `mqtt`, `amqp`, `redis`, `grpc` and `graphql`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
+        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the \
+              full edition, `analytics`, `edge` and the gateways `mqtt`, `amqp`, `redis`, `grpc` \
+              and `graphql`, or `none`. Default: none for a broker; all for the playground and \
+              for `tailwater services`.",
     },
     Key {
         name: "services-user",
         shape: "NAME=FILE",
         default: None,
-        doc: "SASL user to create for the registry, analytics and mqtt services, with the first line of FILE as its password. Put these credentials in the services' client-config files. The user is created once, and every startup grants it the ACLs that the enabled services need.",
+        doc: "SASL user to create for the registry, analytics and mqtt services, with the first \
+              line of FILE as its password. Put these credentials in the services' client-config \
+              files. The user is created once, and every startup grants it the ACLs that the \
+              enabled services need.",
     },
     Key {
         name: "services-listener",
         shape: "NAME",
         default: None,
-        doc: "Listener through which the services connect to the broker. Default: the first SASL listener, or the first listener if none requires authentication.",
+        doc: "Listener through which the services connect to the broker. Default: the first SASL \
+              listener, or the first listener if none requires authentication.",
     },
     Key {
         name: "services-memory",
         shape: "SIZE",
         default: Some("4GiB"),
-        doc: "Memory limit of all services and their worker processes together. Near the limit, each user can run only one request at a time. Above the limit, the largest query of the user who uses the most memory fails.",
+        doc: "Memory limit of all services and their worker processes together. Near the limit, \
+              each user can run only one request at a time. Above the limit, the largest query of \
+              the user who uses the most memory fails.",
     },
     Key {
         name: "services-ca",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the CA certificates with which the services verify brokers and the schema registry. Default: cluster-ca, the listener's truststore, the system's CAs or a standalone broker's own certificate.",
+        doc: "PEM file with the CA certificates with which the services verify brokers and the \
+              schema registry. Default: cluster-ca, the listener's truststore, the system's CAs \
+              or a standalone broker's own certificate.",
     },
     Key {
         name: "services-tls-cert",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the certificate chain for serving the schema registry, the HTTP API, the analytics service and the gateways over TLS. Required on an address other than loopback.",
+        doc: "PEM file with the certificate chain for serving the schema registry, the HTTP API, \
+              the analytics service and the gateways over TLS. Required on an address other than \
+              loopback.",
     },
     Key {
         name: "services-tls-key",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the private key for services-tls-cert. Default: the services-tls-cert file.",
+        doc: "PEM file with the private key for services-tls-cert. Default: the services-tls-cert \
+              file.",
     },
     Key {
         name: "services-allow-insecure",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Allow the schema registry, the HTTP API, the analytics service and the gateways on an address other than loopback without TLS or without authentication, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
+        doc: "Allow the schema registry, the HTTP API, the analytics service and the gateways on \
+              an address other than loopback without TLS or without authentication, for example \
+              behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka \
+              listener without TLS that is not on loopback.",
     },
     Key {
         name: "services-hosts",
         shape: "NAME,...",
         default: None,
-        doc: "Further host names under which the schema registry, the HTTP API, the analytics service and the gateways may be reached without TLS. IP addresses and localhost are always accepted.",
+        doc: "Further host names under which the schema registry, the HTTP API, the analytics \
+              service and the gateways may be reached without TLS. IP addresses and localhost are \
+              always accepted.",
     },
     Key {
         name: "services-trusted-proxies",
         shape: "CIDR,...",
         default: None,
-        doc: "Addresses of the proxies in front of the services, including the console. Each proxy must pass on its clients' addresses with X-Forwarded-For or the PROXY protocol. Limits on failed sign-ins and the audit log then use the client's address.",
+        doc: "Addresses of the proxies in front of the services, including the console. Each \
+              proxy must pass on its clients' addresses with X-Forwarded-For or the PROXY \
+              protocol. Limits on failed sign-ins and the audit log then use the client's address.",
     },
     Key {
         name: "services-routes",
         shape: "FILTER=TOPIC,...",
         default: Some("#=messages"),
-        doc: "Routes from MQTT topics and Redis channels to Kafka topics, such as sensors/#=sensors,#=messages. The first filter that matches a name applies, and the name becomes the record's key. The wildcards are + and #, also for Redis.",
+        doc: "Routes from MQTT topics and Redis channels to Kafka topics, such as \
+              sensors/#=sensors,#=messages. The first filter that matches a name applies, and the \
+              name becomes the record's key. The wildcards are + and #, also for Redis.",
     },
     Key {
         name: "services-registry-url",
         shape: "URL",
         default: None,
-        doc: "Schema registry with which the other services encode and decode records. They send it their users' credentials. Default: the registry service, if it is enabled.",
+        doc: "Schema registry with which the other services encode and decode records. They send \
+              it their users' credentials. Default: the registry service, if it is enabled.",
     },
     Key {
         name: "services-analytics-url",
         shape: "URL",
         default: None,
-        doc: "Analytics service to which the console sends queries, searches and its users' credentials. Default: the analytics service, if it is enabled.",
+        doc: "Analytics service to which the console sends queries, searches and its users' \
+              credentials. Default: the analytics service, if it is enabled.",
     },
     Key {
         name: "services-audit-log",
         shape: "FILE",
         default: None,
-        doc: "File for the audit log of the schema registry, the HTTP API, the analytics service and the gateways. Default: the audit-log file with the suffix .services, if there is one.",
+        doc: "File for the audit log of the schema registry, the HTTP API, the analytics service \
+              and the gateways. Default: the audit-log file with the suffix .services, if there \
+              is one.",
     },
 ];
 

@@ -95,7 +95,8 @@ pub enum SettingsError {
     #[error("cannot read the configuration file {path}: {error}")]
     Unreadable { path: String, error: std::io::Error },
     #[error(
-        "the configuration file {path} is not valid TOML: {error} (the name of a Kafka properties file must end in .properties)"
+        "the configuration file {path} is not valid TOML: {error} (the name of a Kafka properties \
+         file must end in .properties)"
     )]
     NotToml { path: String, error: String },
     #[error("the configuration file {path} is not a valid Java properties file: {error}")]
@@ -103,8 +104,8 @@ pub enum SettingsError {
     #[error("`{name}` in {origin} is not supported since Kafka 4: remove it")]
     RemovedKey { name: String, origin: Source },
     #[error(
-        "line {line} of {path} sets no known key, and is not shown because it may be part of a secret: if it \
-         continues the line above, end that line with a backslash"
+        "line {line} of {path} sets no known key, and is not shown because it may be part of a \
+         secret: if it continues the line above, end that line with a backslash"
     )]
     UnknownLine { path: String, line: usize },
     #[error("unknown key `{name}` in {origin}{}", did_you_mean(.nearest))]

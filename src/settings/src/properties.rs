@@ -45,7 +45,8 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
                 // `# C:\users`.
                 if !is_comment(&text, line) {
                     return Err(format!(
-                        "line {line}: `\\u` must be followed by the four hexadecimal digits of a character"
+                        "line {line}: `\\u` must be followed by the four hexadecimal digits of a \
+                         character"
                     ));
                 }
             }

@@ -57,8 +57,8 @@ impl Providers {
                     return Err(InvalidProvider {
                         key: (*key).to_owned(),
                         reason: format!(
-                            "Java plug-ins cannot run here: use FileConfigProvider, DirectoryConfigProvider or \
-                             EnvVarConfigProvider of {PACKAGE}"
+                            "Java plug-ins cannot run here: use FileConfigProvider, \
+                             DirectoryConfigProvider or EnvVarConfigProvider of {PACKAGE}"
                         ),
                     });
                 }
@@ -100,7 +100,8 @@ impl Providers {
         }) = first_placeholder(rest)
         {
             let provider = self.0.get(name).ok_or(
-                "it contains a ${PROVIDER:...} placeholder whose provider is not listed in config.providers",
+                "it contains a ${PROVIDER:...} placeholder whose provider is not listed in \
+                 config.providers",
             )?;
             resolved.push_str(before);
             resolved.push_str(&provider.read(reference)?);

@@ -110,8 +110,8 @@ impl Settings {
             if is_secret && !is_public && is_literal && matches!(source, Source::Flag(_)) {
                 self.warn(
                     &name,
-                    "a secret on the command line is visible to all local users; set it in the configuration \
-                     file, in the environment or through a config provider",
+                    "a secret on the command line is visible to all local users; set it in the \
+                     configuration file, in the environment or through a config provider",
                 );
             }
 
@@ -122,7 +122,8 @@ impl Settings {
             // Messages and logs may show this key's value, so the value must not contain a secret.
             let is_shown = !is_secret && (base_name.is_some() || self.known.is_own(&name));
             if is_shown && embeds_secret(&value) {
-                let reason = "it contains a secret: check for a stray backslash, or for PEM in place of a file name";
+                let reason = "it contains a secret: check for a stray backslash, or for PEM in \
+                              place of a file name";
                 return Err(self.bad(&name, &value, &source, reason.to_owned()));
             }
             self.put(&name, value, source);

@@ -42,7 +42,12 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
             let now_ms = wall_clock_ms();
             if let Some(newest_ms) = log.future_timestamp_blocking_retention(now_ms) {
                 let partition = log.topic_partition();
-                tracing::warn!(%partition, newest_ms, "a record timestamp in the future prevents retention.ms from deleting a segment");
+                tracing::warn!(
+                    %partition,
+                    newest_ms,
+                    "a record timestamp in the future prevents retention.ms from deleting a \
+                     segment"
+                );
             }
 
             let new_log_start = log.retained_from(now_ms);

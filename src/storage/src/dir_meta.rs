@@ -258,8 +258,9 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
         return Err(StorageError::Foreign {
             path: data_dir.into(),
             what: format!(
-                "this is the data directory of a Kafka broker (found {KAFKA_META_NAME}), which Tailwater \
-                 cannot read; use an empty directory and copy the topics with a tool such as MirrorMaker"
+                "this is the data directory of a Kafka broker (found {KAFKA_META_NAME}), which \
+                 Tailwater cannot read; use an empty directory and copy the topics with a tool \
+                 such as MirrorMaker"
             ),
         });
     }
@@ -281,7 +282,8 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
             return Err(StorageError::Foreign {
                 path: data_dir.into(),
                 what: format!(
-                    "not a Tailwater data directory: it has no root file and is not empty (found {}); use an empty directory",
+                    "not a Tailwater data directory: it has no root file and is not empty (found \
+                     {}); use an empty directory",
                     entry.name
                 ),
             });

@@ -105,7 +105,8 @@ pub enum StorageError {
     /// A batch or leader epoch starts below the log end offset, or its epoch is older than the
     /// log's last epoch.
     #[error(
-        "cannot append at offset {offset} with leader epoch {epoch}: the log ends at offset {end} in epoch {last_epoch}"
+        "cannot append at offset {offset} with leader epoch {epoch}: the log ends at offset {end} \
+         in epoch {last_epoch}"
     )]
     OutOfOrderAppend {
         /// Start offset of the batch or epoch.

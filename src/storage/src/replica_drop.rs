@@ -77,7 +77,10 @@ impl ReplicaDrops {
             let Some(end_ms) = quarantine_end_ms(path) else {
                 return true;
             };
-            tracing::warn!(path = %path.display(), "keeping the files of a discarded replica for a day, unless the disk gets full");
+            tracing::warn!(
+                path = %path.display(),
+                "keeping the files of a discarded replica for a day, unless the disk gets full"
+            );
             self.quarantined.borrow_mut().insert((end_ms, path.clone()));
             false
         });
@@ -211,7 +214,11 @@ pub(crate) async fn move_away(
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => {
                 // Even a rename can fail on a full disk.
-                tracing::warn!(%error, partition = %tp, "cannot move the directory of a dropped log; deleting it in place");
+                tracing::warn!(
+                    %error,
+                    partition = %tp,
+                    "cannot move the directory of a dropped log; deleting it in place"
+                );
                 remove_directories(vec![from.clone()]).await;
             }
         }

@@ -80,7 +80,11 @@ pub(crate) async fn run_flush_task(shared: Rc<StorageShard>) {
             Ok(()) | Err(StorageError::ShuttingDown) => return,
             Err(error) if error.is_no_space() => {
                 if !shared.is_full() {
-                    tracing::warn!(%error, "not enough disk space to flush WAL data to segments; rejecting produce requests");
+                    tracing::warn!(
+                        %error,
+                        "not enough disk space to flush WAL data to segments; rejecting produce \
+                         requests"
+                    );
                 }
                 shared.set_full(true);
                 if !crate::background::pause(&shared, NO_SPACE_PAUSE).await {

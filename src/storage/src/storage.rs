@@ -552,7 +552,10 @@ impl Storage {
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
         let checkpoint = crate::checkpoint::checkpointer::checkpoint(shared, None, false);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
-            tracing::warn!(%error, "shutdown checkpoint failed; the next startup will replay more of the WAL");
+            tracing::warn!(
+                %error,
+                "shutdown checkpoint failed; the next startup will replay more of the WAL"
+            );
         }
 
         let _ = timeout(SHUTDOWN_STEP, shared.wal.shutdown()).await;
@@ -573,7 +576,10 @@ impl Storage {
             let _writer = self.shared.writer().await;
             log.close_active();
             if let Err(error) = crate::segment::writer::flush_segments(&self.shared, &log).await {
-                tracing::warn!(%error, "segment flush at shutdown failed; the data remains in the WAL");
+                tracing::warn!(
+                    %error,
+                    "segment flush at shutdown failed; the data remains in the WAL"
+                );
                 break;
             }
         }

@@ -121,7 +121,12 @@ impl Client {
             }
             self.status.slow_at.set(Some(now()));
             if self.count_condition(Counter::RemoteSlowRequests) {
-                tracing::warn!(url = %self.config.url, object = name, waited = ?SLOW_REQUEST, "remote storage is slow");
+                tracing::warn!(
+                    url = %self.config.url,
+                    object = name,
+                    waited = ?SLOW_REQUEST,
+                    "remote storage is slow"
+                );
             }
             response.await
         };

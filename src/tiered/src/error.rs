@@ -74,7 +74,9 @@ pub enum RemoteError {
     },
     /// An object was written by a development build before 0.1.0.
     #[error(
-        "object {object} was written by a development build from before Tailwater 0.1.0 (format version 1), which this version cannot read; use an empty bucket or prefix, and to keep the topics, serve them with that build and copy them with `tailwater links`"
+        "object {object} was written by a development build from before Tailwater 0.1.0 (format \
+         version 1), which this version cannot read; use an empty bucket or prefix, and to keep \
+         the topics, serve them with that build and copy them with `tailwater links`"
     )]
     PrereleaseFormat {
         /// The object's name.

@@ -20,7 +20,8 @@ pub enum TransactionError {
     InvalidRequest,
     /// The transactional ID is unknown or assigned to another producer ID.
     #[error(
-        "The producer attempted to use a producer id which is not currently assigned to its transactional id."
+        "The producer attempted to use a producer id which is not currently assigned to its \
+         transactional id."
     )]
     InvalidProducerIdMapping,
     /// A newer producer has registered with the same transactional ID.
@@ -30,7 +31,8 @@ pub enum TransactionError {
     ProducerFenced,
     /// The markers of the previous transaction are still being written.
     #[error(
-        "The producer attempted to update a transaction while another concurrent operation on the same transaction was ongoing."
+        "The producer attempted to update a transaction while another concurrent operation on the \
+         same transaction was ongoing."
     )]
     ConcurrentTransactions,
     /// The operation is not allowed in the transaction's current state.
@@ -38,7 +40,8 @@ pub enum TransactionError {
     InvalidTxnState,
     /// The timeout is not positive, or exceeds `transaction.max.timeout.ms`.
     #[error(
-        "The transaction timeout is larger than the maximum value allowed by the broker (as configured by transaction.max.timeout.ms)."
+        "The transaction timeout is larger than the maximum value allowed by the broker (as \
+         configured by transaction.max.timeout.ms)."
     )]
     InvalidTransactionTimeout,
     /// The transactional ID was never used, or has expired.
@@ -46,7 +49,8 @@ pub enum TransactionError {
     TransactionalIdNotFound,
     /// The partition is not part of the transaction, so the transaction must be aborted.
     #[error(
-        "The server encountered an error with the transaction. The client can abort the transaction to continue using this transactional ID."
+        "The server encountered an error with the transaction. The client can abort the \
+         transaction to continue using this transactional ID."
     )]
     TransactionAbortable,
     /// A memory or size limit of the coordinator has been reached.

@@ -26,7 +26,8 @@ pub enum WireError {
     },
     /// Handling the request would take more memory than one request may use.
     #[error(
-        "the {api:?} request needs more than {limit} bytes of working memory; split it into smaller requests"
+        "the {api:?} request needs more than {limit} bytes of working memory; split it into \
+         smaller requests"
     )]
     RequestTooLarge {
         /// The request's API.

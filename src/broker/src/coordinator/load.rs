@@ -290,7 +290,12 @@ pub(crate) async fn replay_batches<M: CoordinatorKind>(
             };
             if let Err(error) = machine.replay(&record, transaction) {
                 let partition = partition.name();
-                tracing::warn!(partition, %error, coordinator = M::NAME, "skipping undecodable coordinator record");
+                tracing::warn!(
+                    partition,
+                    %error,
+                    coordinator = M::NAME,
+                    "skipping undecodable coordinator record"
+                );
             }
             records += 1;
             if began.elapsed() >= SLICE {

@@ -83,7 +83,8 @@ impl CoordinatorMemory {
         tracing::warn!(
             bytes,
             bytes_max,
-            "coordinator memory limit reached; rejecting new groups, members, offsets and transactional IDs"
+            "coordinator memory limit reached; rejecting new groups, members, offsets and \
+             transactional IDs"
         );
     }
 }

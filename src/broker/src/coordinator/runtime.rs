@@ -493,7 +493,12 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Discards a state machine that is ahead of its log after a failed append.
     fn discard_state(&self, error: &PartitionError, replies: Vec<(ReplyTo, M::Reply)>) {
         let partition = self.partition.name();
-        tracing::warn!(partition, %error, coordinator = M::NAME, "failed to append coordinator records; reloading state");
+        tracing::warn!(
+            partition,
+            %error,
+            coordinator = M::NAME,
+            "failed to append coordinator records; reloading state"
+        );
         *self.state.borrow_mut() = Phase::Loading { failed: false };
         self.reservation.set(0);
 

@@ -31,7 +31,11 @@ async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
     let written = write(&runtime).await;
     if let Err(error) = &written {
         let partition = runtime.partition().name();
-        tracing::warn!(partition, %error, "failed to write coordinator snapshot; the next load will replay more of the log");
+        tracing::warn!(
+            partition,
+            %error,
+            "failed to write coordinator snapshot; the next load will replay more of the log"
+        );
     }
     runtime.end_snapshot(covered, written.ok().flatten());
 }

@@ -209,7 +209,8 @@ impl Broker {
                 Some((TopicState::Frozen, Some(ends))) if ends == copy.ends => {}
                 Some((TopicState::Frozen, Some(_))) => {
                     return Err(rejected(format!(
-                        "Topic {name} does not end where its copy was promoted. Export the records that were not mirrored, and delete the topic to mirror it again."
+                        "Topic {name} does not end where its copy was promoted. Export the \
+                         records that were not mirrored, and delete the topic to mirror it again."
                     )));
                 }
                 _ => {

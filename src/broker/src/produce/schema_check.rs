@@ -218,7 +218,7 @@ pub(super) async fn check_registered(
         let subject = subject(field);
         format!(
             "Record {record_index} has schema ID {id}, which is not registered for subject \
-         {subject}."
+             {subject}."
         )
     };
     let record_errors = missing

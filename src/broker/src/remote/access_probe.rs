@@ -90,7 +90,10 @@ async fn run(broker: Rc<BrokerShard>) {
 
         let previous = probe.result.replace(result);
         if result != previous && result == Some(BucketAccess::Failing) {
-            tracing::warn!(url = %bucket.config().url, "cannot reach the bucket; diskless partitions move if another broker can");
+            tracing::warn!(
+                url = %bucket.config().url,
+                "cannot reach the bucket; diskless partitions move if another broker can"
+            );
         }
         sleep(PROBE_PAUSE).await;
     }

@@ -137,7 +137,8 @@ pub(super) async fn acquire(
                 replacements = replacements.saturating_add(1);
                 if replacements == UNCHANGED_POLLS {
                     tracing::warn!(
-                        "another process with this node ID uses the bucket; uploads and deletions wait until it is stopped"
+                        "another process with this node ID uses the bucket; uploads and deletions \
+                         wait until it is stopped"
                     );
                 }
             }
@@ -296,7 +297,8 @@ impl Claimant {
         count(Counter::RemoteMetadataBackupConflicts);
         tracing::error!(
             help = "tailwater cluster bucket --help",
-            "another copy of this cluster is running and uses the bucket; uploads and deletions are stopped"
+            "another copy of this cluster is running and uses the bucket; uploads and deletions \
+             are stopped"
         );
 
         broker

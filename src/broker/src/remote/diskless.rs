@@ -264,7 +264,12 @@ impl Takeovers {
         count(Counter::DisklessTakeoverErrors);
         if now() >= self.next_warning.get() {
             self.next_warning.set(now() + LOG_INTERVAL);
-            tracing::warn!(partition = %partition.name(), %error, help = "docs/diskless.md", "diskless takeover failed; the partition is unavailable until a retry succeeds");
+            tracing::warn!(
+                partition = %partition.name(),
+                %error,
+                help = "docs/diskless.md",
+                "diskless takeover failed; the partition is unavailable until a retry succeeds"
+            );
         }
 
         match error {

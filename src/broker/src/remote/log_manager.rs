@@ -363,7 +363,12 @@ impl RemoteLogManager {
             TieringError::ManifestLost { .. } => {
                 count(Counter::RemoteManifestMismatches);
                 if is_due(&self.last_error) {
-                    tracing::error!(%partition, %error, "manifest is missing or outdated; the partition's uploads and deletions are stopped");
+                    tracing::error!(
+                        %partition,
+                        %error,
+                        "manifest is missing or outdated; the partition's uploads and deletions \
+                         are stopped"
+                    );
                 }
             }
             TieringError::Partition(_)
@@ -375,7 +380,11 @@ impl RemoteLogManager {
             | TieringError::TimedOut => {
                 count(Counter::RemoteTieringErrors);
                 if is_due(&self.last_warning) {
-                    tracing::warn!(%partition, %error, "tiering failed; keeping local segments and retrying");
+                    tracing::warn!(
+                        %partition,
+                        %error,
+                        "tiering failed; keeping local segments and retrying"
+                    );
                 }
             }
         }

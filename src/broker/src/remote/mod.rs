@@ -212,7 +212,12 @@ impl BrokerShard {
             .await
         {
             count(Counter::RemoteManifestMismatches);
-            tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
+            tracing::error!(
+                partition = %partition.name(),
+                %error,
+                "another copy of this cluster has written to the bucket; see `tailwater cluster \
+                 bucket --help`"
+            );
         }
     }
 
@@ -244,7 +249,12 @@ impl BrokerShard {
     /// shards.
     async fn report_foreign_manifest(self: &Rc<Self>, partition: &Partition, error: &TieringError) {
         count(Counter::RemoteManifestMismatches);
-        tracing::error!(partition = %partition.name(), %error, help = "tailwater cluster bucket --help", "another cluster writes to this bucket prefix; uploads and deletions are stopped");
+        tracing::error!(
+            partition = %partition.name(),
+            %error,
+            help = "tailwater cluster bucket --help",
+            "another cluster writes to this bucket prefix; uploads and deletions are stopped"
+        );
 
         self.halt_remote();
         for shard in (0..self.shards).map(ShardId) {

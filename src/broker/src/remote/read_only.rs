@@ -47,12 +47,14 @@ pub enum ReadOnlyError {
     Storage(#[from] StorageError),
     /// The data directory has a topic that copying the backup would delete.
     #[error(
-        "the data directory has topic {0}, which is not from this bucket; give the read-only broker an empty --data-dir"
+        "the data directory has topic {0}, which is not from this bucket; give the read-only \
+         broker an empty --data-dir"
     )]
     ForeignTopic(String),
     /// The broker would not enforce the backup's ACLs.
     #[error(
-        "the cluster in the bucket has ACLs; the read-only broker serves no records without authorizer.class.name"
+        "the cluster in the bucket has ACLs; the read-only broker serves no records without \
+         authorizer.class.name"
     )]
     NoAuthorizer,
     /// A partition could not be attached to its manifest.
@@ -61,7 +63,8 @@ pub enum ReadOnlyError {
     /// The newest backup or manifest is older than the one in use. Following the older object could
     /// bring back revoked ACLs.
     #[error(
-        "the newest {what} has number {found}, but {loaded} was loaded earlier; if the bucket was rolled back, restart with an empty --data-dir"
+        "the newest {what} has number {found}, but {loaded} was loaded earlier; if the bucket was \
+         rolled back, restart with an empty --data-dir"
     )]
     RolledBack {
         /// The kind of object, and the partition of a manifest.

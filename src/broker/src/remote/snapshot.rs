@@ -160,7 +160,11 @@ async fn update_all(
                 count(Counter::RemoteSnapshotErrors);
                 if !has_logged {
                     has_logged = true;
-                    tracing::warn!(partition = %partition.name(), %error, "failed to update the snapshot of a compacted partition");
+                    tracing::warn!(
+                        partition = %partition.name(),
+                        %error,
+                        "failed to update the snapshot of a compacted partition"
+                    );
                 }
             }
         }

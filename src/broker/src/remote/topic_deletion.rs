@@ -117,7 +117,11 @@ impl DeletionTask {
                     Ok(0) if emptied_at.is_some() => topic_ids.push(id),
                     Ok(objects) => {
                         if objects > 0 {
-                            tracing::info!(topic_id = %id, objects, "removed a deleted topic from remote storage");
+                            tracing::info!(
+                                topic_id = %id,
+                                objects,
+                                "removed a deleted topic from remote storage"
+                            );
                         }
                         emptied_at = Some(now());
                     }

@@ -50,7 +50,11 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
             }
             Err(error) => {
                 count_many(Counter::IsrUpdateFailures, partitions.len() as u64);
-                tracing::debug!(%error, partitions = partitions.len(), "AlterPartition failed; retrying");
+                tracing::debug!(
+                    %error,
+                    partitions = partitions.len(),
+                    "AlterPartition failed; retrying"
+                );
             }
         }
 

@@ -324,7 +324,12 @@ impl BrokerShard {
             Err(PartitionError::ShuttingDown) => None,
             // Treat the replica as corrupt, so that it is reported and replaced.
             Err(error) => {
-                tracing::error!(topic = %topic.name, partition = tp.partition, %error, "failed to open replica");
+                tracing::error!(
+                    topic = %topic.name,
+                    partition = tp.partition,
+                    %error,
+                    "failed to open replica"
+                );
                 manager.lost.borrow_mut().insert(tp, LostReplica::new(-1));
                 manager.context.offline.push(tp);
                 None
@@ -372,7 +377,11 @@ impl BrokerShard {
         let was_lost = self.replica_manager.lost.borrow_mut().remove(&tp).is_some();
         let partition = self.partitions.borrow_mut().remove(tp)?;
         if image.topic_by_id(tp.topic).is_some() {
-            tracing::info!(partition = %partition.name(), is_corrupt = was_lost, "deleting replica");
+            tracing::info!(
+                partition = %partition.name(),
+                is_corrupt = was_lost,
+                "deleting replica"
+            );
             partition.remove();
         } else {
             partition.delete();

@@ -77,7 +77,8 @@ pub enum RestoreError {
     /// The newest metadata backup is corrupt. Using an older one undoes changes, so the operator
     /// must choose that.
     #[error(
-        "{0}; to restore from the previous backup, move this object out of the prefix and try again. That loses the last changes to topics, retention, ACLs and credentials"
+        "{0}; to restore from the previous backup, move this object out of the prefix and try \
+         again. That loses the last changes to topics, retention, ACLs and credentials"
     )]
     CorruptBackup(RemoteError),
     /// A bucket request failed, the master key is wrong, or an object is missing or corrupt.
@@ -106,7 +107,8 @@ pub enum RestoreError {
     ConcurrentWriter,
     /// A journal object is missing or corrupt, or a diskless partition has no manifest.
     #[error(
-        "{0}; put it back, or restore to a --data-dir with --accept-journal-loss to give up the partition's later records"
+        "{0}; put it back, or restore to a --data-dir with --accept-journal-loss to give up the \
+         partition's later records"
     )]
     DamagedJournal(RemoteError),
     /// The requested topic is not in the newest metadata backup, or is internal.

@@ -88,7 +88,8 @@ fn check_owner(
     }
 
     let message = format!(
-        "{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to read {source} and to write {target}."
+        "{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to read {source} and to \
+         write {target}."
     );
     Err(ShareError {
         message: message.into(),
@@ -180,7 +181,12 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
 fn report(share: &SharePartition, error: ShareError) {
     let previous = share.dead_letter_error.replace(Some(error.clone()));
     if previous.is_none() {
-        tracing::warn!(group = &*share.key.group, partition = share.log.name(), %error, "cannot write to the dead-letter topic; retrying");
+        tracing::warn!(
+            group = &*share.key.group,
+            partition = share.log.name(),
+            %error,
+            "cannot write to the dead-letter topic; retrying"
+        );
     }
 }
 

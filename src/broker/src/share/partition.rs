@@ -425,7 +425,12 @@ impl SharePartition {
             GroupError::FencedStateEpoch.code(),
         ]
         .contains(&error.code);
-        tracing::debug!(group = &*self.key.group, partition = self.log.name(), %error, "cannot access the state of a share partition");
+        tracing::debug!(
+            group = &*self.key.group,
+            partition = self.log.name(),
+            %error,
+            "cannot access the state of a share partition"
+        );
 
         if is_final && self.state_epoch.get().is_some() {
             self.close();

@@ -69,7 +69,15 @@ fn log_record<'a>(
             let replicas = state.map(|state| state.replicas.len());
             let topic = &**name;
             let configs = redacted(overrides);
-            info!(target: STATE_TARGET, topic, %id, partitions, replicas, ?configs, "topic created");
+            info!(
+                target: STATE_TARGET,
+                topic,
+                %id,
+                partitions,
+                replicas,
+                ?configs,
+                "topic created"
+            );
         }
         MetadataRecord::CreateMirror { id, name, .. } => {
             info!(target: STATE_TARGET, topic = &**name, %id, "mirror topic created");
@@ -82,18 +90,38 @@ fn log_record<'a>(
         }
         MetadataRecord::SetTopicOverrides { id, overrides } => {
             let configs = redacted(overrides);
-            info!(target: STATE_TARGET, topic = name_of(id), ?configs, "topic configuration changed");
+            info!(
+                target: STATE_TARGET,
+                topic = name_of(id),
+                ?configs,
+                "topic configuration changed"
+            );
         }
         MetadataRecord::SetBrokerValues { scope, values } => {
-            info!(target: STATE_TARGET, ?scope, configs = ?redacted(values), "broker configuration changed");
+            info!(
+                target: STATE_TARGET,
+                ?scope,
+                configs = ?redacted(values),
+                "broker configuration changed"
+            );
         }
         MetadataRecord::SetBrokerConfigs { id, values } => {
-            info!(target: STATE_TARGET, broker = id, configs = ?redacted(values), "broker configuration changed");
+            info!(
+                target: STATE_TARGET,
+                broker = id,
+                configs = ?redacted(values),
+                "broker configuration changed"
+            );
         }
         MetadataRecord::SetResourceConfigs { resource, .. }
             if resource.kind == tailwater_metadata::config::ResourceKind::LINK_IMPORTS => {}
         MetadataRecord::SetResourceConfigs { resource, values } => {
-            info!(target: STATE_TARGET, name = resource.name, configs = ?values, "group, subscription or link configuration changed");
+            info!(
+                target: STATE_TARGET,
+                name = resource.name,
+                configs = ?values,
+                "group, subscription or link configuration changed"
+            );
         }
         MetadataRecord::SetOrigin { id, origin } => {
             let phase = match origin.phase {
@@ -137,7 +165,11 @@ fn log_security(record: &SecurityRecord) {
             info!(target: STATE_TARGET, user, ?mechanism, is_deleted, "SCRAM credential changed");
         }
         SecurityRecord::SetToken(token) => {
-            info!(target: STATE_TARGET, owner = truncated(&token.owner), "delegation token issued or changed");
+            info!(
+                target: STATE_TARGET,
+                owner = truncated(&token.owner),
+                "delegation token issued or changed"
+            );
         }
         SecurityRecord::RemoveToken(_) => info!(target: STATE_TARGET, "delegation token removed"),
         SecurityRecord::SetQuotas(entity, quotas) => {

@@ -75,25 +75,78 @@ fn log_event(topic: &str, partitions: &[i32], transition: &Transition<'_>, reaso
     let more = (!rest.is_empty()).then_some(rest.len());
     match *transition {
         Transition::Replicas { from, to } => {
-            info!(target: STATE_TARGET, topic, ?partitions, more, ?from, ?to, reason, "replicas changed");
+            info!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                ?from,
+                ?to,
+                reason,
+                "replicas changed"
+            );
         }
         Transition::Leader {
             from,
             to: NO_LEADER,
         } => {
-            warn!(target: STATE_TARGET, topic, ?partitions, more, from, reason, "partitions have no leader");
+            warn!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                from,
+                reason,
+                "partitions have no leader"
+            );
         }
         Transition::Leader { from, to } if reason == UNCLEAN => {
-            warn!(target: STATE_TARGET, topic, ?partitions, more, from, to, reason, "leader changed");
+            warn!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                from,
+                to,
+                reason,
+                "leader changed"
+            );
         }
         Transition::Leader { from, to } => {
-            info!(target: STATE_TARGET, topic, ?partitions, more, from, to, reason, "leader changed");
+            info!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                from,
+                to,
+                reason,
+                "leader changed"
+            );
         }
         Transition::IsrShrank { broker, isr_size } => {
-            info!(target: STATE_TARGET, topic, ?partitions, more, broker, isr_size, reason, "ISR shrank");
+            info!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                broker,
+                isr_size,
+                reason,
+                "ISR shrank"
+            );
         }
         Transition::IsrExpanded { broker, isr_size } => {
-            info!(target: STATE_TARGET, topic, ?partitions, more, broker, isr_size, reason, "ISR expanded");
+            info!(
+                target: STATE_TARGET,
+                topic,
+                ?partitions,
+                more,
+                broker,
+                isr_size,
+                reason,
+                "ISR expanded"
+            );
         }
     }
 }

@@ -157,7 +157,8 @@ impl EntryFlags {
 
         if acls.is_empty() {
             Err(Usage(
-                "specify --allow-principal or --deny-principal, and --topic, --group, --transactional-id or --cluster"
+                "specify --allow-principal or --deny-principal, and --topic, --group, \
+                 --transactional-id or --cluster"
                     .to_owned(),
             ))
         } else {
@@ -171,7 +172,8 @@ impl EntryFlags {
         let has_principal = !self.allow_principal.is_empty() || !self.deny_principal.is_empty();
         if has_principal || self.producer || self.consumer {
             return Err(Usage(
-                "a PRINCIPAL argument cannot be combined with --allow-principal, --deny-principal, --producer or --consumer"
+                "a PRINCIPAL argument cannot be combined with --allow-principal, \
+                 --deny-principal, --producer or --consumer"
                     .to_owned(),
             ));
         }

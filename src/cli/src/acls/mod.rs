@@ -185,7 +185,10 @@ pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
         .iter()
         .find(|candidate| normalize(candidate.name()) == normalize(kind));
     let kind = *found.ok_or_else(|| {
-        Usage(format!("invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or cluster"))
+        Usage(format!(
+            "invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or \
+             cluster"
+        ))
     })?;
 
     let (pattern, name) = match (kind, name) {
@@ -329,7 +332,8 @@ impl Remove {
             (removed, kept) = self.select(client)?;
             anyhow::ensure!(
                 !removed.is_empty(),
-                "no matching ACLs: see `tailwater acls list`. An ACL for `all` operations can only be removed as a whole"
+                "no matching ACLs: see `tailwater acls list`. An ACL for `all` operations can \
+                 only be removed as a whole"
             );
             Ok(rows(&removed))
         })?;

@@ -108,7 +108,8 @@ impl JobOptions for CdcOptions {
                 .filter(|table| !new.tables.contains(table))
             {
                 notice!(
-                    "warning: {table} is no longer captured; to add it again, run `tailwater {} snapshot {name} {table}`",
+                    "warning: {table} is no longer captured; to add it again, run `tailwater {} \
+                     snapshot {name} {table}`",
                     old.spec.kind().plural()
                 );
             }
@@ -121,7 +122,8 @@ impl JobOptions for CdcOptions {
         }
         match &old.status.source {
             Some(source) if cdc.keep_slot => notice!(
-                "warning: the database retains its log until you run: SELECT pg_drop_replication_slot('{}')",
+                "warning: the database retains its log until you run: SELECT \
+                 pg_drop_replication_slot('{}')",
                 source.slot
             ),
             _ => notice!("dropped its replication slot"),

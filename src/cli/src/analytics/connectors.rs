@@ -121,7 +121,8 @@ const COLUMNS: [Column; 8] = [
     Column("class", "connector class"),
     Column(
         "state",
-        "running, no-tasks, unassigned, restarting, paused, stopped, or failed if any task has failed",
+        "running, no-tasks, unassigned, restarting, paused, stopped, or failed if any task has \
+         failed",
     ),
     Column("tasks", "number of tasks"),
     Column("error", "root cause of a failure, or a warning"),

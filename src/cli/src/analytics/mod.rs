@@ -105,7 +105,8 @@ impl AnalyticsArgs {
             };
             let (bootstrap, _) = target.resolved()?;
             let message = format!(
-                "the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than {bootstrap}: name the right one with --analytics-url URL"
+                "the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than \
+                 {bootstrap}: name the right one with --analytics-url URL"
             );
             return Err(Usage(message).into());
         }

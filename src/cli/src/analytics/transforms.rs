@@ -170,7 +170,11 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
     if !name.starts_with(char::is_alphabetic)
         || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     {
-        bail!(Usage("the directory's name must start with a letter, and have only letters, digits, '-' and '_'".to_owned()));
+        bail!(Usage(
+            "the directory's name must start with a letter, and have only letters, digits, '-' \
+             and '_'"
+                .to_owned()
+        ));
     }
 
     let (files, build) = match language {
@@ -181,7 +185,8 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
         Language::Rust => (
             RUST_FILES,
             format!(
-                "cargo build --release --target wasm32-unknown-unknown && cp target/wasm32-unknown-unknown/release/{name}.wasm ."
+                "cargo build --release --target wasm32-unknown-unknown && cp \
+                 target/wasm32-unknown-unknown/release/{name}.wasm ."
             ),
         ),
     };

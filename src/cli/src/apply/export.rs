@@ -60,7 +60,8 @@ pub(super) fn run(
         }
         Err(error) if !is_named => {
             notice!(
-                "warning: schemas are not exported: {error}; name the registry with --registry-url URL"
+                "warning: schemas are not exported: {error}; name the registry with \
+                 --registry-url URL"
             );
             None
         }
@@ -68,7 +69,8 @@ pub(super) fn run(
     };
     if jobs.is_none() && state.topics.contains_key(JOBS_TOPIC) {
         notice!(
-            "warning: jobs and connectors are not exported; name the service with --analytics-url URL"
+            "warning: jobs and connectors are not exported; name the service with --analytics-url \
+             URL"
         );
     }
     let JobSections {
@@ -157,7 +159,8 @@ pub(super) fn job_sections(
         Some(Err(AnalyticsError::Unreachable(_))) if !is_named => Ok(None),
         Some(Err(error)) if !is_named => {
             notice!(
-                "warning: jobs are not exported: {error}; name the service with --analytics-url URL"
+                "warning: jobs are not exported: {error}; name the service with --analytics-url \
+                 URL"
             );
             Ok(Some(JobSections::default()))
         }

@@ -14,7 +14,8 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, users, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
+    expecting = "a mapping with topics, brokers, users, acls, quotas, links, schemas, sinks, \
+                 indexes, transforms, pipelines, views, cdc or connectors"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -105,7 +105,8 @@ pub(super) fn plan(
             || values.contains_key(ACTION_CONFIG)
         {
             let message = format!(
-                "link {name} needs `bootstrap.servers` and `topics`, and cannot have an `{ACTION_CONFIG}`"
+                "link {name} needs `bootstrap.servers` and `topics`, and cannot have an \
+                 `{ACTION_CONFIG}`"
             );
             plan.problems.push(Problem::new(&["links", name], message));
             continue;

@@ -209,7 +209,8 @@ impl Apply {
     /// Runs `apply export`.
     fn export(&self) -> anyhow::Result<()> {
         if self.cluster_args.output.is_help() {
-            let message = "`apply export` has no columns to describe: it prints a file for `apply`, as YAML or JSON";
+            let message = "`apply export` has no columns to describe: it prints a file for \
+                           `apply`, as YAML or JSON";
             return Err(Usage(message.to_owned()).into());
         }
 

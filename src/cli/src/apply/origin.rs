@@ -43,7 +43,8 @@ impl<'a> Origin<'a> {
             (Self::Remote(secrets), Some(("env" | "file", _))) => {
                 let missing = || {
                     format!(
-                        "`{reference}` is not read on this host: an HTTP request must supply its value in `secrets`"
+                        "`{reference}` is not read on this host: an HTTP request must supply its \
+                         value in `secrets`"
                     )
                 };
                 return secrets

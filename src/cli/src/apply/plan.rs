@@ -176,7 +176,8 @@ impl Plan {
             }
             Some(count) if count < current.partitions => {
                 let message = format!(
-                    "topic {name} has {}, and partitions cannot be removed: keep that count, or produce its records to a new topic",
+                    "topic {name} has {}, and partitions cannot be removed: keep that count, or \
+                     produce its records to a new topic",
                     counted(current.partitions, "partition")
                 );
                 self.problems.push(Problem::new(&path, message));
@@ -190,8 +191,9 @@ impl Plan {
             .filter(|count| *count != current.replication_factor)
         {
             let message = format!(
-                "topic {name} has replication factor {}, and apply does not move replicas: first run `tailwater cluster rebalance \
-                 --replication-factor {count}` for all topics, or kafka-reassign-partitions for this one",
+                "topic {name} has replication factor {}, and apply does not move replicas: first \
+                 run `tailwater cluster rebalance --replication-factor {count}` for all topics, \
+                 or kafka-reassign-partitions for this one",
                 current.replication_factor
             );
             self.problems.push(Problem::new(
@@ -419,8 +421,9 @@ impl Plan {
 
         if may_lock_out(caller, current, &after) {
             let message = format!(
-                "these ACLs may lock out {}, who runs this command: allow `alter` on `cluster` for that principal, or add \
-                 --allow-lockout if it is a super user or that is intended",
+                "these ACLs may lock out {}, who runs this command: allow `alter` on `cluster` \
+                 for that principal, or add --allow-lockout if it is a super user or that is \
+                 intended",
                 caller.unwrap_or("the principal")
             );
             self.lockout = Some(Problem::new(&["acls"], message));
@@ -476,7 +479,8 @@ mod tests {
     #[test]
     fn keeps_the_permissions_of_the_services() {
         let old = spec(
-            "acls: [{principal: tailwater-services, resource: 'topic:_schemas', allow: [read], deny: [write]}]",
+            "acls: [{principal: tailwater-services, resource: 'topic:_schemas', allow: [read], \
+             deny: [write]}]",
         );
         let state = ClusterState {
             acls: old.acls.map(BTreeSet::from_iter),
@@ -493,7 +497,8 @@ mod tests {
             acls: old.acls.map(BTreeSet::from_iter),
             ..ClusterState::default()
         };
-        let text = "acls: [{principal: a, resource: 'topic:t', allow: [read], deny: [write]}, {principal: me, resource: cluster, allow: [alter]}]";
+        let text = "acls: [{principal: a, resource: 'topic:t', allow: [read], deny: [write]}, \
+                    {principal: me, resource: cluster, allow: [alter]}]";
         let expected = [
             "create ACL allow User:me alter cluster",
             "create ACL deny User:a write topic:t",

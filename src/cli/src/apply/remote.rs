@@ -30,7 +30,8 @@ impl Services for ApplyTarget {
 
 fn missing(service: &str) -> Usage {
     Usage(format!(
-        "the file needs the {service} service: start the HTTP API with it, or with --services-{service}-url"
+        "the file needs the {service} service: start the HTTP API with it, or with \
+         --services-{service}-url"
     ))
 }
 

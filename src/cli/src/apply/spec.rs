@@ -106,7 +106,9 @@ impl Spec {
         };
 
         if spec.manages_nothing() {
-            let message = "the file has no topics, brokers, users, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, users, acls, quotas, links, schemas, \
+                           sinks, indexes, transforms, pipelines, views, cdc or connectors: start \
+                           with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {
@@ -159,7 +161,8 @@ fn parse_brokers(
     for (Scalar(name), values) in all {
         for key in values.keys().filter(|key| configs::is_secret(key)) {
             let message = format!(
-                "{key} is a secret, which cannot be compared: use `tailwater configs set {key}=file:PATH`"
+                "{key} is a secret, which cannot be compared: use `tailwater configs set \
+                 {key}=file:PATH`"
             );
             problems.push(Problem::new(&["brokers", &name, key], message));
         }
@@ -279,7 +282,8 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
                     Some(_) => format!("quota {name} is also listed under its other name"),
                 },
                 Ok(_) => format!(
-                    "quota {name} must be greater than 0; to remove it, delete the line and use --prune"
+                    "quota {name} must be greater than 0; to remove it, delete the line and use \
+                     --prune"
                 ),
                 Err(Usage(message)) => message,
             };

@@ -208,7 +208,8 @@ impl Bench {
         }
         if load.consumes && load.record_bytes < STAMP_BYTES {
             return Err(Usage(format!(
-                "--size must be at least {STAMP_BYTES} to measure end-to-end latency, because each record carries a time"
+                "--size must be at least {STAMP_BYTES} to measure end-to-end latency, because \
+                 each record carries a time"
             )));
         }
         Ok(load)

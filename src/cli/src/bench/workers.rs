@@ -141,7 +141,8 @@ impl Run {
             sleep(RETRY_BACKOFF);
         }
 
-        let message = "the benchmark's topic has partitions without a leader; check `tailwater cluster status`";
+        let message = "the benchmark's topic has partitions without a leader; check `tailwater \
+                       cluster status`";
         Err(NoResponse(message.to_owned()).into())
     }
 

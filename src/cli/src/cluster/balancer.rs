@@ -66,7 +66,10 @@ impl Balancer {
         let controller = block_on(client.quorum())?.leader;
         let configs = block_on(client.broker_configs(controller, &[BalancerStatus::CONFIG]))?;
         let status = configs.get(BalancerStatus::CONFIG).with_context(|| {
-            format!("node {controller} has no balancer: it is standalone, or has just stopped being the controller")
+            format!(
+                "node {controller} has no balancer: it is standalone, or has just stopped being \
+                 the controller"
+            )
         })?;
         serde_json::from_str(status).context("the balancer's status is malformed")
     }

@@ -117,7 +117,8 @@ impl Decommission {
             partitions.find(|(_, partition)| partition.replicas.contains(&id))
         {
             bail!(
-                "broker {id} got a replica of {topic}-{index} after the plan was made: run the command again"
+                "broker {id} got a replica of {topic}-{index} after the plan was made: run the \
+                 command again"
             );
         }
 
@@ -258,7 +259,8 @@ impl Maintenance {
 
         if let Some(((topic, index), _)) = led.first() {
             bail!(
-                "broker {id} is in maintenance, but still leads {} that no other broker can take over, such as {topic}-{index}",
+                "broker {id} is in maintenance, but still leads {} that no other broker can take \
+                 over, such as {topic}-{index}",
                 counted(led.len(), "partition")
             );
         }
@@ -268,7 +270,8 @@ impl Maintenance {
             .find(|fenced| *fenced != id)
         {
             notice!(
-                "warning: broker {other} is fenced, so stopping broker {id} too may cause an outage; see `tailwater check cluster`"
+                "warning: broker {other} is fenced, so stopping broker {id} too may cause an \
+                 outage; see `tailwater check cluster`"
             );
         }
         Ok(())
@@ -308,8 +311,9 @@ fn check_voters_can_change(quorum: &Quorum) -> anyhow::Result<()> {
             .members
             .iter()
             .any(|member| !member.directory.is_nil()),
-        "the voters cannot be changed: this is a standalone broker, or Kafka with a static quorum; \
-         to convert a standalone broker, restart it with `--convert-to-cluster --voters {}@HOST:9093`",
+        "the voters cannot be changed: this is a standalone broker, or Kafka with a static \
+         quorum; to convert a standalone broker, restart it with `--convert-to-cluster --voters \
+         {}@HOST:9093`",
         quorum.leader
     );
     Ok(())

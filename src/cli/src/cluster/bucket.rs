@@ -34,7 +34,8 @@ pub(crate) struct ResolveConflict {
     cluster_args: ClusterArgs,
 }
 
-const TAKE_OVER: &str = "take the bucket over; the other copy of the cluster can then no longer upload, and must be stopped";
+const TAKE_OVER: &str = "take the bucket over; the other copy of the cluster can then no longer \
+                         upload, and must be stopped";
 
 impl ResolveConflict {
     pub(super) fn run(&self) -> anyhow::Result<()> {
@@ -42,7 +43,8 @@ impl ResolveConflict {
             Resolution::Detach => (
                 "detach",
                 [
-                    "stop all uploads and deletions in the bucket; uploaded records stay readable until the other copy deletes them",
+                    "stop all uploads and deletions in the bucket; uploaded records stay readable \
+                     until the other copy deletes them",
                     "accept writes again, and keep all new records on the disks",
                 ],
             ),
@@ -50,14 +52,18 @@ impl ResolveConflict {
                 "adopt",
                 [
                     TAKE_OVER,
-                    "replace the tiered and compacted partitions that are behind the bucket with the bucket's records, which deletes whatever those partitions accepted while the bucket was unreachable; topics, their retention, ACLs and committed offsets stay as they are",
+                    "replace the tiered and compacted partitions that are behind the bucket with \
+                     the bucket's records, which deletes whatever those partitions accepted while \
+                     the bucket was unreachable; topics, their retention, ACLs and committed \
+                     offsets stay as they are",
                 ],
             ),
             Resolution::Overwrite => (
                 "overwrite",
                 [
                     TAKE_OVER,
-                    "permanently delete the bucket's records that conflict with this cluster's logs",
+                    "permanently delete the bucket's records that conflict with this cluster's \
+                     logs",
                 ],
             ),
         };

@@ -134,7 +134,8 @@ impl Rebalance {
             .flat_map(|(_, partition)| &partition.replicas);
         if let Some(id) = replicas.find(|id| !snapshot.cluster.brokers.contains_key(*id)) {
             anyhow::bail!(
-                "broker {id} has replicas but is not running: start it, or run `tailwater cluster decommission {id}`"
+                "broker {id} has replicas but is not running: start it, or run `tailwater cluster \
+                 decommission {id}`"
             );
         }
 

@@ -265,7 +265,8 @@ fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()>
     let (topic, index) = &step.partition;
     anyhow::ensure!(
         partition.leader.is_some(),
-        "{topic}-{index} is offline and cannot be moved: start one of the brokers {:?}, or delete the topic",
+        "{topic}-{index} is offline and cannot be moved: start one of the brokers {:?}, or delete \
+         the topic",
         step.from
     );
     Ok(())

@@ -114,7 +114,8 @@ impl PlannerInput {
         let plan = planner::plan(&self.brokers, &self.partitions, goal);
         for id in plan.overloaded {
             notice!(
-                "warning: broker {id} keeps more than its share, because of racks, disks, the throttle or a large or hot partition"
+                "warning: broker {id} keeps more than its share, because of racks, disks, the \
+                 throttle or a large or hot partition"
             );
         }
 

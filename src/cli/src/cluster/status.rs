@@ -32,11 +32,13 @@ const REPLICATION_FACTOR: &str = "default.replication.factor";
 const WARNINGS: [(BrokerProblem, &str); 7] = [
     (
         BrokerProblem::JournalStalled,
-        "diskless partitions reject records until the bucket responds, or they move to a broker that can reach it",
+        "diskless partitions reject records until the bucket responds, or they move to a broker \
+         that can reach it",
     ),
     (
         BrokerProblem::TakeoverPending,
-        "diskless partitions are unavailable until they are loaded from the bucket; the broker's log shows any failure",
+        "diskless partitions are unavailable until they are loaded from the bucket; the broker's \
+         log shows any failure",
     ),
     (
         BrokerProblem::DiskFull,
@@ -48,11 +50,13 @@ const WARNINGS: [(BrokerProblem, &str); 7] = [
     ),
     (
         BrokerProblem::BucketFailing,
-        "requests to the bucket fail, or an object is missing or corrupt; the broker's log has details",
+        "requests to the bucket fail, or an object is missing or corrupt; the broker's log has \
+         details",
     ),
     (
         BrokerProblem::BucketConflict,
-        "another copy of this cluster has written to the bucket, so nothing is uploaded, and partitions that are behind it reject writes; see `tailwater cluster bucket --help`",
+        "another copy of this cluster has written to the bucket, so nothing is uploaded, and \
+         partitions that are behind it reject writes; see `tailwater cluster bucket --help`",
     ),
     (
         BrokerProblem::BucketDetached,
@@ -79,11 +83,13 @@ const SUMMARY: [Column; 8] = [
     Column("partitions", "number of partitions"),
     Column(
         "under_replicated",
-        "number of partitions that have a leader, and a replica outside the ISR other than one being added",
+        "number of partitions that have a leader, and a replica outside the ISR other than one \
+         being added",
     ),
     Column(
         "under_min_isr",
-        "number of partitions that have a leader, and fewer in-sync replicas than min.insync.replicas",
+        "number of partitions that have a leader, and fewer in-sync replicas than \
+         min.insync.replicas",
     ),
     Column("offline", "number of partitions without a leader"),
     Column(
@@ -98,7 +104,8 @@ const BROKERS: [Column; 8] = [
     Column("address", "advertised address"),
     Column(
         "state",
-        "active, maintenance, cordoned, fenced or unreachable; null for a node that is not a broker",
+        "active, maintenance, cordoned, fenced or unreachable; null for a node that is not a \
+         broker",
     ),
     Column("role", "controller, voter or observer"),
     Column("replicas", "number of replicas"),
@@ -122,7 +129,8 @@ const UNHEALTHY: [Column; 8] = [
     Column("lagging", "broker IDs of the replicas outside the ISR"),
     Column(
         "lag",
-        "number of offsets by which each lagging replica is behind the leader, or null if its broker is down",
+        "number of offsets by which each lagging replica is behind the leader, or null if its \
+         broker is down",
     ),
 ];
 
@@ -402,7 +410,9 @@ impl Report {
         let min_isr = read_min_isr(&mut client, &snapshot);
 
         let problem = if lacks_controller {
-            "no active controller, so acks=all may block, and LEADER may be a replica that only serves reads; start a majority of the voters, or see `tailwater cluster recover --help`"
+            "no active controller, so acks=all may block, and LEADER may be a replica that only \
+             serves reads; start a majority of the voters, or see `tailwater cluster recover \
+             --help`"
         } else {
             "the controller is unknown"
         };
@@ -426,7 +436,9 @@ impl Report {
             .is_some_and(|worst| worst.problem == Problem::Damaged)
         {
             notice!(
-                "warning: a partition is damaged and has no intact replica in sync; its broker's log says what is missing, and \"Damaged partitions\" in docs/cluster.md says what to do"
+                "warning: a partition is damaged and has no intact replica in sync; its broker's \
+                 log says what is missing, and \"Damaged partitions\" in docs/cluster.md says \
+                 what to do"
             );
         }
         Ok(report)

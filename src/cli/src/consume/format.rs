@@ -67,7 +67,8 @@ impl Template {
                 other => {
                     let shown = other.map_or(String::new(), String::from);
                     return Err(Usage(format!(
-                        "unknown placeholder `%{shown}`: expected %s, %k, %o, %p, %t, %T, %h, %S, %K or %%"
+                        "unknown placeholder `%{shown}`: expected %s, %k, %o, %p, %t, %T, %h, %S, \
+                         %K or %%"
                     )));
                 }
             });

@@ -192,8 +192,8 @@ impl Printer {
         let record = &*self.decoder.decode(record);
         if !has_warned && let Some(error) = self.decoder.first_error() {
             notice!(
-                "warning: cannot decode {topic}-{partition} at offset {}: {error}; such records are printed as they are \
-                 (see --registry-url and --decode)",
+                "warning: cannot decode {topic}-{partition} at offset {}: {error}; such records \
+                 are printed as they are (see --registry-url and --decode)",
                 record.offset
             );
         }
@@ -275,7 +275,9 @@ impl Printer {
 
 fn report_rejected_commit(error: &Error) {
     notice!(
-        "warning: a commit was rejected, so some records will be consumed again: {error}. The group has rebalanced, or has removed this consumer because its output was blocked; if this repeats, write to a file or use a smaller --count"
+        "warning: a commit was rejected, so some records will be consumed again: {error}. The \
+         group has rebalanced, or has removed this consumer because its output was blocked; if \
+         this repeats, write to a file or use a smaller --count"
     );
 }
 
@@ -325,7 +327,8 @@ impl Consume {
         printer.finish(&self.topic)?;
         if printer.has_stopped_at_failure() {
             anyhow::bail!(
-                "stopped at the record on which the jq expression failed, without committing it: correct the expression, or skip such records with `try (EXPR)`"
+                "stopped at the record on which the jq expression failed, without committing it: \
+                 correct the expression, or skip such records with `try (EXPR)`"
             );
         }
 
@@ -345,7 +348,8 @@ impl Consume {
     fn reservoir(&self) -> Result<Option<Reservoir>, Usage> {
         let count = self.filters.sample_count();
         if count.is_some() && (self.follow || self.group.is_some() || self.count.is_some()) {
-            let text = "--sample N reads the whole range before it prints: with --follow, --group or --count, use a percentage such as 1%";
+            let text = "--sample N reads the whole range before it prints: with --follow, --group \
+                        or --count, use a percentage such as 1%";
             return Err(Usage(text.to_owned()));
         }
         Ok(count.map(Reservoir::new))
@@ -497,7 +501,8 @@ impl Consume {
             (OffsetSpec::End, None) => OffsetQuery::Latest,
             (OffsetSpec::At(ms), None) => OffsetQuery::At(ms),
             _ => {
-                let text = "with --group, -o only sets where a group without committed offsets starts, and must be start, end or @TIME";
+                let text = "with --group, -o only sets where a group without committed offsets \
+                            starts, and must be start, end or @TIME";
                 return Err(Usage(text.to_owned()).into());
             }
         };

@@ -62,7 +62,8 @@ impl Consume {
             .is_some_and(|config| config.value.as_ref().is_none_or(String::is_empty));
         if self.reject && lacks_dead_letter_topic {
             notice!(
-                "warning: share group {group} has no {DEAD_LETTER_TOPIC_CONFIG}, so rejected records are skipped"
+                "warning: share group {group} has no {DEAD_LETTER_TOPIC_CONFIG}, so rejected \
+                 records are skipped"
             );
         }
 
@@ -86,7 +87,8 @@ impl Consume {
             crate::configs::alter(client, &resource, &[change], false)?;
         } else if start == Some("latest") {
             notice!(
-                "share group {group} starts at the end of {topic}; for older records, run `{reset}`"
+                "share group {group} starts at the end of {topic}; for older records, run \
+                 `{reset}`"
             );
         }
         Ok(())
@@ -114,7 +116,8 @@ impl Consume {
             .sum();
         if lag > 0 {
             notice!(
-                "share group {group} still has a lag of {lag}; see `tailwater groups describe {group}`"
+                "share group {group} still has a lag of {lag}; see `tailwater groups describe \
+                 {group}`"
             );
         }
         Ok(())
@@ -174,7 +177,8 @@ impl Consume {
             }
             if let Err(error) = block_on(consumer.commit()) {
                 notice!(
-                    "warning: an acknowledgement failed, so some records may be delivered again: {error}"
+                    "warning: an acknowledgement failed, so some records may be delivered again: \
+                     {error}"
                 );
             }
         }

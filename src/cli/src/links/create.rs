@@ -141,7 +141,8 @@ impl Settings {
 impl Create {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.source.is_given() && self.settings.secret.is_none() {
-            let message = "--from-config and --from-setting apply only to this command: the brokers need the properties as --secret NAME";
+            let message = "--from-config and --from-setting apply only to this command: the \
+                           brokers need the properties as --secret NAME";
             return Err(Usage(message.to_owned()).into());
         }
 
@@ -153,7 +154,10 @@ impl Create {
         };
         self.args.cluster_args.show(columns, |client| {
             let mut link = Link { client, name };
-            ensure!(!link.exists()?, "link {name} already exists: change it with `tailwater links alter`");
+            ensure!(
+                !link.exists()?,
+                "link {name} already exists: change it with `tailwater links alter`"
+            );
             link.set(self.settings.values(), self.dry_run)?;
             self.settings.warn_of_unenforced_acls(link.client);
             if self.dry_run {
@@ -161,8 +165,10 @@ impl Create {
             }
 
             notice!("created link {name}");
-            link.sync(Instant::now() + self.timeout)
-                .context("the link does not work yet, and keeps retrying; correct it with `tailwater links alter`")?;
+            link.sync(Instant::now() + self.timeout).context(
+                "the link does not work yet, and keeps retrying; correct it with `tailwater links \
+                 alter`",
+            )?;
             Ok(status_rows(&link.status()?))
         })
     }
@@ -216,12 +222,14 @@ impl Create {
             .filter(|name| !remote.topics.contains_key(*name))
         {
             notice!(
-                "warning: topic {name} does not exist on the source, or this user may not describe it"
+                "warning: topic {name} does not exist on the source, or this user may not \
+                 describe it"
             );
         }
         if rows.is_empty() {
             notice!(
-                "warning: no topic matches; --topics takes a regular expression, such as 'orders.*' for a prefix"
+                "warning: no topic matches; --topics takes a regular expression, such as \
+                 'orders.*' for a prefix"
             );
         }
         if let Some(secret) = &self.settings.secret {
@@ -262,7 +270,8 @@ impl Alter {
 pub(crate) fn warn_of_unenforced_acls(destination: &mut BlockingClient) {
     if lacks_authorizer(destination) {
         notice!(
-            "warning: this cluster has no authorizer, so it does not enforce the mirrored ACLs: start it with --secure"
+            "warning: this cluster has no authorizer, so it does not enforce the mirrored ACLs: \
+             start it with --secure"
         );
     }
 }

@@ -176,9 +176,11 @@ fn summarize(gaps: &[Gap<'_>]) {
         );
     }
     notice!(
-        "groups may consume records again, and a transaction may be committed in only some of its partitions"
+        "groups may consume records again, and a transaction may be committed in only some of its \
+         partitions"
     );
     notice!(
-        "keep clients away from the source; when it is back, `tailwater links verify` counts what was not copied"
+        "keep clients away from the source; when it is back, `tailwater links verify` counts what \
+         was not copied"
     );
 }

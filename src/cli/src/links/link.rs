@@ -33,7 +33,10 @@ pub(super) struct Link<'a> {
 pub(super) type Attempt<T> = Result<T, String>;
 
 pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
-    block_on(client.links())?.context("this cluster does not support links: -b must name the Tailwater cluster that mirrors, not its source")
+    block_on(client.links())?.context(
+        "this cluster does not support links: -b must name the Tailwater cluster that mirrors, \
+         not its source",
+    )
 }
 
 /// Returns the names of the topics that have one of `states`.
@@ -174,7 +177,8 @@ impl<'a> Link<'a> {
                     let found = status.topic(name).map(|topic| topic.state);
                     ensure!(
                         found == Some(state),
-                        "{name} is now {}: see `tailwater links status`, and check whether another command is running",
+                        "{name} is now {}: see `tailwater links status`, and check whether \
+                         another command is running",
                         found.map_or("not in the link", TopicState::name)
                     );
                 }

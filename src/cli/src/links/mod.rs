@@ -112,7 +112,8 @@ const STATUS_COLUMNS: [Column; 6] = [
     Column("topic", "topic name; empty in a row about the whole link"),
     Column(
         "state",
-        "following, paused, held, rejected, promoting, promoted or frozen; failing for the whole link",
+        "following, paused, held, rejected, promoting, promoted or frozen; failing for the whole \
+         link",
     ),
     Column("partitions", "local partition count"),
     Column(
@@ -308,8 +309,8 @@ fn unfreeze(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
 
     let count = counted(frozen.len(), "topic");
     notice!(
-        "warning: if the destination has promoted its copies of {count}, both clusters will accept writes; \
-         if it is running, use `tailwater links switchover --cancel` there instead"
+        "warning: if the destination has promoted its copies of {count}, both clusters will \
+         accept writes; if it is running, use `tailwater links switchover --cancel` there instead"
     );
     if !execute.is_confirmed() {
         return Ok(false);

@@ -51,13 +51,15 @@ pub(super) fn switch(
                 .iter()
                 .map(|handover| &handover.offset)
                 .eq(&ends[&topic.topic]),
-            "the source's {} has changed since mirroring ended: stop its producers, and see `tailwater links verify {}` for the records that are missing here",
+            "the source's {} has changed since mirroring ended: stop its producers, and see \
+             `tailwater links verify {}` for the records that are missing here",
             topic.topic,
             link.name
         );
     }
     notice!(
-        "the source may still accept writes, and does not mirror this cluster: start the applications here"
+        "the source may still accept writes, and does not mirror this cluster: start the \
+         applications here"
     );
     Ok(promoted)
 }

@@ -164,7 +164,8 @@ impl<'a> Reversal<'a> {
             };
             ensure!(
                 is_reverse,
-                "the source's link {} reads {}, which is not known to be this cluster: see --reverse-link and --reverse-from",
+                "the source's link {} reads {}, which is not known to be this cluster: see \
+                 --reverse-link and --reverse-from",
                 status.link,
                 status.source
             );
@@ -209,7 +210,8 @@ impl<'a> Reversal<'a> {
         for name in names_in(topics, &[TopicState::Promoting, TopicState::Promoted]) {
             ensure!(
                 read_only.iter().any(|topic| topic.topic == name),
-                "{name} is writable on both clusters, as after a failover: see `tailwater links verify`, or select the other topics with --topics"
+                "{name} is writable on both clusters, as after a failover: see `tailwater links \
+                 verify`, or select the other topics with --topics"
             );
         }
         Ok(())

@@ -84,7 +84,8 @@ pub(super) fn check_identity(
     if let (Some(expected), Some(found)) = (&status.source_cluster_id, &cluster.id) {
         ensure!(
             expected == found,
-            "the link's source is cluster {expected}, but this command reached cluster {found}: set --from"
+            "the link's source is cluster {expected}, but this command reached cluster {found}: \
+             set --from"
         );
     }
 
@@ -96,7 +97,8 @@ pub(super) fn check_identity(
                 .topics
                 .get(name)
                 .is_some_and(|topic| topic.id == id || id.is_nil()),
-            "the source's topic {name} was deleted or recreated, or this user may not describe it: select the others with --topics"
+            "the source's topic {name} was deleted or recreated, or this user may not describe \
+             it: select the others with --topics"
         );
     }
     Ok(())

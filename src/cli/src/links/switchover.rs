@@ -98,7 +98,10 @@ impl Switchover {
         let reverses = if self.one_way {
             false
         } else {
-            let links = block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?;
+            let links = block_on(source.links()).context(
+                "cannot tell whether the source can reverse the link; for Apache Kafka, add \
+                 --one-way",
+            )?;
             links.is_some()
         };
         let promoted = if reverses {
@@ -143,7 +146,8 @@ fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
     ) {
         let reason = topic.problem.as_deref().unwrap_or("it cannot catch up");
         bail!(
-            "nothing was promoted, because {name} is {} ({reason}): correct that, or select the other topics with --topics",
+            "nothing was promoted, because {name} is {} ({reason}): correct that, or select the \
+             other topics with --topics",
             state.name()
         );
     }
@@ -160,7 +164,8 @@ fn warn_of_consumers(source: &mut BlockingClient, topics: &[TopicStatus]) -> Res
         let mut assigned = group.members.iter().flat_map(|member| &member.assigned);
         if assigned.any(|(name, _)| topics.iter().any(|topic| *topic.topic == **name)) {
             notice!(
-                "warning: group {} still has members on the source; whatever they consume from now on may be consumed again on this cluster",
+                "warning: group {} still has members on the source; whatever they consume from \
+                 now on may be consumed again on this cluster",
                 listed.group
             );
         }

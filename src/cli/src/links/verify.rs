@@ -47,7 +47,8 @@ const COLUMNS: [Column; 7] = [
     Column("lag", "offsets at the source beyond the compared range"),
     Column(
         "status",
-        "equal, equal by key (compacted topics), or the first offset that differs or will never be mirrored",
+        "equal, equal by key (compacted topics), or the first offset that differs or will never \
+         be mirrored",
     ),
 ];
 

@@ -303,7 +303,8 @@ impl LineFormat {
         let text = text.strip_suffix(r"\n").unwrap_or(text);
         let invalid = || {
             Usage(format!(
-                "invalid format `{text}`: expected `%v`, or `%k` and `%v` with a separator, such as `%k %v`"
+                "invalid format `{text}`: expected `%v`, or `%k` and `%v` with a separator, such \
+                 as `%k %v`"
             ))
         };
 

@@ -226,7 +226,8 @@ impl Produce {
         let has_input_format =
             self.input.is_some() || self.line_format.is_some() || !self.property.is_empty();
         if !has_input_format && self.prints_summary() {
-            let text = "--format applies to the output: name the format of the input too, with --input text or --input jsonl";
+            let text = "--format applies to the output: name the format of the input too, with \
+                        --input text or --input jsonl";
             return Err(Usage(text.to_owned()).into());
         }
 
@@ -362,7 +363,8 @@ impl Produce {
             // The broker records the times just after sending the response, so retry briefly.
             anyhow::ensure!(
                 began.elapsed() < EXPLAINED_WITHIN,
-                "the admin API has no stage times for this request; set --admin to the admin address of the partition's leader{}",
+                "the admin API has no stage times for this request; set --admin to the admin \
+                 address of the partition's leader{}",
                 leader.map_or(String::new(), |id| format!(", broker {id}"))
             );
             std::thread::sleep(Duration::from_millis(5));
@@ -397,7 +399,8 @@ fn next_encoded(
 fn look_up_topic(client: &mut Client<Thread>, topic: &str) -> anyhow::Result<()> {
     match block_on(client.try_topic_to_write(topic)) {
         Err(error) if error.code() == Some(super::TOPIC_UNKNOWN) => notice!(
-            "topic {topic} does not exist; waiting in case the broker creates it (or use `tailwater topics create`)"
+            "topic {topic} does not exist; waiting in case the broker creates it (or use \
+             `tailwater topics create`)"
         ),
         Err(error) if error.is_unauthorized() => return Err(error.into()),
         // The producer retries after any other error, or reports it.

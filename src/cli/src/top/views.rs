@@ -153,7 +153,8 @@ const GROUPS: [Column; 5] = [
     Column("lag", "total lag, in offsets"),
     Column(
         "lag_seconds",
-        "age of the oldest unconsumed record, in seconds; refreshed at least every 30 s while the group consumes",
+        "age of the oldest unconsumed record, in seconds; refreshed at least every 30 s while the \
+         group consumes",
     ),
     Column("partitions", "number of partitions with committed offsets"),
 ];

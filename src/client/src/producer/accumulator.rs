@@ -117,7 +117,8 @@ impl<W> Accumulator<W> {
             (Some(index), _) if (0..partitions).contains(&index) => index,
             (Some(index), _) => {
                 return Err(Error::Usage(format!(
-                    "partition {index} does not exist: the partition count of {topic} is {partitions}"
+                    "partition {index} does not exist: the partition count of {topic} is \
+                     {partitions}"
                 )));
             }
             (None, Some(key)) => partition_of_key(key, partitions),

@@ -159,7 +159,11 @@ fn publish(active: &ActiveController, status: BalancerStatus) {
             .iter()
             .any(|known| known.kind == obstacle.kind);
         if !was_reported {
-            tracing::warn!(reason = %obstacle.message, affected = obstacle.count, "balancer is blocked");
+            tracing::warn!(
+                reason = %obstacle.message,
+                affected = obstacle.count,
+                "balancer is blocked"
+            );
         }
     }
     *published = Arc::new(status);

@@ -91,7 +91,8 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
         async { rpc::identify(&mut peers.connect(&voter.address, ShardId(0)).await?).await };
     Box::pin(identify).await.map_err(|error| match error {
         PeerError::Connection(ClientError::NotKafka { .. }) => {
-            "not a cluster listener; --voters needs the cluster port, not the client port, and all nodes must agree on TLS"
+            "not a cluster listener; --voters needs the cluster port, not the client port, and all \
+             nodes must agree on TLS"
                 .to_owned()
         }
         error => error.to_string(),
@@ -182,14 +183,20 @@ fn warn_about(voters: &[Voter], probes: &[Probe]) {
             Err(error) => Some(error.clone()),
         };
         if let Some(reason) = reason {
-            tracing::warn!(voter = voter.node_id, address = %voter.address, reason, "waiting for a voter");
+            tracing::warn!(
+                voter = voter.node_id,
+                address = %voter.address,
+                reason,
+                "waiting for a voter"
+            );
             has_warned = true;
         }
     }
 
     if !has_warned {
         tracing::warn!(
-            "waiting to register; a majority of the voters must have their metadata log, and no other process this node ID"
+            "waiting to register; a majority of the voters must have their metadata log, and no \
+             other process this node ID"
         );
     }
 }

@@ -262,7 +262,12 @@ impl Quorum {
             self.next_mismatch_warning
                 .set(now() + MISMATCH_WARNING_INTERVAL);
             count(Counter::PeerStorageMismatches);
-            tracing::warn!(node = node_id, %theirs, ours = %self.storage, "another node has different storage settings; give all nodes the same");
+            tracing::warn!(
+                node = node_id,
+                %theirs,
+                ours = %self.storage,
+                "another node has different storage settings; give all nodes the same"
+            );
         }
         Ok(())
     }
@@ -415,7 +420,8 @@ impl Quorum {
             ControllerRequest::UnregisterBroker(request) if self.is_voter(request.broker_id) => {
                 // An unregistered broker exits, and the quorum would then lack its vote.
                 ControllerResponse::UnregisterBroker(Err(MetadataError::InvalidRequest(format!(
-                    "Node {0} is a voter. Remove its vote first: `tailwater cluster remove-voter {0}`.",
+                    "Node {0} is a voter. Remove its vote first: `tailwater cluster remove-voter \
+                     {0}`.",
                     request.broker_id
                 ))))
             }
@@ -515,7 +521,8 @@ impl Quorum {
                 silent_checks = 0;
                 if membership::voters(&self.raft.status()).len() > 1 {
                     tracing::warn!(
-                        "no other node reaches this controller, so it resigns; check that they can connect to its cluster address"
+                        "no other node reaches this controller, so it resigns; check that they \
+                         can connect to its cluster address"
                     );
                     self.raft.resign().await;
                 }

@@ -33,8 +33,8 @@ pub(crate) async fn restored_state(
     // The other nodes must be empty, or two clusters would claim the same bucket.
     if let Some(peer) = discovery::find_running_quorum(&params.peers, voters, node_id, None).await {
         return Err(ClusterError::Conversion(format!(
-            "voter {} already belongs to a running cluster; restore on one node only, and start the others with \
-             empty data directories",
+            "voter {} already belongs to a running cluster; restore on one node only, and start \
+             the others with empty data directories",
             peer.member.node_id
         )));
     }
@@ -46,7 +46,8 @@ pub(crate) async fn restored_state(
         tracing::warn!(
             replication_factor,
             voters = voters.len(),
-            "restored topics get at most one replica per voter; add brokers, and run `tailwater cluster rebalance --replication-factor`"
+            "restored topics get at most one replica per voter; add brokers, and run `tailwater \
+             cluster rebalance --replication-factor`"
         );
     }
 

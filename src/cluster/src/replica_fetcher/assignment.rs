@@ -141,7 +141,13 @@ impl Assignment {
         if let Some(suppressed) = self.log_limiter.admit(error, delay, at) {
             let partition = replica.partition.name();
             let leader = self.id.leader_id;
-            tracing::warn!(%partition, leader, %error, suppressed, "cannot replicate partition; retrying");
+            tracing::warn!(
+                %partition,
+                leader,
+                %error,
+                suppressed,
+                "cannot replicate partition; retrying"
+            );
         }
 
         let key = (at + delay, replica.partition.tp());

@@ -29,7 +29,8 @@ pub(super) enum FetchError {
     #[error("the leader's response is invalid: {0}")]
     InvalidResponse(String),
     #[error(
-        "the leader's response has {bytes} bytes and this node's limit is {limit}; give each of its shards as much --memory as the leader's"
+        "the leader's response has {bytes} bytes and this node's limit is {limit}; give each of \
+         its shards as much --memory as the leader's"
     )]
     ResponseTooLarge { bytes: usize, limit: usize },
     #[error("the leader did not respond in time")]
@@ -37,7 +38,8 @@ pub(super) enum FetchError {
     #[error("the leader or the replica has changed")]
     Stale,
     #[error(
-        "the leader has moved records to tiered storage; start this node with the same --remote-storage"
+        "the leader has moved records to tiered storage; start this node with the same \
+         --remote-storage"
     )]
     NoRemoteStorage,
     #[error(transparent)]

@@ -235,7 +235,12 @@ impl Replica {
         }
 
         count(Counter::ReplicaTruncations);
-        tracing::debug!(partition = %partition.name(), old_end_offset, new_end_offset, "truncated the log to match the leader");
+        tracing::debug!(
+            partition = %partition.name(),
+            old_end_offset,
+            new_end_offset,
+            "truncated the log to match the leader"
+        );
         Ok(())
     }
 }

@@ -154,7 +154,8 @@ fn valid_batches(
         let is_in_order = continues && is_offset(base) && header.last_offset_delta >= 0;
         if !is_in_order || !(last_epoch..=position.leader_epoch).contains(&epoch) {
             return Err(FetchError::InvalidResponse(format!(
-                "a batch at offset {base} in epoch {epoch} does not follow offset {end} in epoch {last_epoch}"
+                "a batch at offset {base} in epoch {epoch} does not follow offset {end} in epoch \
+                 {last_epoch}"
             )));
         }
 

@@ -207,7 +207,11 @@ impl<C: Call> CallQueues<C> {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(broker_id, %error, "transaction request to another broker failed");
+                    tracing::debug!(
+                        broker_id,
+                        %error,
+                        "transaction request to another broker failed"
+                    );
                     // Fail the queued calls too. Their callers retry, and may find that another
                     // broker leads by now.
                     queue.calls.take();

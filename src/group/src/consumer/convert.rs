@@ -164,7 +164,8 @@ fn upgrade_member(
     let subscription = Subscription::decode(&metadata, budget).map_err(malformed)?;
     let assignment = Assignment::decode(&classic.assignment, budget).map_err(malformed)?;
     if assignment.has_user_data {
-        let reason = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
+        let reason = "an unsupported custom assignor is in use. Please refer to the documentation \
+                      or switch to a default assignor before re-attempting the upgrade";
         return Err(upgrade_error(&state.group, reason));
     }
 

@@ -83,7 +83,8 @@ pub(crate) fn check_heartbeat(
         }
         if request.topic_names.is_none() && request.topic_regex.is_none() {
             return invalid(
-                "Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when (re-)joining.",
+                "Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when \
+                 (re-)joining.",
             );
         }
     }
@@ -257,7 +258,8 @@ impl ConsumerGroup {
                 let static_member = &self.members[static_member];
                 if !static_member.is_classic() && static_member.epoch != STATIC_LEAVE_EPOCH {
                     return Err(GroupError::UnreleasedInstanceId(format!(
-                        "Static member {id} with instance id {instance} cannot join the group because the instance id is owned by {} member.",
+                        "Static member {id} with instance id {instance} cannot join the group \
+                         because the instance id is owned by {} member.",
                         static_member.id
                     )));
                 }
@@ -543,7 +545,9 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     let request_epoch = request.member_epoch;
     let fenced = |than: &str| {
         GroupError::FencedMemberEpoch(format!(
-            "The consumer group member has a {than} member epoch ({request_epoch}) than the one known by the group coordinator ({}). The member must abandon all its partitions and rejoin.",
+            "The consumer group member has a {than} member epoch ({request_epoch}) than the one \
+             known by the group coordinator ({}). The member must abandon all its partitions and \
+             rejoin.",
             member.epoch
         ))
     };
@@ -572,7 +576,8 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     let owns_nothing = owned.is_some_and(<[_]>::is_empty);
     if member.state == MemberState::Unknown && !owns_nothing {
         return Err(GroupError::FencedMemberEpoch(
-            "The consumer group member is in a unknown state. The member must abandon all its partitions and rejoin."
+            "The consumer group member is in a unknown state. The member must abandon all its \
+             partitions and rejoin."
                 .to_owned(),
         ));
     }

@@ -191,7 +191,8 @@ impl Membership {
 
         if received > 0 && received != current && received != previous {
             return Err(GroupError::FencedMemberEpoch(format!(
-                "The member sent epoch {received}, but its epoch is {current}. It must rejoin the group."
+                "The member sent epoch {received}, but its epoch is {current}. It must rejoin the \
+                 group."
             )));
         }
         Ok(())

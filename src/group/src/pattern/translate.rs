@@ -99,7 +99,8 @@ impl<'a> Translator<'a> {
         self.folded_classes += usize::from(self.may_fold);
         if self.folded_classes > FOLDED_CLASSES_MAX {
             return Err(format!(
-                "expression is too large: more than {FOLDED_CLASSES_MAX} case-insensitive Unicode classes"
+                "expression is too large: more than {FOLDED_CLASSES_MAX} case-insensitive Unicode \
+                 classes"
             ));
         }
         Ok(())

@@ -277,7 +277,8 @@ impl StreamsGroup {
         }
         require(
             self.members.is_empty(),
-            "The topology differs from that of the group's members. Stop them all before you start a changed application.",
+            "The topology differs from that of the group's members. Stop them all before you \
+             start a changed application.",
         )?;
 
         // Reject a topology that cannot be configured or does not fit in memory.

@@ -178,7 +178,14 @@ pub(super) async fn truncate(
         } else {
             "source log was truncated"
         };
-        tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), reason, old_end_offset = before, new_end_offset = after, "link: reset the local log to match the source");
+        tracing::warn!(
+            topic = %fetch_state.topic,
+            partition = fetch_state.index(),
+            reason,
+            old_end_offset = before,
+            new_end_offset = after,
+            "link: reset the local log to match the source"
+        );
     }
     Ok(())
 }

@@ -103,7 +103,12 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
         let failure = fetcher.round(&mut connection, &fetches).await.err();
         if let Some(problem) = &failure {
             if last_logged != failure {
-                tracing::warn!(link = %fetcher.shard.name, broker = node, error = %problem, "link: fetch from source broker failed");
+                tracing::warn!(
+                    link = %fetcher.shard.name,
+                    broker = node,
+                    error = %problem,
+                    "link: fetch from source broker failed"
+                );
             }
             connection = None;
             fetcher.session.reset();
@@ -466,7 +471,12 @@ impl<'a> FetchedBatches<'a> {
             if is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);
             }
-            tracing::warn!(topic = %fetch_state.topic, partition = fetch_state.index(), "link: partition lagged for longer than delete.retention.ms; mirroring it again from the start");
+            tracing::warn!(
+                topic = %fetch_state.topic,
+                partition = fetch_state.index(),
+                "link: partition lagged for longer than delete.retention.ms; mirroring it again \
+                 from the start"
+            );
             let restart = Truncation::RestartAt(replica.log_start());
             let epoch = self.fetch.position.leader.epoch;
             return Ok(replica.truncate(end, restart, epoch).await?);

@@ -253,7 +253,8 @@ impl<'a> Round<'a> {
 
             if self.is_stalled(partition) {
                 let message = format!(
-                    "the move of {partition} is not catching up; check its brokers, or raise the throttle"
+                    "the move of {partition} is not catching up; check its brokers, or raise the \
+                     throttle"
                 );
                 self.obstacles.block("stalled", message);
             }
@@ -311,7 +312,8 @@ impl<'a> Round<'a> {
                 && partition.target().iter().any(|id| self.dead.contains(id))
             {
                 let message = format!(
-                    "an operator's reassignment of {partition} includes a dead broker; change or cancel it"
+                    "an operator's reassignment of {partition} includes a dead broker; change or \
+                     cancel it"
                 );
                 self.obstacles.block("reassignment_to_dead_broker", message);
             }
@@ -438,7 +440,8 @@ impl<'a> Round<'a> {
             };
             if self.is_over_disk_limit(id) && !partitions(self.observation).any(is_leaving) {
                 let message = format!(
-                    "the disk of broker {id} is above balancer.disk.max.percent, and nothing is moving off it; free space or add a broker"
+                    "the disk of broker {id} is above balancer.disk.max.percent, and nothing is \
+                     moving off it; free space or add a broker"
                 );
                 self.obstacles.block("disk_limit", message);
             }
@@ -449,7 +452,8 @@ impl<'a> Round<'a> {
     fn explain_remainder(&mut self, overloaded: &[i32]) {
         for id in overloaded {
             let message = format!(
-                "broker {id} has more than its share, but racks, disks, the throttle or a large or hot partition prevent a move"
+                "broker {id} has more than its share, but racks, disks, the throttle or a large \
+                 or hot partition prevent a move"
             );
             self.obstacles.wait("uneven", message);
         }
@@ -465,7 +469,8 @@ impl<'a> Round<'a> {
                 && !self.is_excluded(partition)
             {
                 let message = format!(
-                    "no broker in the leader.rack of {partition} can take it; check the rack's name"
+                    "no broker in the leader.rack of {partition} can take it; check the rack's \
+                     name"
                 );
                 self.obstacles.wait("leader_rack", message);
             }

@@ -17,7 +17,8 @@ pub(super) const BALANCER_KEYS: &[BrokerKey] = &[
         INT,
         "600000",
         at_least(0),
-        "Milliseconds over which the balancer averages traffic, and for which it makes no optional move after an outage or after a partition has moved.",
+        "Milliseconds over which the balancer averages traffic, and for which it makes no \
+         optional move after an outage or after a partition has moved.",
     )),
     dynamic(Key::works(
         "balancer.dead.broker.timeout.ms",
@@ -31,7 +32,8 @@ pub(super) const BALANCER_KEYS: &[BrokerKey] = &[
         INT,
         "85",
         between(1, 100),
-        "Disk usage that the balancer does not exceed. In full mode, it also moves replicas off a fuller disk.",
+        "Disk usage that the balancer does not exceed. In full mode, it also moves replicas off a \
+         fuller disk.",
     )),
     dynamic(Key::works(
         "balancer.excluded.topics",
@@ -59,21 +61,24 @@ pub(super) const BALANCER_KEYS: &[BrokerKey] = &[
         STRING,
         "off",
         Check::OneOf(&["off", "repair", "full"]),
-        "In a cluster, repair replaces the replicas of dead brokers and spreads replicas over racks; full also evens out size and traffic.",
+        "In a cluster, repair replaces the replicas of dead brokers and spreads replicas over \
+         racks; full also evens out size and traffic.",
     )),
     dynamic(Key::works(
         "balancer.throttled.rate",
         LONG,
         "52428800",
         at_least(1024),
-        "Bytes per second that each broker sends and receives for the balancer's moves, unless the replication throttle has a rate of its own.",
+        "Bytes per second that each broker sends and receives for the balancer's moves, unless \
+         the replication throttle has a rate of its own.",
     )),
     dynamic(Key::works(
         "balancer.tolerance.percent",
         INT,
         "10",
         between(1, 1000),
-        "The difference between two brokers that the balancer leaves alone, relative to their mean load.",
+        "The difference between two brokers that the balancer leaves alone, relative to their \
+         mean load.",
     )),
 ];
 

@@ -121,7 +121,8 @@ impl BrokerSettings {
             plugins::check(name, key.key.name, &value)?;
             if PER_BROKER_CONFIGS.contains(&name.as_str()) && key.key.default != Some(&value) {
                 return Err(MetadataError::InvalidConfig(format!(
-                    "Invalid value {value} for configuration {name}: at startup, this broker supports only the default. {}",
+                    "Invalid value {value} for configuration {name}: at startup, this broker \
+                     supports only the default. {}",
                     key.key.doc
                 )));
             }
@@ -220,8 +221,9 @@ impl BrokerSettings {
         match self.static_value("default.replication.factor") {
             None | Some("1") => Ok(()),
             Some(value) => Err(MetadataError::InvalidConfig(format!(
-                "Invalid value {value} for configuration default.replication.factor: this broker supports only 1. \
-                 A standalone broker has one replica of each partition; use --voters to run a cluster."
+                "Invalid value {value} for configuration default.replication.factor: this broker \
+                 supports only 1. A standalone broker has one replica of each partition; use \
+                 --voters to run a cluster."
             ))),
         }
     }

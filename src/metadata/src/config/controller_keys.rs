@@ -14,7 +14,8 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
         BOOLEAN,
         "true",
         ANY,
-        "In a cluster, whether leadership returns to a partition's preferred replica once that has been in the ISR for 30 seconds.",
+        "In a cluster, whether leadership returns to a partition's preferred replica once that \
+         has been in the ISR for 30 seconds.",
     )),
     BrokerKey {
         listed: false,
@@ -23,7 +24,8 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
             BOOLEAN,
             "false",
             ANY,
-            "If true, the broker hands its leaderships to other in-sync replicas, and is elected only if there is no other choice. Set it at run time for one broker of a cluster.",
+            "If true, the broker hands its leaderships to other in-sync replicas, and is elected \
+             only if there is no other choice. Set it at run time for one broker of a cluster.",
         ))
     },
     dynamic(Key::works(
@@ -31,21 +33,24 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
         LIST,
         "",
         Check::ListOf(&["*"]),
-        "If *, no new replicas are placed on the broker. Set it at run time for one broker of a cluster.",
+        "If *, no new replicas are placed on the broker. Set it at run time for one broker of a \
+         cluster.",
     )),
     read_only(Key::works(
         "default.replication.factor",
         INT,
         "1",
         between(1, i16::MAX as i64),
-        "Replication factor of topics that are created without one. If it is not set, a cluster that has ever had three voters uses 3. A standalone broker supports only 1.",
+        "Replication factor of topics that are created without one. If it is not set, a cluster \
+         that has ever had three voters uses 3. A standalone broker supports only 1.",
     )),
     read_only(Key::works(
         "offsets.topic.replication.factor",
         SHORT,
         "1",
         at_least(1),
-        "In a cluster, the replication factor with which __consumer_offsets is created. If it is not set, a cluster that has ever had three voters uses 3.",
+        "In a cluster, the replication factor with which __consumer_offsets is created. If it is \
+         not set, a cluster that has ever had three voters uses 3.",
     )),
     BrokerKey {
         listed: false,
@@ -54,7 +59,9 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
             STRING,
             "none",
             Check::OneOf(&["none", "detected", "detach", "adopt", "overwrite"]),
-            "A cluster sets this to detected when another copy of it has written to the bucket; resolve that with `tailwater cluster bucket`. Start a copy with detach, so that it never writes to the bucket.",
+            "A cluster sets this to detected when another copy of it has written to the bucket; \
+             resolve that with `tailwater cluster bucket`. Start a copy with detach, so that it \
+             never writes to the bucket.",
         ))
     },
     read_only(Key::works(
@@ -62,13 +69,15 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
         INT,
         "1",
         at_least(1),
-        "In a cluster, the min.insync.replicas with which __transaction_state is created. If it is not set, a cluster that has ever had three voters uses 2.",
+        "In a cluster, the min.insync.replicas with which __transaction_state is created. If it \
+         is not set, a cluster that has ever had three voters uses 2.",
     )),
     read_only(Key::works(
         "transaction.state.log.replication.factor",
         SHORT,
         "1",
         at_least(1),
-        "In a cluster, the replication factor with which __transaction_state is created. If it is not set, a cluster that has ever had three voters uses 3.",
+        "In a cluster, the replication factor with which __transaction_state is created. If it is \
+         not set, a cluster that has ever had three voters uses 3.",
     )),
 ];

@@ -187,7 +187,8 @@ impl Key {
                 Some(default) => default,
             };
             return Err(MetadataError::InvalidConfig(format!(
-                "Invalid value {value} for configuration {}: this broker supports only {supported}. {}",
+                "Invalid value {value} for configuration {}: this broker supports only \
+                 {supported}. {}",
                 self.name, self.doc
             )));
         }
@@ -201,8 +202,8 @@ impl Key {
     pub(super) fn parse_stored(&self, raw: &str) -> Result<String, MetadataError> {
         if raw.trim().len() > VALUE_BYTES_MAX {
             return Err(MetadataError::InvalidConfig(format!(
-                "The configuration value cannot be added because it exceeds the maximum value size of \
-                 {VALUE_BYTES_MAX} bytes."
+                "The configuration value cannot be added because it exceeds the maximum value \
+                 size of {VALUE_BYTES_MAX} bytes."
             )));
         }
         self.parse(raw)

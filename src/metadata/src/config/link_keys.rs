@@ -29,7 +29,8 @@ pub(super) const LINK_KEYS: &[Key] = &[
         STRING,
         "hold",
         Check::OneOf(&["follow", "hold"]),
-        "Whether mirrors keep the topics and records that the source deletes or loses. Retention is always followed.",
+        "Whether mirrors keep the topics and records that the source deletes or loses. Retention \
+         is always followed.",
     ),
     Key::works(
         "paused",

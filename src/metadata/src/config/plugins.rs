@@ -19,8 +19,8 @@ const SCRAM_HANDLER: &str =
     "org.apache.kafka.common.security.scram.internals.ScramServerCallbackHandler";
 const OAUTH_HANDLER: &str =
     "org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler";
-const UNSECURED_OAUTH_HANDLER: &str = "org.apache.kafka.common.security.oauthbearer.internals.unsecured.\
-                                       OAuthBearerUnsecuredValidatorCallbackHandler";
+const UNSECURED_OAUTH_HANDLER: &str = "org.apache.kafka.common.security.oauthbearer.internals.\
+                                       unsecured.OAuthBearerUnsecuredValidatorCallbackHandler";
 const GSSAPI_HANDLER: &str =
     "org.apache.kafka.common.security.authenticator.SaslServerCallbackHandler";
 
@@ -96,8 +96,8 @@ pub(super) fn check(name: &str, key: &str, value: &str) -> Result<(), MetadataEr
         _ => format!(", or set it to one of: {}", builtins.join(", ")),
     };
     Err(MetadataError::InvalidConfig(format!(
-        "Invalid value {value} for configuration {name}: Java plug-ins cannot run here, and ignoring this one \
-         could admit clients that it rejects. Remove the key{alternatives}."
+        "Invalid value {value} for configuration {name}: Java plug-ins cannot run here, and \
+         ignoring this one could admit clients that it rejects. Remove the key{alternatives}."
     )))
 }
 

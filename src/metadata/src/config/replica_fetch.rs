@@ -15,25 +15,29 @@ const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareRepl
 pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
     throttle_key(
         "follower.replication.throttled.rate",
-        "Bytes per second that this broker fetches for replicas that are outside the ISR and listed in follower.replication.throttled.replicas.",
+        "Bytes per second that this broker fetches for replicas that are outside the ISR and \
+         listed in follower.replication.throttled.replicas.",
     ),
     throttle_key(
         "leader.replication.throttled.rate",
-        "Bytes per second that this broker sends to followers outside the ISR, for partitions listed in leader.replication.throttled.replicas.",
+        "Bytes per second that this broker sends to followers outside the ISR, for partitions \
+         listed in leader.replication.throttled.replicas.",
     ),
     read_only(Key::works(
         "replica.fetch.max.bytes",
         INT,
         "1048576",
         at_least(0),
-        "Record bytes that a follower requests per partition in one fetch. A larger batch is still replicated.",
+        "Record bytes that a follower requests per partition in one fetch. A larger batch is \
+         still replicated.",
     )),
     read_only(Key::works(
         "replica.fetch.response.max.bytes",
         INT,
         "10485760",
         at_least(0),
-        "Record bytes that a follower requests in one fetch, if its memory allows. A larger batch is still replicated.",
+        "Record bytes that a follower requests in one fetch, if its memory allows. A larger batch \
+         is still replicated.",
     )),
     read_only(Key::works(
         "replica.fetch.wait.max.ms",
@@ -46,7 +50,9 @@ pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
         "replica.selector.class",
         STRING,
         ANY,
-        "With org.apache.kafka.common.replica.RackAwareReplicaSelector, consumers that set client.rack read from an in-sync replica in that rack (KIP-392). With any other value they read from the leader.",
+        "With org.apache.kafka.common.replica.RackAwareReplicaSelector, consumers that set \
+         client.rack read from an in-sync replica in that rack (KIP-392). With any other value \
+         they read from the leader.",
     )),
 ];
 

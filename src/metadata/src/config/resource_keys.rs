@@ -65,7 +65,8 @@ const GROUP_KEYS: &[Key] = &[
         STRING,
         "",
         ANY,
-        "The topic for a share group's records that are rejected or reach the delivery limit. Without one they are skipped.",
+        "The topic for a share group's records that are rejected or reach the delivery limit. \
+         Without one they are skipped.",
     ),
     Key::no_effect(
         "share.assignment.interval.ms",
@@ -79,7 +80,8 @@ const GROUP_KEYS: &[Key] = &[
         STRING,
         "latest",
         ANY,
-        "Where a share group starts in a topic: earliest, latest, or by_duration: and an ISO 8601 duration such as PT1H.",
+        "Where a share group starts in a topic: earliest, latest, or by_duration: and an ISO 8601 \
+         duration such as PT1H.",
     ),
     Key::works_null(
         "share.delivery.count.limit",

@@ -38,7 +38,9 @@ impl BucketConflict {
             Some("detected") => Ok(Self::Detected),
             Some("detach") => Ok(Self::Detached),
             Some(action) => Err(MetadataError::InvalidConfig(format!(
-                "{BUCKET_CONFLICT_CONFIG}={action} can be set only for all brokers of a running cluster. Convert a standalone broker to a cluster of one node first; see docs/cluster.md."
+                "{BUCKET_CONFLICT_CONFIG}={action} can be set only for all brokers of a running \
+                 cluster. Convert a standalone broker to a cluster of one node first; see \
+                 docs/cluster.md."
             ))),
         }
     }
@@ -114,11 +116,11 @@ pub(crate) fn check_topic(
         return check_tiered_topic(new, settings).map_err(MetadataError::InvalidConfig);
     }
     if is_tiered(old) && !is_true(new, "remote.log.delete.on.disable") {
-        let message = "It is invalid to disable remote storage without deleting remote data. \
-            If you want to keep the remote data and turn to read only, please set \
-            `remote.storage.enable=true,remote.log.copy.disable=true`. \
-            If you want to disable remote storage and delete all remote data, please set \
-            `remote.storage.enable=false,remote.log.delete.on.disable=true`.";
+        let message = "It is invalid to disable remote storage without deleting remote data. If \
+                       you want to keep the remote data and turn to read only, please set \
+                       `remote.storage.enable=true,remote.log.copy.disable=true`. If you want to \
+                       disable remote storage and delete all remote data, please set \
+                       `remote.storage.enable=false,remote.log.delete.on.disable=true`.";
         return Err(MetadataError::InvalidConfig(message.to_owned()));
     }
     Ok(())
@@ -127,16 +129,16 @@ pub(crate) fn check_topic(
 /// Checks the requirements of a tiered topic. The error is Kafka's message.
 fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), String> {
     if !settings.has_remote_storage() {
-        let message = "Tiered Storage functionality is disabled in the broker. \
-            Topic cannot be configured with remote log storage.";
+        let message = "Tiered Storage functionality is disabled in the broker. Topic cannot be \
+                       configured with remote log storage.";
         return Err(message.to_owned());
     }
 
     let policy = overrides.get("cleanup.policy").cloned();
     let policy = policy.or_else(|| settings.topic_value("cleanup.policy"));
     if policy.is_some_and(|policy| policy.contains("compact")) {
-        let message = "Remote log storage only supports topics with cleanup.policy=delete \
-            or cleanup.policy being an empty list.";
+        let message = "Remote log storage only supports topics with cleanup.policy=delete or \
+                       cleanup.policy being an empty list.";
         return Err(message.to_owned());
     }
 
@@ -148,8 +150,9 @@ fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Resul
         for Retention { unit, local, total } in retentions(&config) {
             if local != total {
                 return Err(format!(
-                    "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` \
-                         must be set to the identical value because there will be no more logs copied to the remote storage."
+                    "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` \
+                     and `retention.{unit}` must be set to the identical value because there will \
+                     be no more logs copied to the remote storage."
                 ));
             }
         }
@@ -193,7 +196,8 @@ fn check_local_retention(config: &TopicConfig, prefix: &str) -> Result<(), Strin
             _ => format!("more than {prefix}retention.{unit} property value: {total}"),
         };
         return Err(format!(
-            "Invalid value {local} for configuration {prefix}local.retention.{unit}: Value must not be {rule}"
+            "Invalid value {local} for configuration {prefix}local.retention.{unit}: Value must \
+             not be {rule}"
         ));
     }
     Ok(())

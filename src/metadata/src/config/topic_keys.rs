@@ -69,7 +69,9 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LIST,
         "delete",
         Check::ListOf(&["compact", "delete"]),
-        "How old data is removed: delete drops whole segments by retention.ms and retention.bytes; compact removes records superseded by a newer one with the same key. List both to apply both, or neither to keep everything.",
+        "How old data is removed: delete drops whole segments by retention.ms and \
+         retention.bytes; compact removes records superseded by a newer one with the same key. \
+         List both to apply both, or neither to keep everything.",
     )
     .default_from("log.cleanup.policy"),
     Key::works(
@@ -81,7 +83,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
             max: 9,
             or: -1,
         },
-        "Level at which the broker recompresses batches for compression.type=gzip: 1 to 9, or -1 for the codec's default.",
+        "Level at which the broker recompresses batches for compression.type=gzip: 1 to 9, or -1 \
+         for the codec's default.",
     )
     .default_from("compression.gzip.level"),
     Key::no_effect(
@@ -97,7 +100,9 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "producer",
         Check::OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
-        "Codec in which batches are stored. With producer, batches are stored as received; any other value makes the broker recompress batches that arrive in a different codec, which costs CPU time.",
+        "Codec in which batches are stored. With producer, batches are stored as received; any \
+         other value makes the broker recompress batches that arrive in a different codec, which \
+         costs CPU time.",
     )
     .default_from("compression.type"),
     Key::works(
@@ -105,7 +110,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "3",
         between(-131_072, 22),
-        "Level at which the broker recompresses batches for compression.type=zstd. Higher levels trade CPU time for size.",
+        "Level at which the broker recompresses batches for compression.type=zstd. Higher levels \
+         trade CPU time for size.",
     )
     .default_from("compression.zstd.level"),
     Key::works(
@@ -113,35 +119,42 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "If true, produce fails with INVALID_RECORD for a key without a schema ID that is registered for the subject TOPIC-key. Null keys pass. The name comes from Confluent.",
-    ).without_broker_default(),
+        "If true, produce fails with INVALID_RECORD for a key without a schema ID that is \
+         registered for the subject TOPIC-key. Null keys pass. The name comes from Confluent.",
+    )
+    .without_broker_default(),
     Key::only_default(
         "confluent.key.subject.name.strategy",
         STRING,
         TOPIC_NAME_STRATEGY,
         ANY,
         "Schema IDs of keys are always validated against the subject TOPIC-key.",
-    ).without_broker_default(),
+    )
+    .without_broker_default(),
     Key::works(
         "confluent.value.schema.validation",
         BOOLEAN,
         "false",
         ANY,
-        "If true, produce fails with INVALID_RECORD for a value without a schema ID that is registered for the subject TOPIC-value. Null values pass. The name comes from Confluent.",
-    ).without_broker_default(),
+        "If true, produce fails with INVALID_RECORD for a value without a schema ID that is \
+         registered for the subject TOPIC-value. Null values pass. The name comes from Confluent.",
+    )
+    .without_broker_default(),
     Key::only_default(
         "confluent.value.subject.name.strategy",
         STRING,
         TOPIC_NAME_STRATEGY,
         ANY,
         "Schema IDs of values are always validated against the subject TOPIC-value.",
-    ).without_broker_default(),
+    )
+    .without_broker_default(),
     Key::works(
         "delete.retention.ms",
         LONG,
         "86400000",
         at_least(0),
-        "Milliseconds for which a tombstone survives after the compaction pass that first saw it. A consumer that lags by more may miss the deletion.",
+        "Milliseconds for which a tombstone survives after the compaction pass that first saw it. \
+         A consumer that lags by more may miss the deletion.",
     )
     .default_from("log.cleaner.delete.retention.ms"),
     Key::no_effect(
@@ -157,7 +170,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "262144",
         at_least(1),
-        "With <code>write.caching=true</code>, the WAL is fsynced once this many bytes are unsynced. Not a Kafka configuration.",
+        "With <code>write.caching=true</code>, the WAL is fsynced once this many bytes are \
+         unsynced. Not a Kafka configuration.",
     )
     .default_from("log.flush.bytes"),
     Key::works(
@@ -165,7 +179,9 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "9223372036854775807",
         at_least(1),
-        "Any value but the default disables <code>write.caching</code> for the topic, so that every record is fsynced before an acks=all response. Without write caching that is always the case.",
+        "Any value but the default disables <code>write.caching</code> for the topic, so that \
+         every record is fsynced before an acks=all response. Without write caching that is \
+         always the case.",
     )
     .default_from("log.flush.interval.messages"),
     Key::works(
@@ -173,17 +189,21 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "100",
         at_least(0),
-        "With <code>write.caching=true</code>, records are fsynced within this many milliseconds. Other topics are fsynced with every WAL write and ignore it.",
+        "With <code>write.caching=true</code>, records are fsynced within this many milliseconds. \
+         Other topics are fsynced with every WAL write and ignore it.",
     )
-    .default_from("log.flush.interval.ms").null_until_set()
+    .default_from("log.flush.interval.ms")
+    .null_until_set()
     .broker_doc("Default of flush.ms for topics that do not set it, in milliseconds."),
     Key::works(
         "follower.replication.throttled.replicas",
         LIST,
         "",
         Check::Replicas,
-        "Replicas, as PARTITION:BROKER or *, whose fetches count against follower.replication.throttled.rate while they are outside the ISR.",
-    ).without_broker_default(),
+        "Replicas, as PARTITION:BROKER or *, whose fetches count against \
+         follower.replication.throttled.rate while they are outside the ISR.",
+    )
+    .without_broker_default(),
     Key::no_effect(
         "index.interval.bytes",
         INT,
@@ -197,21 +217,26 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "",
         ANY,
-        "In a cluster, the rack whose replicas are preferred as leaders. Others lead while it has none in sync.",
-    ).without_broker_default(),
+        "In a cluster, the rack whose replicas are preferred as leaders. Others lead while it has \
+         none in sync.",
+    )
+    .without_broker_default(),
     Key::works(
         "leader.replication.throttled.replicas",
         LIST,
         "",
         Check::Replicas,
-        "Replicas, as PARTITION:BROKER or *, that send to followers outside the ISR within leader.replication.throttled.rate while they lead.",
-    ).without_broker_default(),
+        "Replicas, as PARTITION:BROKER or *, that send to followers outside the ISR within \
+         leader.replication.throttled.rate while they lead.",
+    )
+    .without_broker_default(),
     Key::works(
         "local.retention.bytes",
         LONG,
         "-2",
         at_least(-2),
-        "Size target of the local part of a tiered partition, in bytes. Only uploaded segments are deleted. -2 means the total retention, and -1 unlimited.",
+        "Size target of the local part of a tiered partition, in bytes. Only uploaded segments \
+         are deleted. -2 means the total retention, and -1 unlimited.",
     )
     .default_from("log.local.retention.bytes"),
     Key::works(
@@ -219,7 +244,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "-2",
         at_least(-2),
-        "Age in milliseconds at which an uploaded segment of a tiered topic is deleted from the local disk. -2 means the total retention, and -1 unlimited.",
+        "Age in milliseconds at which an uploaded segment of a tiered topic is deleted from the \
+         local disk. -2 means the total retention, and -1 unlimited.",
     )
     .default_from("log.local.retention.ms"),
     Key::works(
@@ -227,7 +253,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "9223372036854775807",
         at_least(1),
-        "A partition is compacted regardless of min.cleanable.dirty.ratio once an uncompacted record is this many milliseconds old.",
+        "A partition is compacted regardless of min.cleanable.dirty.ratio once an uncompacted \
+         record is this many milliseconds old.",
     )
     .default_from("log.cleaner.max.compaction.lag.ms"),
     Key::works(
@@ -235,7 +262,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "1048588",
         at_least(0),
-        "Produce fails with MESSAGE_TOO_LARGE for a batch of more bytes than this. The effective value is capped at the largest batch that the WAL can hold.",
+        "Produce fails with MESSAGE_TOO_LARGE for a batch of more bytes than this. The effective \
+         value is capped at the largest batch that the WAL can hold.",
     )
     .default_from("message.max.bytes"),
     Key::works(
@@ -243,14 +271,17 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "-1",
         at_least(-1),
-        "Produce fails with POLICY_VIOLATION while a partition has this many bytes on its leader's disk. Nothing is deleted. -1 means unlimited. Not a Kafka configuration.",
-    ).without_broker_default(),
+        "Produce fails with POLICY_VIOLATION while a partition has this many bytes on its \
+         leader's disk. Nothing is deleted. -1 means unlimited. Not a Kafka configuration.",
+    )
+    .without_broker_default(),
     Key::works(
         "message.timestamp.after.max.ms",
         LONG,
         "3600000",
         at_least(0),
-        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds in the future by the broker's clock. Checked for CreateTime topics only.",
+        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds \
+         in the future by the broker's clock. Checked for CreateTime topics only.",
     )
     .default_from("log.message.timestamp.after.max.ms"),
     Key::works(
@@ -258,7 +289,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "9223372036854775807",
         at_least(0),
-        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds in the past by the broker's clock. Checked for CreateTime topics only.",
+        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds \
+         in the past by the broker's clock. Checked for CreateTime topics only.",
     )
     .default_from("log.message.timestamp.before.max.ms"),
     Key::works(
@@ -266,7 +298,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "CreateTime",
         Check::OneOf(&["CreateTime", "LogAppendTime"]),
-        "CreateTime keeps the producer's timestamps. LogAppendTime stamps each batch with the broker's clock when it is appended.",
+        "CreateTime keeps the producer's timestamps. LogAppendTime stamps each batch with the \
+         broker's clock when it is appended.",
     )
     .default_from("log.message.timestamp.type"),
     Key::works(
@@ -274,7 +307,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         DOUBLE,
         "0.5",
         Check::Ratio,
-        "Compaction of a partition starts when this fraction of its bytes has not been compacted yet. Lower values save disk space and cost more I/O.",
+        "Compaction of a partition starts when this fraction of its bytes has not been compacted \
+         yet. Lower values save disk space and cost more I/O.",
     )
     .default_from("log.cleaner.min.cleanable.ratio"),
     Key::works(
@@ -290,7 +324,8 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "1",
         at_least(1),
-        "With fewer in-sync replicas, acks=all requests fail and the high watermark does not advance. The value is capped at the replication factor.",
+        "With fewer in-sync replicas, acks=all requests fail and the high watermark does not \
+         advance. The value is capped at the replication factor.",
     )
     .default_from("min.insync.replicas"),
     Key::no_effect(
@@ -306,7 +341,9 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "full",
         Check::OneOf(&["full", "header"]),
-        "How produced batches are validated: <code>full</code> parses every record, decompressing if necessary; <code>header</code> checks only the batch header and its checksum. Not a Kafka configuration.",
+        "How produced batches are validated: <code>full</code> parses every record, decompressing \
+         if necessary; <code>header</code> checks only the batch header and its checksum. Not a \
+         Kafka configuration.",
     )
     .default_from("log.record.validation"),
     Key::works(
@@ -314,28 +351,35 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "Pauses the uploads of a tiered topic. Its remote data stays readable. Local retention must then equal total retention.",
-    ).without_broker_default(),
+        "Pauses the uploads of a tiered topic. Its remote data stays readable. Local retention \
+         must then equal total retention.",
+    )
+    .without_broker_default(),
     Key::works(
         "remote.log.delete.on.disable",
         BOOLEAN,
         "false",
         ANY,
-        "Allows setting remote.storage.enable back to false, which deletes the remote data of the topic.",
-    ).without_broker_default(),
+        "Allows setting remote.storage.enable back to false, which deletes the remote data of the \
+         topic.",
+    )
+    .without_broker_default(),
     Key::works(
         "remote.storage.enable",
         BOOLEAN,
         "false",
         ANY,
-        "Uploads closed segments to the bucket given by --remote-storage. Not available for compacted topics.",
-    ).without_broker_default(),
+        "Uploads closed segments to the bucket given by --remote-storage. Not available for \
+         compacted topics.",
+    )
+    .without_broker_default(),
     Key::works(
         "retention.bytes",
         LONG,
         "-1",
         ANY,
-        "Size target per partition, in bytes, for cleanup.policy=delete: the oldest segments beyond it are deleted. -1 means unlimited.",
+        "Size target per partition, in bytes, for cleanup.policy=delete: the oldest segments \
+         beyond it are deleted. -1 means unlimited.",
     )
     .default_from("log.retention.bytes"),
     Key::works(
@@ -343,16 +387,22 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "604800000",
         at_least(-1),
-        "With cleanup.policy=delete, a segment is deleted once its newest record is older than this many milliseconds. -1 means unlimited.",
+        "With cleanup.policy=delete, a segment is deleted once its newest record is older than \
+         this many milliseconds. -1 means unlimited.",
     )
-    .default_from("log.retention.ms").null_until_set()
-    .broker_doc("Default of retention.ms for topics that do not set it. Takes precedence over log.retention.minutes and log.retention.hours."),
+    .default_from("log.retention.ms")
+    .null_until_set()
+    .broker_doc(
+        "Default of retention.ms for topics that do not set it. Takes precedence over \
+         log.retention.minutes and log.retention.hours.",
+    ),
     Key::works(
         "segment.bytes",
         INT,
         "1073741824",
         at_least(1_048_576),
-        "A partition starts a new segment when the active one reaches this many bytes. Retention frees space in whole segments.",
+        "A partition starts a new segment when the active one reaches this many bytes. Retention \
+         frees space in whole segments.",
     )
     .default_from("log.segment.bytes"),
     Key::no_effect(
@@ -370,29 +420,40 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         at_least(0),
         "Has no effect: segments roll without jitter.",
     )
-    .default_from("log.roll.jitter.ms").null_until_set(),
+    .default_from("log.roll.jitter.ms")
+    .null_until_set(),
     Key::works(
         "segment.ms",
         LONG,
         "604800000",
         at_least(1),
-        "A partition starts a new segment when the active one is this many milliseconds old, whatever its size.",
+        "A partition starts a new segment when the active one is this many milliseconds old, \
+         whatever its size.",
     )
-    .default_from("log.roll.ms").null_until_set()
-    .broker_doc("Default of segment.ms for topics that do not set it. Takes precedence over log.roll.hours."),
+    .default_from("log.roll.ms")
+    .null_until_set()
+    .broker_doc(
+        "Default of segment.ms for topics that do not set it. Takes precedence over \
+         log.roll.hours.",
+    ),
     Key::works(
         "storage.mode",
         STRING,
         "local",
         Check::OneOf(&["local", "hybrid", "diskless"]),
-        "Where records are stored. <code>local</code>: on the replicas' disks. <code>hybrid</code>: the same as remote.storage.enable=true. <code>diskless</code>: in the bucket before they are acknowledged, without replication; it can be chosen only at creation, and cannot be changed. Not a Kafka configuration.",
-    ).without_broker_default(),
+        "Where records are stored. <code>local</code>: on the replicas' disks. \
+         <code>hybrid</code>: the same as remote.storage.enable=true. <code>diskless</code>: in \
+         the bucket before they are acknowledged, without replication; it can be chosen only at \
+         creation, and cannot be changed. Not a Kafka configuration.",
+    )
+    .without_broker_default(),
     Key::works(
         "unclean.leader.election.enable",
         BOOLEAN,
         "false",
         ANY,
-        "In a cluster, whether a replica that may lack committed records is elected when no other is available. This can lose acknowledged records.",
+        "In a cluster, whether a replica that may lack committed records is elected when no other \
+         is available. This can lose acknowledged records.",
     )
     .default_from("unclean.leader.election.enable"),
     Key::works(
@@ -400,7 +461,10 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "If true, records are acknowledged (acks=all) and visible to consumers once written, before fsync. A power loss can lose up to <code>flush.ms</code> or <code>flush.bytes</code> of them; a process crash loses none. The name comes from Redpanda.",
+        "If true, records are acknowledged (acks=all) and visible to consumers once written, \
+         before fsync. A power loss can lose up to <code>flush.ms</code> or \
+         <code>flush.bytes</code> of them; a process crash loses none. The name comes from \
+         Redpanda.",
     )
     .default_from("log.write.caching"),
 ];

@@ -12,7 +12,9 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         INT,
         "900000",
         at_least(1),
-        "InitProducerId fails with INVALID_TRANSACTION_TIMEOUT if the producer's transaction.timeout.ms is above this. It limits how long an abandoned transaction can block read_committed consumers.",
+        "InitProducerId fails with INVALID_TRANSACTION_TIMEOUT if the producer's \
+         transaction.timeout.ms is above this. It limits how long an abandoned transaction can \
+         block read_committed consumers.",
     )),
     read_only(Key::works(
         "transaction.remove.expired.transaction.cleanup.interval.ms",
@@ -27,7 +29,8 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         "50",
         // The upper bound is the most partitions that one CreateTopics request may create.
         between(1, 10_000),
-        "Partition count with which __transaction_state is created. Each partition has one transaction coordinator. An existing topic is not changed.",
+        "Partition count with which __transaction_state is created. Each partition has one \
+         transaction coordinator. An existing topic is not changed.",
     )),
     read_only(Key::works(
         "transaction.state.log.segment.bytes",
@@ -49,6 +52,7 @@ pub(super) const TRANSACTION_KEYS: &[BrokerKey] = &[
         INT,
         "604800000",
         at_least(1),
-        "The coordinator deletes a transactional ID that has no open transaction and has been unused for this many milliseconds.",
+        "The coordinator deletes a transactional ID that has no open transaction and has been \
+         unused for this many milliseconds.",
     )),
 ];

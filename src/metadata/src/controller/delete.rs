@@ -67,7 +67,9 @@ impl Controller {
         } else if &*topic.name == TRANSACTIONS_TOPIC {
             // Kafka allows deleting `__transaction_state`, but open transactions would then block
             // `read_committed` consumers forever.
-            let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
+            let message = "The transaction state topic cannot be deleted: open transactions could \
+                           never complete."
+                .to_owned();
             Err(MetadataError::InvalidTopic(message))
         } else if let Err(error) = self.begin_remote_deletion(&topic, records) {
             Err(error)

@@ -125,7 +125,8 @@ impl Controller {
         if self.is_clustered() {
             return Err(MetadataError::NotController);
         }
-        let message = "A standalone broker has no metadata quorum. Convert it first with `tailwater serve --convert-to-cluster --voters ID@HOST:PORT`.";
+        let message = "A standalone broker has no metadata quorum. Convert it first with \
+                       `tailwater serve --convert-to-cluster --voters ID@HOST:PORT`.";
         Err(MetadataError::InvalidRequest(message.to_owned()))
     }
 }

@@ -56,7 +56,8 @@ impl Controller {
                 .find(|topic| topic.is_read_only())
             {
                 return reject(format!(
-                    "Link {name} still has the read-only topic {}. Complete a switchover or failover, or pause the link and delete its topics.",
+                    "Link {name} still has the read-only topic {}. Complete a switchover or \
+                     failover, or pause the link and delete its topics.",
                     topic.name
                 ));
             }
@@ -382,7 +383,8 @@ fn check_freezable(topic: &Topic, link: &str) -> Result<(), MetadataError> {
     } else if topic.config.is_diskless {
         Err(rejected(
             topic,
-            "is diskless and cannot become a mirror. Stop its producers, and fail over once there is no lag",
+            "is diskless and cannot become a mirror. Stop its producers, and fail over once there \
+             is no lag",
         ))
     } else if topic.mirror().is_none() && topic.link() == Some(link) {
         Ok(())

@@ -304,7 +304,8 @@ impl Controller {
         for broker in sorted {
             if !self.has_broker(broker) {
                 return reject(format!(
-                    "The manual partition assignment includes broker {broker}, but no such broker is registered."
+                    "The manual partition assignment includes broker {broker}, but no such broker \
+                     is registered."
                 ));
             }
             if previous == Some(broker) {
@@ -317,12 +318,16 @@ impl Controller {
 
         match replicas {
             Some(replicas) if replicas != brokers.len() => reject(format!(
-                "The manual partition assignment includes a partition with {} replica(s), but this is not consistent with previous partitions, which have {replicas} replica(s).",
+                "The manual partition assignment includes a partition with {} replica(s), but \
+                 this is not consistent with previous partitions, which have {replicas} \
+                 replica(s).",
                 brokers.len()
             )),
             // A partition's shard is derived from its topic ID and cannot be chosen.
             _ if self.nodes.count() > 1 => reject(
-                "A manual partition assignment cannot be followed: the brokers are shards of one process, which places partitions itself.".to_owned(),
+                "A manual partition assignment cannot be followed: the brokers are shards of one \
+                 process, which places partitions itself."
+                    .to_owned(),
             ),
             _ => Self::check_replica_count(brokers),
         }

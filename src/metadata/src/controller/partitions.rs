@@ -89,7 +89,8 @@ impl Controller {
         if let Some(assignments) = &request.assignments {
             if assignments.len() != added {
                 return Err(MetadataError::InvalidReplicaAssignment(format!(
-                    "Attempted to add {added} additional partition(s), but only {} assignment(s) were specified.",
+                    "Attempted to add {added} additional partition(s), but only {} assignment(s) \
+                     were specified.",
                     assignments.len()
                 )));
             }

@@ -98,8 +98,8 @@ impl Controller {
         } else if config.remote_storage_enable || config.remote_delete_on_disable || config.compact
         {
             return Err(MetadataError::PolicyViolation(format!(
-                "{REMOTE_DELETIONS_MAX} deleted topics are waiting to be removed from remote storage. \
-                 Check that the bucket is reachable and that no broker is fenced."
+                "{REMOTE_DELETIONS_MAX} deleted topics are waiting to be removed from remote \
+                 storage. Check that the bucket is reachable and that no broker is fenced."
             )));
         }
         Ok(())

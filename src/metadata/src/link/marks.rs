@@ -79,14 +79,16 @@ impl MirrorMarks {
     fn uncompared_warning(&self) -> Option<String> {
         let end = self.uncompared?;
         Some(format!(
-            "the batch before offset {end} could not be compared, so a restore of the source would be missed (run `tailwater links verify`)"
+            "the batch before offset {end} could not be compared, so a restore of the source \
+             would be missed (run `tailwater links verify`)"
         ))
     }
 
     fn compacted_warning(&self) -> Option<String> {
         let end = self.compacted?;
         Some(format!(
-            "the source compacted records after offset {end}, and deletions may be missing if its delete.retention.ms was lower then (run `tailwater links verify`)"
+            "the source compacted records after offset {end}, and deletions may be missing if its \
+             delete.retention.ms was lower then (run `tailwater links verify`)"
         ))
     }
 

@@ -74,7 +74,8 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
     let node_id = required(settings, "node-id", |text| number(text, 0, i32::MAX))?;
     if convert && !matches!(&voters[..], [only] if only.node_id == node_id) {
         let reason = format!(
-            "convert-to-cluster needs this node, {node_id}, as the only voter; add the other nodes after the conversion"
+            "convert-to-cluster needs this node, {node_id}, as the only voter; add the other \
+             nodes after the conversion"
         );
         return Err(settings.reject("voters", reason));
     }
@@ -154,7 +155,8 @@ fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
         (other, own)
     };
     Err(format!(
-        "the node at {remote} cannot reach the loopback address {local}; use a host name or address that all nodes can reach"
+        "the node at {remote} cannot reach the loopback address {local}; use a host name or \
+         address that all nodes can reach"
     ))
 }
 
@@ -183,7 +185,10 @@ fn own_address(
     let listed = voters.iter().find(|voter| voter.node_id == node_id);
     let own = explicit.or_else(|| listed.map(|voter| voter.address.clone()));
     own.ok_or_else(|| {
-        let reason = format!("node {node_id} is not in voters, so set the HOST:PORT at which other nodes reach it, or correct node-id");
+        let reason = format!(
+            "node {node_id} is not in voters, so set the HOST:PORT at which other nodes reach it, \
+             or correct node-id"
+        );
         Settings::missing("cluster-advertise", reason)
     })
 }
@@ -235,7 +240,8 @@ fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), Set
         None => HEARTBEAT_INTERVAL,
     };
     let reason = format!(
-        "{SESSION_TIMEOUT} ({session:?}) must be at least {HEARTBEATS_PER_SESSION_MIN} times {HEARTBEAT_INTERVAL} ({heartbeat:?})"
+        "{SESSION_TIMEOUT} ({session:?}) must be at least {HEARTBEATS_PER_SESSION_MIN} times \
+         {HEARTBEAT_INTERVAL} ({heartbeat:?})"
     );
     Err(settings.reject(name, reason))
 }
@@ -293,7 +299,8 @@ pub(super) fn check_client_addresses(
         return Ok(());
     }
 
-    let reason = "clients of the other nodes would be sent to this loopback address; listen on an address that they can reach, or set advertise";
+    let reason = "clients of the other nodes would be sent to this loopback address; listen on an \
+                  address that they can reach, or set advertise";
     Err(settings.reject("listen", reason.to_owned()))
 }
 
@@ -338,7 +345,9 @@ mod tests {
 
     #[test]
     fn kafka_quorum_keys_configure_a_cluster_only_with_several_voters() {
-        let common = "node.id=1 controller.listener.names=CONTROLLER listeners=PLAINTEXT://:9092,CONTROLLER://:9099 broker.heartbeat.interval.ms=2000";
+        let common = "node.id=1 controller.listener.names=CONTROLLER \
+                      listeners=PLAINTEXT://:9092,CONTROLLER://:9099 \
+                      broker.heartbeat.interval.ms=2000";
         let alone = config(&format!("{common} controller.quorum.voters=1@h1:9093"));
         assert_eq!(alone.unwrap().cluster, None);
         let several = format!("{common} controller.quorum.{VOTERS} broker.session.timeout.ms=9000");

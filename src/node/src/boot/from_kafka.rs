@@ -94,7 +94,8 @@ fn one_directory(text: &str) -> Result<String, String> {
         [directory] => Ok((*directory).to_owned()),
         [] => Err("expected a directory".to_owned()),
         all => Err(format!(
-            "found {} directories, but only one is supported: choose one, or combine the disks into one volume",
+            "found {} directories, but only one is supported: choose one, or combine the disks \
+             into one volume",
             all.len()
         )),
     }
@@ -161,7 +162,8 @@ fn translate_controller_listener(settings: &mut Settings) -> Result<(), Settings
         && settings.value("cluster-secret-file").is_none()
     {
         let reason = format!(
-            "the controller listener uses {protocol}, and nodes authenticate each other with a shared secret"
+            "the controller listener uses {protocol}, and nodes authenticate each other with a \
+             shared secret"
         );
         return Err(Settings::missing("cluster-secret-file", reason));
     }
@@ -219,7 +221,9 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         let other = elsewhere.or_else(|| controllers.get(1));
         if let Some(other) = other {
             let reason = format!(
-                "`{other}` is another controller, but without voters this broker is its own controller and would form a separate cluster. Set voters to join a Tailwater cluster, or remove {key} to run standalone"
+                "`{other}` is another controller, but without voters this broker is its own \
+                 controller and would form a separate cluster. Set voters to join a Tailwater \
+                 cluster, or remove {key} to run standalone"
             );
             return Err(settings.reject(key, reason));
         }

@@ -70,7 +70,10 @@ pub(crate) fn create_dir(settings: &mut Settings) -> Result<Option<MemoryDir>, S
     }
     let dir = MemoryDir::create().map_err(|error| {
         let parent = MemoryDir::PARENT;
-        format!("cannot keep in-memory data in {parent}: {error}; mount a writable tmpfs there, or set data-dir instead")
+        format!(
+            "cannot keep in-memory data in {parent}: {error}; mount a writable tmpfs there, or \
+             set data-dir instead"
+        )
     })?;
     settings.put_default("data-dir", &dir.path().display().to_string());
     Ok(Some(dir))
@@ -104,12 +107,14 @@ pub(super) fn size_limit(
 
     let reason = if limit < needed {
         format!(
-            "the WALs and disk-reserve leave no room for records: set {SIZE} to at least {}MiB, or lower shards or wal-size",
+            "the WALs and disk-reserve leave no room for records: set {SIZE} to at least {}MiB, \
+             or lower shards or wal-size",
             needed.div_ceil(1 << 20)
         )
     } else if limit > free {
         format!(
-            "{} MiB are needed, but {parent} has only {} MiB free: free or enlarge it (docker run --shm-size)",
+            "{} MiB are needed, but {parent} has only {} MiB free: free or enlarge it (docker run \
+             --shm-size)",
             limit >> 20,
             free >> 20
         )

@@ -214,9 +214,12 @@ fn check_jaas(
         None => listeners.iter().any(serves_plain),
     };
     if applies_to_plain && lists_users {
-        return Err("it lists users with their passwords, which this broker does not read from its \
-                    configuration: `tailwater users add NAME` creates a credential for both SCRAM and PLAIN"
-            .to_owned());
+        return Err(
+            "it lists users with their passwords, which this broker does not read from its \
+             configuration: `tailwater users add NAME` creates a credential for both SCRAM and \
+             PLAIN"
+                .to_owned(),
+        );
     }
 
     let is_gssapi = scope.is_some_and(|scope| scope.mechanism == Some("gssapi"));
@@ -226,8 +229,11 @@ fn check_jaas(
         | "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule" => Ok(()),
         // This broker never offers GSSAPI, so ignoring the Kerberos module admits no extra client.
         "com.sun.security.auth.module.Krb5LoginModule" if is_gssapi => Ok(()),
-        _ => Err("Java plug-ins cannot run here, and ignoring this login module could admit clients that it \
-                  rejects: use Kafka's PlainLoginModule, ScramLoginModule or OAuthBearerLoginModule"
-            .to_owned()),
+        _ => Err(
+            "Java plug-ins cannot run here, and ignoring this login module could admit clients \
+             that it rejects: use Kafka's PlainLoginModule, ScramLoginModule or \
+             OAuthBearerLoginModule"
+                .to_owned(),
+        ),
     }
 }

@@ -303,8 +303,9 @@ fn tls(
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
         (Some(chain), Some(key), None) => (chain, key),
         _ => {
-            let reason = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
-                       ssl.keystore.certificate.chain and ssl.keystore.key, or tls-cert and tls-key";
+            let reason = "uses TLS and needs a certificate and its key: set \
+                          ssl.keystore.location, or ssl.keystore.certificate.chain and \
+                          ssl.keystore.key, or tls-cert and tls-key";
             return Err(listener_settings.reject("tls-cert", reason.to_owned()));
         }
     };
@@ -454,8 +455,8 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
         .of_mechanism("OAUTHBEARER", KEYS_URL)
         .map(str::to_owned);
     if keys_url.is_none() && !allow_unsigned {
-        let reason = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
-                   JWKS";
+        let reason = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity \
+                      provider's JWKS";
         return Err(listener_settings.reject(KEYS_URL, reason.to_owned()));
     }
 

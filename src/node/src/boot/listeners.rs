@@ -74,7 +74,8 @@ impl Listeners {
             };
             if listeners.iter().any(|other| other.name == listener.name) {
                 return Err(format!(
-                    "listener {} appears twice: give each listener a unique name (NAME://HOST:PORT) and map it to a protocol in listener.security.protocol.map",
+                    "listener {} appears twice: give each listener a unique name \
+                     (NAME://HOST:PORT) and map it to a protocol in listener.security.protocol.map",
                     listener.name
                 ));
             }
@@ -126,7 +127,8 @@ impl Listeners {
             (None, Some(bare)) if bare.name() == name => bare,
             (None, _) => {
                 return Err(format!(
-                    "unknown listener name {name}: add it to listener.security.protocol.map or controller.listener.names"
+                    "unknown listener name {name}: add it to listener.security.protocol.map or \
+                     controller.listener.names"
                 ));
             }
         };

@@ -432,7 +432,8 @@ fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>,
             return Ok(None);
         }
         if poll == PollMode::Spin {
-            let reason = "the kernel polls only before a shard sleeps, so use `--poll park` or `--poll adaptive`";
+            let reason = "the kernel polls only before a shard sleeps, so use `--poll park` or \
+                          `--poll adaptive`";
             return Err(reason.to_owned());
         }
         Ok(Some(busy_poll_us))
@@ -457,7 +458,8 @@ fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
 fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
     let is_pinned = !settings.switch("no-cpu-pinning")?;
     if !is_pinned && settings.is_set("cpus") {
-        let reason = "conflicts with `no-cpu-pinning`: remove one, or restrict the whole process with taskset";
+        let reason = "conflicts with `no-cpu-pinning`: remove one, or restrict the whole process \
+                      with taskset";
         return Err(settings.reject("cpus", reason.to_owned()));
     }
     Ok(is_pinned)
@@ -497,7 +499,8 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
 
 fn too_few_to_spin(cores: &[usize]) -> String {
     format!(
-        "with `--poll spin` each shard needs its own CPU, but only {} are available ({cores:?}): reduce --shards or use another poll mode",
+        "with `--poll spin` each shard needs its own CPU, but only {} are available ({cores:?}): \
+         reduce --shards or use another poll mode",
         cores.len()
     )
 }
@@ -531,7 +534,8 @@ fn connections_max(
 
     if capacity == 0 {
         let reason = format!(
-            "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"
+            "the open file limit of {files} is too low to allow any connections in addition to \
+             the log files: raise it with ulimit -n"
         );
         let source = settings
             .value(CONNECTIONS_MAX)

@@ -119,7 +119,8 @@ pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
                 "tailwater users add {} (prompts for a new password)",
                 shell_word(&credential.user)
             ),
-            "a low iteration count makes passwords easier to crack from a stolen data directory; a super user's password grants full access",
+            "a low iteration count makes passwords easier to crack from a stolen data directory; \
+             a super user's password grants full access",
         ),
         _ => Finding::ok(
             PASSWORDS,

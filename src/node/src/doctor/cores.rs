@@ -64,7 +64,8 @@ fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
         Finding::advice(CORES, observed, change, reason)
     } else if uses_all_cores && shard_cores.len() > 1 {
         let change = format!("--shards {}", shard_cores.len() - 1);
-        let reason = "busy-polling shards leave no CPU for the kernel threads that handle interrupts and fsyncs";
+        let reason = "busy-polling shards leave no CPU for the kernel threads that handle \
+                      interrupts and fsyncs";
         Finding::advice(CORES, observed, change, reason)
     } else {
         Finding::ok(CORES, observed)
@@ -158,7 +159,8 @@ fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
     let is_spinning = inputs.poll == PollMode::Spin;
     if is_spinning && !shared_cores.is_empty() {
         let change = format!(
-            "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs {numbers:?}",
+            "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs \
+             {numbers:?}",
             list(&shared_cores)
         );
         let reason =
@@ -169,7 +171,8 @@ fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
             "try --cpus {} for the shard with the most writes",
             list(&interrupt_cores)
         );
-        let reason = "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup for each durable write";
+        let reason = "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup \
+                      for each durable write";
         Finding::advice(DISK_INTERRUPTS, observed, change, reason)
     } else {
         Finding::ok(DISK_INTERRUPTS, observed)

@@ -171,7 +171,8 @@ fn file_system(mount: &Mount) -> Finding {
             FILE_SYSTEM,
             observed,
             "use a directory on ext4 or xfs",
-            "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or have different fsync behaviour",
+            "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or \
+             have different fsync behaviour",
         ),
     }
 }
@@ -184,7 +185,8 @@ fn options(mount: &Mount) -> Vec<Finding> {
 
     // These options break durability, or keep the broker from running properly.
     if mount.has("nobarrier") || mount.has("barrier=0") {
-        let reason = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
+        let reason = "without write barriers, fdatasync does not flush the disk's volatile cache, \
+                      so acknowledged records can be lost on power loss";
         return vec![Finding::problem(
             OPTIONS,
             observed,
@@ -208,7 +210,8 @@ fn options(mount: &Mount) -> Vec<Finding> {
         (
             "discard",
             "nodiscard",
-            "deleting a segment issues discards that compete with WAL writes; run fstrim periodically instead",
+            "deleting a segment issues discards that compete with WAL writes; run fstrim \
+             periodically instead",
         ),
         (
             "strictatime",
@@ -228,7 +231,8 @@ fn options(mount: &Mount) -> Vec<Finding> {
         })
         .collect();
     if mount.kind == "ext4" && !mount.has("lazytime") && !mount.has("noatime") {
-        let reason = "lazytime avoids journal writes for file timestamps (the benefit has not been measured)";
+        let reason = "lazytime avoids journal writes for file timestamps (the benefit has not \
+                      been measured)";
         findings.push(Finding::advice(
             OPTIONS,
             observed.clone(),
@@ -267,7 +271,8 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     }
 
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
-    let reason = "the scheduler delays writes to reorder them, which a device with its own queues does better";
+    let reason = "the scheduler delays writes to reorder them, which a device with its own queues \
+                  does better";
     Finding::advice(SCHEDULER, observed, change, reason)
 }
 
@@ -286,7 +291,8 @@ fn write_cache(device: Option<&Device>, mount: &Mount) -> Finding {
         Some("write through") => Finding::ok(
             WRITE_CACHE,
             format!(
-                "{} reports no volatile write cache, so fdatasync sends no flush; this is safe with power-loss protection, or on a virtual disk whose host guarantees durability",
+                "{} reports no volatile write cache, so fdatasync sends no flush; this is safe \
+                 with power-loss protection, or on a virtual disk whose host guarantees durability",
                 device.name
             ),
         ),
@@ -342,7 +348,8 @@ fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
         let reason = "produce requests are rejected while free space is below the reserve";
         Finding::problem(SPACE, observed, change, reason)
     } else if space.free_bytes < inputs.reserve_bytes.saturating_add(all_wals_bytes) {
-        let reason = "unless the WALs already exist, creating them would use all free space above the reserve";
+        let reason = "unless the WALs already exist, creating them would use all free space above \
+                      the reserve";
         Finding::advice(SPACE, observed, change, reason)
     } else {
         Finding::ok(SPACE, observed)

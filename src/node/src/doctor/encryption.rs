@@ -65,7 +65,8 @@ fn check_key_file(file: &Path, data_dir: &Path) -> Option<Finding> {
     Some(Finding::advice(
         CHECK,
         format!("{shown} is on the same file system as the data directory"),
-        "keep the key on another device, or fetch it from a KMS with --encryption-key command:COMMAND",
+        "keep the key on another device, or fetch it from a KMS with --encryption-key \
+         command:COMMAND",
         "whoever has the disk also has its key",
     ))
 }

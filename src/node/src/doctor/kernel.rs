@@ -77,7 +77,8 @@ fn io_uring(selected: Option<Engine>, probes: &Probes) -> Finding {
             FALLBACK_ENGINE_REASON,
         ),
         (Err(rejection), Some(_)) => {
-            let reason = "the selected engine cannot start; without --engine the broker falls back to another one";
+            let reason = "the selected engine cannot start; without --engine the broker falls \
+                          back to another one";
             Finding::problem(IO_URING, &*rejection.reason, &*rejection.remedy, reason)
         }
     }
@@ -112,7 +113,8 @@ fn clock(system: &System) -> Finding {
         || "boot with clocksource=tsc tsc=reliable if the CPU's TSC is stable".to_owned(),
         |name| format!("echo {name} > {current}"),
     );
-    let reason = "each request reads the clock several times, and this clock source costs at least a system call per read";
+    let reason = "each request reads the clock several times, and this clock source costs at \
+                  least a system call per read";
     Finding::advice(CLOCK, source, change, reason)
 }
 

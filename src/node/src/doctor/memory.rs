@@ -66,7 +66,8 @@ fn swap(system: &System) -> Finding {
         SWAP,
         areas.join(", "),
         "swapoff -a (systemd: MemorySwapMax=0)",
-        "touching a swapped-out page stalls the shard and all its connections until the page is read back",
+        "touching a swapped-out page stalls the shard and all its connections until the page is \
+         read back",
     )
 }
 
@@ -83,7 +84,8 @@ fn huge_pages(system: &System) -> Finding {
         PAGES,
         mode,
         format!("echo madvise > {PATH}"),
-        "a page fault then zeroes 2 MiB instead of 4 KiB in the middle of a request, and resident memory grows",
+        "a page fault then zeroes 2 MiB instead of 4 KiB in the middle of a request, and resident \
+         memory grows",
     )
 }
 

@@ -40,7 +40,10 @@ impl KeysCommand {
         );
 
         let rotate = Command::new("rotate")
-            .about("Rewrap the data keys from --encryption-previous-key to --encryption-key, without rewriting data")
+            .about(
+                "Rewrap the data keys from --encryption-previous-key to --encryption-key, without \
+                 rewriting data",
+            )
             .arg(
                 Arg::new("data-dir")
                     .long("data-dir")
@@ -63,7 +66,12 @@ impl KeysCommand {
                     .value_parser(crate::remote_storage::parse_cluster_id)
                     .help("Cluster to rotate, if the bucket has several"),
             )
-            .group(ArgGroup::new("target").args(["data-dir", "remote-storage"]).multiple(true).required(true));
+            .group(
+                ArgGroup::new("target")
+                    .args(["data-dir", "remote-storage"])
+                    .multiple(true)
+                    .required(true),
+            );
 
         Command::new("keys")
             .about("Generate and rotate the master key of encryption at rest")
@@ -97,7 +105,10 @@ impl KeysCommand {
                 cluster_id,
             } => {
                 let keys = keys.load()?.filter(MasterKeys::has_previous);
-                let keys = keys.ok_or("pass the new key as --encryption-key and the old one as --encryption-previous-key")?;
+                let keys = keys.ok_or(
+                    "pass the new key as --encryption-key and the old one as \
+                     --encryption-previous-key",
+                )?;
 
                 // Rotate the directory first, because its lock shows whether the broker is still
                 // running with the old key.
@@ -107,7 +118,8 @@ impl KeysCommand {
                 match bucket_url {
                     Some(url) => rotate_bucket(&url, cluster_id, &keys)?,
                     None => println!(
-                        "keep the previous key until the bucket, if there is one, has been rotated too"
+                        "keep the previous key until the bucket, if there is one, has been \
+                         rotated too"
                     ),
                 }
                 Ok(())
@@ -188,6 +200,7 @@ fn print_rotated(location: impl std::fmt::Display, count: u64, keys: &MasterKeys
     let count = counted(count, "key");
     let id = keys.current_id();
     println!(
-        "{location}: rewrapped {count} with master key {id}; none of them needs the previous key any more"
+        "{location}: rewrapped {count} with master key {id}; none of them needs the previous key \
+         any more"
     );
 }

@@ -104,8 +104,12 @@ impl clap::Args for KeyArgs {
     fn augment_args(command: Command) -> Command {
         let flag = |name| Arg::new(name).long(name).value_name("SOURCE");
         command.args([
-            flag(KEY).help("Master key: file:PATH, env:VARIABLE or command:COMMAND [default: $TAILWATER_ENCRYPTION_KEY]"),
-            flag(PREVIOUS_KEY).help("Old master key of a rotation [default: $TAILWATER_ENCRYPTION_PREVIOUS_KEY]"),
+            flag(KEY).help(
+                "Master key: file:PATH, env:VARIABLE or command:COMMAND [default: \
+                 $TAILWATER_ENCRYPTION_KEY]",
+            ),
+            flag(PREVIOUS_KEY)
+                .help("Old master key of a rotation [default: $TAILWATER_ENCRYPTION_PREVIOUS_KEY]"),
         ])
     }
 

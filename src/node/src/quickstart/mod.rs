@@ -258,7 +258,8 @@ fn parse_data_dir(text: &str) -> Result<String, String> {
     }
     if rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_err() {
         return Err(format!(
-            "this user cannot write to {}; choose another directory, or first create it for the user who runs the broker",
+            "this user cannot write to {}; choose another directory, or first create it for the \
+             user who runs the broker",
             existing.display()
         ));
     }

@@ -140,9 +140,9 @@ impl Plan {
 
     /// Returns the configuration file.
     pub(super) fn toml(&self) -> String {
-        let mut text =
-            "# Written by `tailwater quickstart`. `tailwater config --example` lists all keys.\n"
-                .to_owned();
+        let mut text = "# Written by `tailwater quickstart`. `tailwater config --example` lists \
+                        all keys.\n"
+            .to_owned();
         for Entry {
             key,
             mut value,
@@ -155,7 +155,10 @@ impl Plan {
                 // With the protocol in the file, forgetting --secure is an error instead of an open
                 // broker.
                 value.insert_str(0, "SASL_SSL://");
-                text.push_str("# Start the broker with --secure, which generates the certificates and the admin user.\n");
+                text.push_str(
+                    "# Start the broker with --secure, which generates the certificates and the \
+                     admin user.\n",
+                );
             }
 
             // The values have no control characters, so their JSON form is valid TOML.
@@ -185,11 +188,13 @@ impl Plan {
             let first_voter = membership.first_voter;
             text += &if membership.node_id == first_voter {
                 format!(
-                    "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n\n"
+                    "Start this node first, then copy {secure_dir} into the other nodes' data \
+                     directories.\n\n"
                 )
             } else {
                 format!(
-                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n\n"
+                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data \
+                     directory to {secure_dir}.\n\n"
                 )
             };
         }
@@ -198,7 +203,8 @@ impl Plan {
         let file = quoted(&file.to_string_lossy());
         let _ = writeln!(
             text,
-            "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}{secure}\n"
+            "Start the broker (add `--services console` for the web console):\n  tailwater serve \
+             --config {file}{secure}\n"
         );
         if let Some(Membership { voters, .. }) = &self.membership {
             let voters = quoted(voters);
@@ -216,10 +222,8 @@ impl Plan {
         }
         let _ = writeln!(
             text,
-            "  tailwater produce greetings hello {connect}\n  \
-             tailwater consume greetings {connect}\n  \
-             tailwater bench latency {connect}\n  \
-             tailwater top {connect}"
+            "  tailwater produce greetings hello {connect}\n  tailwater consume greetings \
+             {connect}\n  tailwater bench latency {connect}\n  tailwater top {connect}"
         );
         text
     }

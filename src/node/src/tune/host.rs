@@ -93,7 +93,8 @@ pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
             set(
                 path,
                 &list(&free),
-                "Network interrupts take CPU time from the shards (stop irqbalance, which would move them back)",
+                "Network interrupts take CPU time from the shards (stop irqbalance, which would \
+                 move them back)",
             );
         }
     }
@@ -109,7 +110,9 @@ pub(super) fn plan(system: &System, cpus: &[usize]) -> Vec<Change> {
 /// Describes the changes as TOML comments.
 pub(super) fn describe(changes: &[Change]) -> String {
     if changes.is_empty() {
-        return "# There is nothing to change in the CPU governor, idle states, interrupt affinity or NUMA balancing.\n".to_owned();
+        return "# There is nothing to change in the CPU governor, idle states, interrupt \
+                affinity or NUMA balancing.\n"
+            .to_owned();
     }
 
     let mut text = "# Host settings, which --apply-host applies:\n".to_owned();

@@ -203,7 +203,8 @@ impl Tune {
 
         if !config.is_pinned && !changes.is_empty() {
             eprintln!(
-                "warning: the host settings are meant for pinned shards; remove --no-cpu-pinning to benefit from them"
+                "warning: the host settings are meant for pinned shards; remove --no-cpu-pinning \
+                 to benefit from them"
             );
         }
         if let Some(saved) = &self.apply_host {
@@ -279,7 +280,8 @@ fn describe_limit(disk: &DiskSpeed, resource: IoResource) -> String {
 
     let Some(limit) = disk.limit(resource) else {
         return format!(
-            "{measured}. This does not indicate a provisioned limit, so no setting is needed: the broker estimates the speed itself.\n"
+            "{measured}. This does not indicate a provisioned limit, so no setting is needed: the \
+             broker estimates the speed itself.\n"
         );
     };
     let setting = match resource {
@@ -295,7 +297,8 @@ fn recommend_shards(wal: &DiskSpeed, cpus: usize) -> Recommendation<usize> {
     let shards_max = shards_for_iops(iops);
     if shards_max < cpus {
         let reason = format!(
-            "Each shard writes its own WAL, and the disk's {iops} IOPS are too few for one shard on each of the {cpus} CPUs."
+            "Each shard writes its own WAL, and the disk's {iops} IOPS are too few for one shard \
+             on each of the {cpus} CPUs."
         );
         return Recommendation {
             value: shards_max,
@@ -304,7 +307,8 @@ fn recommend_shards(wal: &DiskSpeed, cpus: usize) -> Recommendation<usize> {
     }
 
     let reason = format!(
-        "The disk has enough IOPS for one shard per CPU. This assumes that the broker uses {}; to plan for another number, run tune again with --shards or --cpus.",
+        "The disk has enough IOPS for one shard per CPU. This assumes that the broker uses {}; to \
+         plan for another number, run tune again with --shards or --cpus.",
         counted(cpus, "CPU")
     );
     Recommendation {

@@ -52,7 +52,11 @@ impl Partition {
         Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
 
         count(Counter::RemoteReplicaAttaches);
-        tracing::info!(partition = %self.name(), offset = manifest.end_offset(), "replica continues at the end of the remote records");
+        tracing::info!(
+            partition = %self.name(),
+            offset = manifest.end_offset(),
+            "replica continues at the end of the remote records"
+        );
         Ok(())
     }
 
@@ -74,7 +78,11 @@ impl Partition {
         }
         for marker in &aborts {
             self.write_marker(marker, wall_clock_ms())?;
-            tracing::warn!(partition = %self.name(), producer_id = marker.producer_id, "aborted a transaction whose marker was lost");
+            tracing::warn!(
+                partition = %self.name(),
+                producer_id = marker.producer_id,
+                "aborted a transaction whose marker was lost"
+            );
         }
         Ok(())
     }

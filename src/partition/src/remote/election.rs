@@ -118,7 +118,11 @@ impl Partition {
                 aborts = self.producers().aborts();
             }
             count(Counter::RemoteReplicaAttaches);
-            tracing::warn!(partition = %self.name(), offset = manifest.end_offset(), "leader was behind the bucket and recovered its records; later records are lost");
+            tracing::warn!(
+                partition = %self.name(),
+                offset = manifest.end_offset(),
+                "leader was behind the bucket and recovered its records; later records are lost"
+            );
         }
 
         self.lead_after_check(version.leader_epoch);

@@ -56,7 +56,9 @@ pub enum TieringError {
     Remote(#[from] RemoteError),
     /// The bucket lacks records that this replica no longer has locally.
     #[error(
-        "the bucket lacks the records of manifest {expected}; check the --remote-storage URL, or give them up with `tailwater topics trim` (if diskless: unclean.leader.election.enable=true)"
+        "the bucket lacks the records of manifest {expected}; check the --remote-storage URL, or \
+         give them up with `tailwater topics trim` (if diskless: \
+         unclean.leader.election.enable=true)"
     )]
     ManifestLost {
         /// The number of the manifest that the log has recorded.
@@ -64,7 +66,8 @@ pub enum TieringError {
     },
     /// The journals of a diskless partition end below its mark.
     #[error(
-        "the bucket lacks the records from offset {found_end} up to {committed_end}; put the journal objects back, or give them up with unclean.leader.election.enable=true"
+        "the bucket lacks the records from offset {found_end} up to {committed_end}; put the \
+         journal objects back, or give them up with unclean.leader.election.enable=true"
     )]
     JournalLost {
         /// The offset after the last record in the bucket.
@@ -86,7 +89,8 @@ pub enum TieringError {
     /// The manifest is that of a later leader, or of another copy of the cluster. Only the
     /// controller can tell which.
     #[error(
-        "the bucket has records up to offset {remote_end} from leader epoch {remote_epoch}, which do not match this log up to offset {log_end} in epoch {leader_epoch}"
+        "the bucket has records up to offset {remote_end} from leader epoch {remote_epoch}, which \
+         do not match this log up to offset {log_end} in epoch {leader_epoch}"
     )]
     BucketConflict {
         /// This leader's epoch.
@@ -288,7 +292,11 @@ impl Partition {
         let log = self.log();
         let offset = self.local_log_start();
         if log.has_remote_only_records() {
-            tracing::info!(partition = %self.name(), log_start = offset, "remote records were deleted; the log now starts at its first local segment");
+            tracing::info!(
+                partition = %self.name(),
+                log_start = offset,
+                "remote records were deleted; the log now starts at its first local segment"
+            );
             log.advance_log_start(offset)?;
         }
         Ok(log.wait_log_start_durable(offset).await?)

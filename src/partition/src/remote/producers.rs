@@ -28,7 +28,11 @@ impl Partition {
             Some(last) => Some(match bucket.producers(self.tp(), last).await {
                 Err(error @ (RemoteError::Missing { .. } | RemoteError::Corrupt { .. })) => {
                     let rebuilt = Box::pin(self.rebuild_producers(bucket, manifest, last)).await?;
-                    tracing::warn!(partition = %self.name(), %error, "rebuilt the remote producer state from the last segment");
+                    tracing::warn!(
+                        partition = %self.name(),
+                        %error,
+                        "rebuilt the remote producer state from the last segment"
+                    );
                     rebuilt
                 }
                 result => result?,

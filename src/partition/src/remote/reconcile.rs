@@ -281,7 +281,12 @@ impl Reconciliation<'_> {
         let local_start = partition.local_log_start();
         if self.diverges(&manifest, kept_end) {
             count(Counter::RemoteTruncations);
-            tracing::error!(partition = %partition.name(), ?kept_end, remote_end = manifest.end_offset(), "deleting remote records that an unclean election or a recovery has discarded");
+            tracing::error!(
+                partition = %partition.name(),
+                ?kept_end,
+                remote_end = manifest.end_offset(),
+                "deleting remote records that an unclean election or a recovery has discarded"
+            );
         }
 
         // The remote segments end before the local log starts. They are not worth keeping if they
@@ -306,7 +311,13 @@ impl Reconciliation<'_> {
                 // local log.
                 if end < local_start {
                     count(Counter::RemoteTruncations);
-                    tracing::error!(partition = %partition.name(), from = end, upto = local_start, "an earlier unclean election deleted remote records; consumers will skip these offsets");
+                    tracing::error!(
+                        partition = %partition.name(),
+                        from = end,
+                        upto = local_start,
+                        "an earlier unclean election deleted remote records; consumers will skip \
+                         these offsets"
+                    );
                     let gap = writer.begin_segment(end);
                     append.push(gap.finish(local_start, 0, Vec::new(), Bytes::new()).await?);
                 }

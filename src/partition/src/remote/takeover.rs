@@ -304,7 +304,13 @@ impl<'a> Takeover<'a> {
         let committed_end = committed_end.max(diskless.known_committed_end.take());
         if self.damage.is_some() || found_end < committed_end {
             count(Counter::CommittedTruncations);
-            tracing::error!(partition = %partition.name(), log_end = found_end, committed_end, damage = ?self.damage, "the bucket has lost committed records of a diskless partition");
+            tracing::error!(
+                partition = %partition.name(),
+                log_end = found_end,
+                committed_end,
+                damage = ?self.damage,
+                "the bucket has lost committed records of a diskless partition"
+            );
         }
         self.check_current()?;
 

@@ -118,7 +118,11 @@ impl Partition {
             Err(TieringError::Remote(
                 error @ (RemoteError::Missing { .. } | RemoteError::Corrupt { .. }),
             )) => {
-                tracing::warn!(partition = %self.name(), %error, "remote producer state is lost; new replicas will not know idle producers");
+                tracing::warn!(
+                    partition = %self.name(),
+                    %error,
+                    "remote producer state is lost; new replicas will not know idle producers"
+                );
                 Ok(ProducerStates::default())
             }
             result => result,

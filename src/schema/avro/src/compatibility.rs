@@ -364,7 +364,8 @@ impl<'a> Checker<'a> {
                 "NAME_MISMATCH",
                 "/name".to_owned(),
                 format!(
-                    "the reader's {reader} has neither the name of the writer's {writer} nor an alias for it"
+                    "the reader's {reader} has neither the name of the writer's {writer} nor an \
+                     alias for it"
                 ),
             ),
             Problem::Size {
@@ -381,7 +382,8 @@ impl<'a> Checker<'a> {
                 "MISSING_ENUM_SYMBOLS",
                 "/symbols".to_owned(),
                 format!(
-                    "the reader's {reader} has no default and lacks {count} of the writer's symbols, starting with {first}"
+                    "the reader's {reader} has no default and lacks {count} of the writer's \
+                     symbols, starting with {first}"
                 ),
             ),
             Problem::NoDefault(index, Field { name, type_id, .. }) => {
@@ -395,7 +397,8 @@ impl<'a> Checker<'a> {
                     kind,
                     format!("/fields/{index}{suffix}"),
                     format!(
-                        "the field '{name}' of the reader's {reader} has no default value, and the writer lacks it"
+                        "the field '{name}' of the reader's {reader} has no default value, and \
+                         the writer lacks it"
                     ),
                 )
             }
@@ -404,7 +407,8 @@ impl<'a> Checker<'a> {
                 "AMBIGUOUS_FIELD_ALIAS",
                 format!("/fields/{index}/aliases"),
                 format!(
-                    "the field '{name}' of the reader's {reader} matches several fields of the writer through its aliases"
+                    "the field '{name}' of the reader's {reader} matches several fields of the \
+                     writer through its aliases"
                 ),
             ),
             Problem::NoBranch => (

@@ -422,7 +422,8 @@ fn check_identifier(name: &str, what: &str) -> Result<()> {
         Ok(())
     } else {
         invalid(format!(
-            "the {what} {} must consist of letters, digits and underscores, and not start with a digit",
+            "the {what} {} must consist of letters, digits and underscores, and not start with a \
+             digit",
             quote(name)
         ))
     }

@@ -384,7 +384,8 @@ impl<'a> Loader<'a> {
         }
         let Some(&root) = found else {
             return Err(SchemaError::InvalidSchema(format!(
-                "the $ref {} is not among the schema's references; register its target and add a reference named {}",
+                "the $ref {} is not among the schema's references; register its target and add a \
+                 reference named {}",
                 quote(reference),
                 quote(resource)
             )));

@@ -12,8 +12,9 @@ use crate::invalid_schema;
 use crate::node::Node;
 
 /// The words that would change a statement's meaning in the place of a relative type name.
-const KEYWORDS: &str = "bool bytes double enum extend extensions fixed32 fixed64 float group int32 int64 map message \
-    oneof option optional repeated required reserved sfixed32 sfixed64 sint32 sint64 stream string uint32 uint64";
+const KEYWORDS: &str = "bool bytes double enum extend extensions fixed32 fixed64 float group \
+                        int32 int64 map message oneof option optional repeated required reserved \
+                        sfixed32 sfixed64 sint32 sint64 stream string uint32 uint64";
 
 pub(crate) fn check_text_size(bytes: usize) -> Result<(), SchemaError> {
     check_limit(

@@ -287,7 +287,8 @@ fn check_map_entry(entry: &DescriptorProto) -> Result<(), SchemaError> {
         return Ok(());
     }
     Err(invalid_schema(format!(
-        "the map entry '{}' must have a key numbered 1 of an integer, bool or string type, and a value numbered 2",
+        "the map entry '{}' must have a key numbered 1 of an integer, bool or string type, and a \
+         value numbered 2",
         entry.name()
     )))
 }

@@ -38,7 +38,8 @@ impl Algorithm {
             "EdDSA" => Self::Curve(Curve::Ed25519),
             _ => {
                 return Err(InvalidToken(
-                    "the token's alg is not supported: use RS256/384/512, PS256/384/512, ES256, ES384 or EdDSA",
+                    "the token's alg is not supported: use RS256/384/512, PS256/384/512, ES256, \
+                     ES384 or EdDSA",
                 ));
             }
         })

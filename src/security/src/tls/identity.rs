@@ -196,12 +196,14 @@ fn explain_unusable(
     };
     match unsupported_key_type(&certificate) {
         Some(kind) => format!(
-            "the certificate in {chain_name} has an unsupported key ({kind}); supported are RSA with 2048, 3072 or \
-             4096 bits, ECDSA P-256 and P-384, and Ed25519. A key cannot be converted: request a new certificate \
-             with `openssl req -new -newkey rsa:2048 -nodes -subj /CN=NAME -keyout new-key.pem -out new.csr`"
+            "the certificate in {chain_name} has an unsupported key ({kind}); supported are RSA \
+             with 2048, 3072 or 4096 bits, ECDSA P-256 and P-384, and Ed25519. A key cannot be \
+             converted: request a new certificate with `openssl req -new -newkey rsa:2048 -nodes \
+             -subj /CN=NAME -keyout new-key.pem -out new.csr`"
         ),
         None => format!(
-            "the private key in {key_name} is corrupt or does not match the certificate in {chain_name}"
+            "the private key in {key_name} is corrupt or does not match the certificate in \
+             {chain_name}"
         ),
     }
 }

@@ -172,8 +172,8 @@ fn has_short_rsa_key(certificate: &X509Certificate<'_>) -> bool {
 /// Builds the error for a certificate that Java accepts and webpki does not.
 fn unsupported(reason: &str) -> CertificateError {
     let message = format!(
-        "{reason}; issue a new one from an RSA-2048 key and CA: `openssl x509 -req -sha256 -in peer.csr -CA ca.pem \
-         -CAkey ca-key.pem -out peer.pem`"
+        "{reason}; issue a new one from an RSA-2048 key and CA: `openssl x509 -req -sha256 -in \
+         peer.csr -CA ca.pem -CAkey ca-key.pem -out peer.pem`"
     );
     CertificateError::Other(OtherError(
         Box::<dyn std::error::Error + Send + Sync>::from(message).into(),
@@ -199,7 +199,8 @@ fn certificate_error(error: webpki::Error) -> CertificateError {
         }
         Error::UnsupportedSignatureAlgorithmContext(_)
         | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => unsupported(
-            "a certificate is signed with an unsupported algorithm, such as SHA-1, DSA or ECDSA P-521",
+            "a certificate is signed with an unsupported algorithm, such as SHA-1, DSA or ECDSA \
+             P-521",
         ),
         other => CertificateError::Other(OtherError(Arc::new(other))),
     }

@@ -68,7 +68,8 @@ impl ServerConfig {
             self.node_id > node_id_max || shards > usize::try_from(SHARD_IDS).unwrap_or(0);
         if self.has_shard_ports() && is_too_large {
             return Err(StartError::Config(format!(
-                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards start at {SHARD_IDS} * node-id, so the maximum is {node_id_max}",
+                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards \
+                 start at {SHARD_IDS} * node-id, so the maximum is {node_id_max}",
                 self.node_id
             )));
         }
@@ -195,15 +196,16 @@ impl ListenerConfig {
 
         if self.advertise.is_some() {
             return reject(
-                "shard-direct advertises the shards' own addresses; set \
-                 advertise-shards in place of advertise"
+                "shard-direct advertises the shards' own addresses; set advertise-shards in place \
+                 of advertise"
                     .to_owned(),
             );
         }
 
         if self.listen.ip().to_canonical().is_unspecified() && direct.advertise.is_none() {
             return reject(format!(
-                "listening on {} requires an advertised address for clients; set --advertise-shards",
+                "listening on {} requires an advertised address for clients; set \
+                 --advertise-shards",
                 self.listen
             ));
         }
@@ -214,7 +216,8 @@ impl ListenerConfig {
         let last = last_port("shard-port-base", base, shards)?;
         if base != 0 && (base..=last).contains(&listen) {
             return reject(format!(
-                "shard-port-base={base} with {shards} shards uses ports {base} to {last}, which include the listen port {listen}"
+                "shard-port-base={base} with {shards} shards uses ports {base} to {last}, which \
+                 include the listen port {listen}"
             ));
         }
 
@@ -222,7 +225,8 @@ impl ListenerConfig {
             last_port("advertise-shards", *port, shards)?;
             if base == 0 && *port != 0 {
                 return reject(format!(
-                    "advertise-shards starts at port {port}, but shard-port-base=0 picks arbitrary ports; set both, or advertise port 0"
+                    "advertise-shards starts at port {port}, but shard-port-base=0 picks \
+                     arbitrary ports; set both, or advertise port 0"
                 ));
             }
         }

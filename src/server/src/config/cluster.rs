@@ -16,7 +16,8 @@ pub(crate) const CLUSTER_LISTENER: &str = "CLUSTER";
 const SECRET_BYTES_MIN: usize = 32;
 
 /// How to set up the cluster secret, for error messages.
-const SECRET_ADVICE: &str = "create a secret with `openssl rand -base64 32 > cluster.secret`, copy it to every node and set --cluster-secret-file";
+const SECRET_ADVICE: &str = "create a secret with `openssl rand -base64 32 > cluster.secret`, \
+                             copy it to every node and set --cluster-secret-file";
 
 impl ServerConfig {
     /// Checks that this configuration works for a node of `cluster`.
@@ -29,7 +30,11 @@ impl ServerConfig {
         settings: &BrokerSettings,
     ) -> Result<(), String> {
         if self.has_shard_ports() {
-            return Err("--shard-direct is not supported in a cluster, where each node is one broker; remove it or --voters".to_owned());
+            return Err(
+                "--shard-direct is not supported in a cluster, where each node is one broker; \
+                 remove it or --voters"
+                    .to_owned(),
+            );
         }
         if self.is_read_only() {
             return Err(
@@ -41,7 +46,8 @@ impl ServerConfig {
         let audit = self.security.audit_log.as_deref().map(AuditSink::parse);
         if let Some(AuditSink::Topic(topic)) = audit {
             return Err(format!(
-                "--audit-log topic:{topic} is not supported in a cluster, because a node can write only to the partitions that it leads; set --audit-log to a file"
+                "--audit-log topic:{topic} is not supported in a cluster, because a node can \
+                 write only to the partitions that it leads; set --audit-log to a file"
             ));
         }
 
@@ -49,7 +55,8 @@ impl ServerConfig {
         if let Some(listener) = listeners.find(|listener| overlap(listener.listen, cluster.listen))
         {
             return Err(format!(
-                "listener {} and the cluster listener both use port {}; the ports in --voters and --cluster-listen are for traffic between nodes only",
+                "listener {} and the cluster listener both use port {}; the ports in --voters and \
+                 --cluster-listen are for traffic between nodes only",
                 listener.name,
                 cluster.listen.port()
             ));
@@ -69,7 +76,8 @@ impl ServerConfig {
             && (secondary.0.len() < SECRET_BYTES_MIN || self.security.cluster_secret.is_none())
         {
             return Err(format!(
-                "--cluster-secondary-secret-file needs a secret of at least {SECRET_BYTES_MIN} bytes, and --cluster-secret-file"
+                "--cluster-secondary-secret-file needs a secret of at least {SECRET_BYTES_MIN} \
+                 bytes, and --cluster-secret-file"
             ));
         }
 
@@ -77,7 +85,8 @@ impl ServerConfig {
             let bytes = secret.0.len();
             if bytes < SECRET_BYTES_MIN {
                 return Err(format!(
-                    "the cluster secret has {bytes} bytes and needs at least {SECRET_BYTES_MIN}; {SECRET_ADVICE}"
+                    "the cluster secret has {bytes} bytes and needs at least {SECRET_BYTES_MIN}; \
+                     {SECRET_ADVICE}"
                 ));
             }
             return Ok(());
@@ -97,7 +106,8 @@ impl ServerConfig {
                 if !cluster.listen.ip().to_canonical().is_loopback() {
                     tracing::warn!(
                         address = %cluster.listen,
-                        "the cluster listener accepts any host as a node; set --cluster-secret-file unless the network is trusted"
+                        "the cluster listener accepts any host as a node; set \
+                         --cluster-secret-file unless the network is trusted"
                     );
                 }
                 return Ok(());

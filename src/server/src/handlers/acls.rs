@@ -217,8 +217,8 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
 
     if !creation.principal.contains(':') {
         return Err(format!(
-            "Could not parse principal from `{}` (no colon is present separating the principal type from the \
-             principal name)",
+            "Could not parse principal from `{}` (no colon is present separating the principal \
+             type from the principal name)",
             &*creation.principal
         ));
     }

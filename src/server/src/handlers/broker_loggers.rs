@@ -89,7 +89,8 @@ fn new_level(operation: i8, value: Option<&str>) -> Result<Option<LevelFilter>, 
         "TRACE" => LevelFilter::TRACE,
         other => {
             return Err(InvalidConfig(format!(
-                "Unknown log level {other:.255}. Use OFF, FATAL, ERROR, WARN, INFO, DEBUG or TRACE."
+                "Unknown log level {other:.255}. Use OFF, FATAL, ERROR, WARN, INFO, DEBUG or \
+                 TRACE."
             )));
         }
     };

@@ -174,7 +174,8 @@ fn check_filter(components: &[ComponentData]) -> Result<(), Rejection> {
 
     if seen.contains("ip") && seen.len() > 1 {
         return invalid(
-            "Invalid entity filter component combination, IP filter component should not be used with user or clientId filter component.",
+            "Invalid entity filter component combination, IP filter component should not be used \
+             with user or clientId filter component.",
         );
     }
     Ok(())
@@ -315,7 +316,11 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
 
     if let Some(ip) = &entity.ip {
         if entity.user.is_some() || entity.client.is_some() {
-            return Err("Invalid quota entity combination, IP entity shouldnot be combined with User or ClientId".to_owned());
+            return Err(
+                "Invalid quota entity combination, IP entity shouldnot be combined with User or \
+                 ClientId"
+                    .to_owned(),
+            );
         }
         if let EntityName::One(ip) = ip
             && ip.parse::<std::net::IpAddr>().is_err()

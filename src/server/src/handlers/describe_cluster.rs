@@ -52,8 +52,8 @@ pub(crate) fn handle(
         CONTROLLERS => response
             .with_error_code(MISMATCHED_ENDPOINT_TYPE)
             .with_error_message(Some(text(
-                "The request was sent to an endpoint of type BROKER, \
-                 but we wanted an endpoint of type CONTROLLER",
+                "The request was sent to an endpoint of type BROKER, but we wanted an endpoint of \
+                 type CONTROLLER",
             ))),
         other => response
             .with_error_code(UNSUPPORTED_ENDPOINT_TYPE)

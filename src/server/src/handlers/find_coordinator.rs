@@ -135,7 +135,8 @@ fn error_message(error_code: i16) -> &'static str {
         GROUP_AUTHORIZATION_FAILED => "Group authorization failed.",
         TRANSACTIONAL_ID_AUTHORIZATION_FAILED => "Transactional Id authorization failed.",
         _ => {
-            "This most likely occurs because of a request being malformed by the client library or the message was sent to an incompatible broker. See the broker logs for more details."
+            "This most likely occurs because of a request being malformed by the client library or \
+             the message was sent to an incompatible broker. See the broker logs for more details."
         }
     }
 }

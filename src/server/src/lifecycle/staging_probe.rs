@@ -28,9 +28,17 @@ pub(crate) fn disable_if_unavailable(config: &mut ServerConfig) {
         .is_some_and(|dir| dir.is_absolute());
     let dir = dir.display();
     if is_users_choice {
-        tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write");
+        tracing::warn!(
+            %error,
+            %dir,
+            "staging buffers unavailable; acks=1 will wait for the WAL write"
+        );
     } else {
-        tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write");
+        tracing::debug!(
+            %error,
+            %dir,
+            "staging buffers unavailable; acks=1 will wait for the WAL write"
+        );
     }
     config.staging_dir = None;
 }

@@ -148,8 +148,8 @@ async fn needs_conversion(config: &StorageConfig) -> Result<bool, StartError> {
         return Ok(false);
     }
     Err(StartError::Config(format!(
-        "--convert-to-cluster found no data in {}; correct --data-dir, or to replace a node, omit the flag and \
-         list all voters in --voters",
+        "--convert-to-cluster found no data in {}; correct --data-dir, or to replace a node, omit \
+         the flag and list all voters in --voters",
         config.data_dir.display()
     )))
 }

@@ -171,7 +171,8 @@ impl LargeResponses {
         if bytes as u64 > limit {
             count(Counter::ResponsesTooLarge);
             let reason = format!(
-                "the {:?} response has {bytes} bytes and the limit is {limit}; request less or raise --memory",
+                "the {:?} response has {bytes} bytes and the limit is {limit}; request less or \
+                 raise --memory",
                 header.api
             );
             self.warn(context, &reason);

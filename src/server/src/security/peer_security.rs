@@ -112,7 +112,8 @@ impl PeerSecurity {
             let host = &cluster.advertise.host;
             check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
                 format!(
-                    "other nodes would reject this node's TLS certificate: {reason}; it must be valid for {host}, and its CA must be in --cluster-ca"
+                    "other nodes would reject this node's TLS certificate: {reason}; it must be \
+                     valid for {host}, and its CA must be in --cluster-ca"
                 )
             })?;
             connector.set_tls(client);
@@ -139,7 +140,11 @@ impl PeerSecurity {
                 Ok(false) => {}
                 Ok(true) => tracing::info!(listener = CLUSTER_LISTENER, "TLS certificate reloaded"),
                 Err(error) => {
-                    tracing::error!(listener = CLUSTER_LISTENER, %error, "failed to reload the TLS certificate; keeping the previous one");
+                    tracing::error!(
+                        listener = CLUSTER_LISTENER,
+                        %error,
+                        "failed to reload the TLS certificate; keeping the previous one"
+                    );
                 }
             }
         }

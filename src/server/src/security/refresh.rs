@@ -176,7 +176,11 @@ pub(crate) async fn renew_certificates(
             Ok(false) => {}
             Ok(true) => tracing::info!(listener = name, "TLS certificate reloaded"),
             Err(reason) => {
-                tracing::error!(listener = name, error = %reason, "failed to reload the TLS certificate; keeping the previous one");
+                tracing::error!(
+                    listener = name,
+                    error = %reason,
+                    "failed to reload the TLS certificate; keeping the previous one"
+                );
             }
         }
     }

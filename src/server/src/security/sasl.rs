@@ -251,7 +251,8 @@ impl SaslAuthenticator {
     fn invalid(&self, mechanism: Mechanism) -> String {
         let again = if self.is_authenticated() { "re-" } else { "" };
         format!(
-            "Authentication failed during {again}authentication due to invalid credentials with SASL mechanism {}",
+            "Authentication failed during {again}authentication due to invalid credentials with \
+             SASL mechanism {}",
             mechanism.name()
         )
     }
@@ -416,7 +417,8 @@ impl SaslAuthenticator {
         };
         if previous_mechanism != mechanism {
             return Err(format!(
-                "SASL mechanism '{}' requested by client is not supported for re-authentication of mechanism '{}'",
+                "SASL mechanism '{}' requested by client is not supported for re-authentication \
+                 of mechanism '{}'",
                 mechanism.name(),
                 previous_mechanism.name()
             ));

@@ -105,7 +105,8 @@ fn part(text: &str) -> Result<Part, String> {
             let format = format.join(":");
             if !format.contains('%') {
                 return Err(format!(
-                    "invalid placeholder `{text}`: expected a strftime format, such as now:%Y-%m-%d"
+                    "invalid placeholder `{text}`: expected a strftime format, such as \
+                     now:%Y-%m-%d"
                 ));
             }
             format_now(&format)

@@ -120,8 +120,9 @@ impl Connector {
         if hosts.is_none() && self.config.forwarded_for.is_some() {
             WARNING.call_once(|| {
                 tracing::warn!(
-                    "the broker applies ACLs to this host instead of the clients' addresses: \
-                     an ACL that denies a client's host has no effect here, and one that allows this host allows all"
+                    "the broker applies ACLs to this host instead of the clients' addresses: an \
+                     ACL that denies a client's host has no effect here, and one that allows this \
+                     host allows all"
                 );
             });
         }

@@ -15,12 +15,14 @@ pub enum ServiceError {
     Unauthenticated(&'static str),
     /// The `Host` header may be the result of DNS rebinding.
     #[error(
-        "unknown host name: use an IP address, localhost, a bootstrap server's name or a name in --services-hosts"
+        "unknown host name: use an IP address, localhost, a bootstrap server's name or a name in \
+         --services-hosts"
     )]
     UnknownHost,
     /// The request comes from a web page whose origin the service with this name does not allow.
     #[error(
-        "cross-origin request rejected: add the page's origin to --{0}-origins, where that flag exists"
+        "cross-origin request rejected: add the page's origin to --{0}-origins, where that flag \
+         exists"
     )]
     CrossOrigin(&'static str),
     /// The request body exceeds this number of bytes.

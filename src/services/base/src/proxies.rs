@@ -95,7 +95,11 @@ impl TrustedProxies {
         if self.0.is_empty() {
             static WARNING: Once = Once::new();
             if headers.contains_key(FORWARDED_FOR) {
-                WARNING.call_once(|| tracing::warn!(%peer, "request came through a proxy, whose clients share the limits of one address; set --services-trusted-proxies"));
+                WARNING.call_once(|| tracing::warn!(
+                    %peer,
+                    "request came through a proxy, whose clients share the limits of one address; \
+                     set --services-trusted-proxies"
+                ));
             }
             return peer;
         }

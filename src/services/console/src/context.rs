@@ -131,7 +131,8 @@ impl Console {
             Ok(())
         } else {
             Err(ConsoleError::Disabled(
-                "This console does not show or produce messages. Start it with `--console-messages` to allow that.",
+                "This console does not show or produce messages. Start it with \
+                 `--console-messages` to allow that.",
             ))
         }
     }
@@ -166,7 +167,8 @@ impl Console {
         call: impl FnOnce(&RegistryClient) -> std::result::Result<T, RegistryError> + Send + 'static,
     ) -> Result<T> {
         let registry = self.registry(session).ok_or(ConsoleError::Disabled(
-            "This console has no schema registry. Start it with `--services console,registry` or `--services-registry-url`.",
+            "This console has no schema registry. Start it with `--services console,registry` or \
+             `--services-registry-url`.",
         ))?;
         let user = session.user.as_deref().unwrap_or_default();
         let result = WorkerPool::Calls.run(user, move |_| call(&registry)).await;
@@ -179,9 +181,14 @@ impl Console {
         session: &Session,
         call: impl FnOnce(&AnalyticsClient) -> std::result::Result<T, AnalyticsError> + Send + 'static,
     ) -> Result<T> {
-        let client = self.config.analytics.as_ref().ok_or(ConsoleError::Disabled(
-            "This console has no analytics service. Start the full edition with `--services console,analytics`, or set `--services-analytics-url`.",
-        ))?;
+        let client = self
+            .config
+            .analytics
+            .as_ref()
+            .ok_or(ConsoleError::Disabled(
+                "This console has no analytics service. Start the full edition with `--services \
+                 console,analytics`, or set `--services-analytics-url`.",
+            ))?;
         let client = client
             .with_authorization(session.credentials.as_ref().and_then(authorization))
             .with_timeout(Some(ANALYTICS_TIMEOUT));
@@ -265,7 +272,8 @@ impl Context {
         let apis = self.console.admin_apis.all();
         if apis.is_empty() {
             return Err(ConsoleError::Disabled(
-                "This data comes from the admin API of Tailwater brokers, and the console was started without an admin address and has found none.",
+                "This data comes from the admin API of Tailwater brokers, and the console was \
+                 started without an admin address and has found none.",
             ));
         }
         self.check_may_describe_cluster()?;

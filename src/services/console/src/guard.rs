@@ -14,7 +14,8 @@ use crate::context::Console;
 const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
+         'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     // With `no-referrer`, browsers would send `Origin: null`.
@@ -22,8 +23,11 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-const UNKNOWN_HOST: &str = "Unknown host name. To prevent DNS rebinding, the console accepts only an IP address, localhost, a bootstrap server's name or a name in --console-hosts.\n";
-const CROSS_ORIGIN: &str = "Cross-origin request rejected: the Origin header must match the Host header. A reverse proxy must pass both on unchanged.\n";
+const UNKNOWN_HOST: &str = "Unknown host name. To prevent DNS rebinding, the console accepts only \
+                            an IP address, localhost, a bootstrap server's name or a name in \
+                            --console-hosts.\n";
+const CROSS_ORIGIN: &str = "Cross-origin request rejected: the Origin header must match the Host \
+                            header. A reverse proxy must pass both on unchanged.\n";
 
 /// Rejects a request from another host or origin, and adds the security headers to every response.
 /// This is an axum middleware.

@@ -16,13 +16,15 @@ pub(crate) const KEYS: &[Key] = &[
         name: "console-messages",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Let console users read and produce records, as far as their ACLs allow. The playground enables it.",
+        doc: "Let console users read and produce records, as far as their ACLs allow. The \
+              playground enables it.",
     },
     Key {
         name: "console-tls-cert",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the certificate chain for serving the console over HTTPS. Required on an address other than loopback if users sign in with SASL.",
+        doc: "PEM file with the certificate chain for serving the console over HTTPS. Required on \
+              an address other than loopback if users sign in with SASL.",
     },
     Key {
         name: "console-tls-key",
@@ -34,24 +36,30 @@ pub(crate) const KEYS: &[Key] = &[
         name: "console-allow-insecure",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Allow the console on an address other than loopback without TLS or without sign-in, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
+        doc: "Allow the console on an address other than loopback without TLS or without sign-in, \
+              for example behind a proxy that provides them. Also allow PLAIN and bearer tokens \
+              on a Kafka listener without TLS that is not on loopback.",
     },
     Key {
         name: "console-hosts",
         shape: "NAME,...",
         default: None,
-        doc: "Further host names under which a console without TLS may be opened, such as that of a reverse proxy. IP addresses and localhost are always accepted.",
+        doc: "Further host names under which a console without TLS may be opened, such as that of \
+              a reverse proxy. IP addresses and localhost are always accepted.",
     },
     Key {
         name: "console-admin",
         shape: "URL,...",
         default: None,
-        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: the addresses that the brokers report.",
+        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the \
+              console reads latency and metrics. It sends them admin-token. Default: the \
+              addresses that the brokers report.",
     },
     Key {
         name: "console-gateways",
         shape: "URL,...",
         default: None,
-        doc: "Gateways whose clients the console shows, as http://HOST:PORT or https://HOST:PORT, whatever their protocol. Default: those in the console's process.",
+        doc: "Gateways whose clients the console shows, as http://HOST:PORT or https://HOST:PORT, \
+              whatever their protocol. Default: those in the console's process.",
     },
 ];

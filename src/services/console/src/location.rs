@@ -101,7 +101,8 @@ impl Location {
         let text = self.required(name)?.trim();
         parse_time_ms(text).ok_or_else(|| {
             ConsoleError::Invalid(format!(
-                "`{text}` is not a time. Use a UTC time such as 2026-01-15T14:30, a relative one such as -5m, or Unix milliseconds."
+                "`{text}` is not a time. Use a UTC time such as 2026-01-15T14:30, a relative one \
+                 such as -5m, or Unix milliseconds."
             ))
         })
     }

@@ -250,7 +250,8 @@ impl Configurator {
 
         if let Some(url) = &settings.registry {
             if self.site.registry.is_none() {
-                let reason = "`edge.registry` needs a registry at the site: add `registry` to its --services";
+                let reason = "`edge.registry` needs a registry at the site: add `registry` to its \
+                              --services";
                 return Err(EdgeError::Schema(reason.to_owned()));
             }
             let registry = upstream.registry(url)?;

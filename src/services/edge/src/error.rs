@@ -22,11 +22,13 @@ pub(crate) enum EdgeError {
     #[error("link {link}: {problem}")]
     Link { link: String, problem: String },
     #[error(
-        "schema ID {0} can mean another schema upstream: set `edge.registry`, or `schema_ids: keep` for this topic"
+        "schema ID {0} can mean another schema upstream: set `edge.registry`, or `schema_ids: \
+         keep` for this topic"
     )]
     UntranslatedSchema(i32),
     #[error(
-        "the committed positions are invalid ({0}); to forward everything again, revoke the site, delete its positions topic and enroll it"
+        "the committed positions are invalid ({0}); to forward everything again, revoke the site, \
+         delete its positions topic and enroll it"
     )]
     InvalidCheckpoint(String),
     #[error("a site forwards at most {0} partitions")]
@@ -34,7 +36,8 @@ pub(crate) enum EdgeError {
     #[error("{0} is not available")]
     Unavailable(String),
     #[error(
-        "the log has been replaced or rolled back; forwarding resumes after a few heartbeats without a sign of a clone"
+        "the log has been replaced or rolled back; forwarding resumes after a few heartbeats \
+         without a sign of a clone"
     )]
     AwaitingReset,
 }

@@ -352,7 +352,8 @@ fn correct(
             "the topic was replaced; any records of the old one from offset {from} on are missing"
         ),
         _ => format!(
-            "the log was rolled back below offset {from}; forwarding resumed at {offset}, so records may be repeated"
+            "the log was rolled back below offset {from}; forwarding resumed at {offset}, so \
+             records may be repeated"
         ),
     };
 

@@ -20,7 +20,8 @@ const ERRORS_MAX: usize = 16;
 /// The number of consecutive heartbeats after which no other process is assumed to run.
 const QUIET_HEARTBEATS: u32 = 4;
 const NOT_ISOLATED: &str = "the upstream cluster does not enforce its ACLs";
-const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; stop it, or enroll it under its own name";
+const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; \
+                        stop it, or enroll it under its own name";
 
 /// Detects clones by the offsets of this process's statuses: a gap means that another process has
 /// written a status. This needs no identity, which a clone would share, and no clock.

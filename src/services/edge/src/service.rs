@@ -37,7 +37,8 @@ const NEEDS_UPSTREAM: &str =
     "the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`";
 const NOT_ENROLLED: &str =
     "edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`";
-const NEEDS_CLIENT_CONFIG: &str = "the edge service needs --edge-client-config FILE, with a user of this site who may read its topics and apply its file";
+const NEEDS_CLIENT_CONFIG: &str = "the edge service needs --edge-client-config FILE, with a user \
+                                   of this site who may read its topics and apply its file";
 
 /// The service `edge`.
 #[derive(Debug)]

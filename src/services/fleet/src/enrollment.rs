@@ -103,7 +103,8 @@ impl Enrollment {
             let read = allow(Operation::Read, name);
             if !is_word(&read.name, TOPIC_BYTES_MAX) || exposes_sites(&read) {
                 return Err(FleetError::Invalid(format!(
-                    "a site cannot read `{name}`: expected a topic or PREFIX* outside {DATA_PREFIX}* and {CONTROL_PREFIX}*"
+                    "a site cannot read `{name}`: expected a topic or PREFIX* outside \
+                     {DATA_PREFIX}* and {CONTROL_PREFIX}*"
                 )));
             }
             acls.extend([read, allow(Operation::DescribeConfigs, name)]);

@@ -23,7 +23,8 @@ impl FromStr for SiteName {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
             return Err(FleetError::Invalid(format!(
-                "invalid site name `{name}`: use 1 to {NAME_BYTES_MAX} lowercase letters, digits and hyphens"
+                "invalid site name `{name}`: use 1 to {NAME_BYTES_MAX} lowercase letters, digits \
+                 and hyphens"
             )));
         }
         Ok(Self(name.to_owned()))
@@ -120,7 +121,8 @@ pub(crate) fn check_labels(labels: &Labels) -> Result<()> {
     let mut words = labels.keys().chain(labels.values());
     if labels.len() > LABELS_MAX || !words.all(|word| is_word(word, NAME_BYTES_MAX)) {
         return Err(FleetError::Invalid(format!(
-            "expected at most {LABELS_MAX} labels KEY=VALUE, with 1 to {NAME_BYTES_MAX} letters, digits, `.`, `_` and `-` on each side"
+            "expected at most {LABELS_MAX} labels KEY=VALUE, with 1 to {NAME_BYTES_MAX} letters, \
+             digits, `.`, `_` and `-` on each side"
         )));
     }
     Ok(())

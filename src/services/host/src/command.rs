@@ -27,7 +27,10 @@ fn keys(catalog: Catalog) -> impl Iterator<Item = &'static Key> {
 pub fn definition(catalog: Catalog) -> Command {
     let hidden = |name| Arg::new(name).long(name).hide(true);
     Target::augment_args(Command::new("services"))
-        .about("Run the console, schema registry, HTTP API and analytics service for a Tailwater or Apache Kafka cluster, without a broker")
+        .about(
+            "Run the console, schema registry, HTTP API and analytics service for a Tailwater or \
+             Apache Kafka cluster, without a broker",
+        )
         .args(keys(catalog).map(Key::flag))
         .arg(hidden("supervised").action(ArgAction::SetTrue))
         .arg(hidden("worker"))

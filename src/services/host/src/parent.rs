@@ -64,9 +64,13 @@ pub(crate) fn choose_listener<'a>(
 
     // No usable listener has SASL. Take the first, unless the broker authenticates by certificate.
     match listeners.first() {
-    Some(first) if !listeners.iter().any(is_mutual) => Ok(first),
-    _ => Err("the broker requires client certificates, and services cannot present their users' certificates: add a SASL \
-                 listener without ssl.client.auth=required, or name another listener with --services-listener".to_owned()),
+        Some(first) if !listeners.iter().any(is_mutual) => Ok(first),
+        _ => Err(
+            "the broker requires client certificates, and services cannot present their users' \
+             certificates: add a SASL listener without ssl.client.auth=required, or name another \
+             listener with --services-listener"
+                .to_owned(),
+        ),
     }
 }
 
@@ -140,8 +144,8 @@ pub(crate) fn broker_trust(
         }
     }
     Err(format!(
-        "services cannot verify the certificate of listener {} for the advertised host {host} ({reason}): set \
-         --services-ca to the CA that issued it, and check that it names this host",
+        "services cannot verify the certificate of listener {} for the advertised host {host} \
+         ({reason}): set --services-ca to the CA that issued it, and check that it names this host",
         listener.name
     ))
 }

@@ -79,7 +79,8 @@ impl ServicesPlan {
 
         // The services reach the broker's admin API with a new random token.
         if broker.admin_is_mutual {
-            let reason = "services have no client certificate, so the console shows no latency or metrics of this broker";
+            let reason = "services have no client certificate, so the console shows no latency or \
+                          metrics of this broker";
             settings.warn("admin-client-ca", reason);
         } else {
             plan.own_admin = Some(AdminApi {

@@ -22,7 +22,10 @@ pub fn service_credentials(file: &Path) -> Result<SaslCredentials, String> {
         .map_err(|error| format!("{error:#}"))?;
     config.sasl.ok_or_else(|| {
         let file = file.display();
-        format!("{file} has no SASL credentials: set security.protocol, sasl.mechanism and sasl.jaas.config")
+        format!(
+            "{file} has no SASL credentials: set security.protocol, sasl.mechanism and \
+             sasl.jaas.config"
+        )
     })
 }
 
@@ -69,7 +72,8 @@ pub(crate) fn service_client(target: &Target) -> anyhow::Result<ServiceClient> {
             .is_some_and(|tls| tls.client_auth_cert_resolver.has_certs())
         {
             bail!(
-                "every user would act as the owner of the client certificate: use a SASL listener, or remove the certificate"
+                "every user would act as the owner of the client certificate: use a SASL \
+                 listener, or remove the certificate"
             );
         }
         return Ok(ServiceClient {
@@ -88,7 +92,8 @@ pub(crate) fn service_client(target: &Target) -> anyhow::Result<ServiceClient> {
         .find(|name| Mechanism::from_name(name).is_none())
     {
         bail!(
-            "unsupported sasl.mechanism {unknown}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
+            "unsupported sasl.mechanism {unknown}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN \
+             or OAUTHBEARER"
         );
     }
     Ok(ServiceClient {

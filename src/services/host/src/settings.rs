@@ -159,14 +159,21 @@ pub(crate) fn bind(
         Ok(listener)
     });
     listener.map_err(|error| {
-        format!("cannot start the {name} service on {address}: {error}; choose another address with --{name} HOST:PORT")
+        format!(
+            "cannot start the {name} service on {address}: {error}; choose another address with \
+             --{name} HOST:PORT"
+        )
     })
 }
 
 /// Returns why a service must not be reachable from other hosts, and the proper fix.
 fn remote_access_risk(security: &KafkaSecurity, has_tls: bool, prefix: &str) -> Option<String> {
     if security.sasl_mechanisms.is_empty() {
-        return Some("other hosts would get access to the cluster without signing in: enable SASL on the Kafka listener".to_owned());
+        return Some(
+            "other hosts would get access to the cluster without signing in: enable SASL on the \
+             Kafka listener"
+                .to_owned(),
+        );
     }
     if !has_tls {
         return Some(format!(
@@ -188,8 +195,9 @@ fn offered_mechanisms(
         offered.retain(|name| Scram::from_name(name).is_some());
         if offered.is_empty() {
             return Err(format!(
-                "with {}, the {prefix} would send users' credentials to the broker unencrypted: enable TLS or SCRAM \
-                 on the Kafka listener, or accept the risk with --{prefix}-allow-insecure",
+                "with {}, the {prefix} would send users' credentials to the broker unencrypted: \
+                 enable TLS or SCRAM on the Kafka listener, or accept the risk with \
+                 --{prefix}-allow-insecure",
                 security.sasl_mechanisms.join(", ")
             ));
         }
@@ -230,8 +238,8 @@ pub(crate) fn checked_url<T>(
         && !settings.switch("services-allow-insecure")?
     {
         let reason = format!(
-            "users' passwords would reach the {name} service unencrypted: use https://, or accept the risk with \
-             --services-allow-insecure"
+            "users' passwords would reach the {name} service unencrypted: use https://, or accept \
+             the risk with --services-allow-insecure"
         );
         return Err(settings.reject(key, reason).to_string());
     }
@@ -279,8 +287,8 @@ pub(crate) fn local_url(
     }
 
     Err(format!(
-        "the other services cannot verify the {name} service's certificate for any of the hosts {}: set --services-ca to the \
-         CA that issued it, and name its host in --services-hosts",
+        "the other services cannot verify the {name} service's certificate for any of the hosts \
+         {}: set --services-ca to the CA that issued it, and name its host in --services-hosts",
         hosts.join(", ")
     ))
 }
@@ -293,7 +301,11 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
         (Some(path), _) => path,
         (None, None | Some(("", _))) => return Ok(None),
         (None, Some((topic, _))) if topic.starts_with("topic:") => {
-            return Err("the services cannot write their audit log to a topic: name a file with --services-audit-log".to_owned());
+            return Err(
+                "the services cannot write their audit log to a topic: name a file with \
+                 --services-audit-log"
+                    .to_owned(),
+            );
         }
         (None, Some((path, _))) => PathBuf::from(format!("{path}.services")),
     };

@@ -163,8 +163,8 @@ impl Candidate {
         };
         if let Some(name) = CONTRACT_SETTINGS.into_iter().find(is_set) {
             return Err(ApiError::NotPermitted(format!(
-                "The configuration has {name}, which this registry cannot apply to a new version. Delete the \
-                 configuration to register without it"
+                "The configuration has {name}, which this registry cannot apply to a new version. \
+                 Delete the configuration to register without it"
             )));
         }
 

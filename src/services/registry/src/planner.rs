@@ -259,8 +259,8 @@ impl Registration {
         let subject = &self.subject;
         let too_many = || {
             ApiError::NotPermitted(format!(
-                "Subject '{subject}' cannot have more versions: the limit is {VERSIONS_MAX}, numbered up to {}. \
-                     Delete some permanently",
+                "Subject '{subject}' cannot have more versions: the limit is {VERSIONS_MAX}, \
+                 numbered up to {}. Delete some permanently",
                 i32::MAX
             ))
         };
@@ -300,7 +300,8 @@ impl Registration {
                 requested,
             }),
             _ => Err(ApiError::NotPermitted(format!(
-                "Subject '{subject}' already has a different version {number}. Delete it permanently first"
+                "Subject '{subject}' already has a different version {number}. Delete it \
+                 permanently first"
             ))),
         }
     }
@@ -345,7 +346,8 @@ pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
         Ok(())
     } else {
         Err(ApiError::NotPermitted(format!(
-            "The registry has reached its limit of {STATE_BYTES_MAX} bytes. Delete schemas permanently"
+            "The registry has reached its limit of {STATE_BYTES_MAX} bytes. Delete schemas \
+             permanently"
         )))
     }
 }
@@ -361,7 +363,8 @@ fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
 
     if state.bytes_with_prefix(&format!("sites.{site}.")) >= SITE_BYTES_MAX {
         return Err(ApiError::NotPermitted(format!(
-            "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. Delete schemas permanently"
+            "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. \
+             Delete schemas permanently"
         )));
     }
     Ok(())

@@ -27,8 +27,8 @@ impl Service for RegistryService {
         if !context.uses_sasl || settings.is_set("registry-client-config") {
             return Ok(Some(Value::Null));
         }
-        let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
-                      properties file with --registry-client-config, or use --secure";
+        let reason = "the registry needs Kafka credentials of its own for the topic _schemas: \
+                      name a client properties file with --registry-client-config, or use --secure";
 
         // Fail if the operator asked for the registry. If it is enabled only by default, skip it
         // with a warning.

@@ -27,7 +27,8 @@ pub enum SourceError {
     },
     /// The log has lost records that were already read, as after an unclean leader election.
     #[error(
-        "{topic}-{partition} ends at offset {end}, but was already read up to {offset}: the log has been truncated"
+        "{topic}-{partition} ends at offset {end}, but was already read up to {offset}: the log \
+         has been truncated"
     )]
     Truncated {
         /// The topic.
@@ -41,7 +42,8 @@ pub enum SourceError {
     },
     /// The log was truncated, and has grown again.
     #[error(
-        "{topic}-{partition} differs from what was read before offset {offset}: the log has been truncated and has grown again, so the records that replace the lost ones were not read"
+        "{topic}-{partition} differs from what was read before offset {offset}: the log has been \
+         truncated and has grown again, so the records that replace the lost ones were not read"
     )]
     Diverged {
         /// The topic.

@@ -35,8 +35,8 @@ pub fn is_reference(value: &str) -> bool {
 /// such as `file:PATH`.
 pub fn warn_of_command_line_secret(argument: &str) {
     notice!(
-        "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
-         env:NAME or command:WORDS"
+        "warning: {argument}: a secret on the command line is visible to all local users; use \
+         file:PATH, env:NAME or command:WORDS"
     );
 }
 
@@ -45,7 +45,8 @@ pub fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
     if SECRETS.contains(&key) && !is_reference(value) {
         Err(Usage(format!(
-            "a profile cannot store secrets: use {key}=file:PATH, {key}=env:NAME or {key}=command:WORDS"
+            "a profile cannot store secrets: use {key}=file:PATH, {key}=env:NAME or \
+             {key}=command:WORDS"
         )))
     } else {
         Ok(())
@@ -159,7 +160,8 @@ impl Credentials {
         }) = Protocol::from_name(&protocol)
         else {
             let text = format!(
-                "invalid security.protocol {protocol}: expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL"
+                "invalid security.protocol {protocol}: expected PLAINTEXT, SSL, SASL_PLAINTEXT or \
+                 SASL_SSL"
             );
             return Err(Usage(text).into());
         };
@@ -232,7 +234,8 @@ impl Credentials {
         let key = self.keystore("ssl.keystore.key", "ssl.key.location", None)?;
         let identity = match (chain, key) {
             (None, Some(_)) => bail!(Usage(
-                "a private key needs its certificate: set ssl.keystore.certificate.chain or ssl.certificate.location"
+                "a private key needs its certificate: set ssl.keystore.certificate.chain or \
+                 ssl.certificate.location"
                     .to_owned()
             )),
             (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
@@ -290,7 +293,8 @@ impl Credentials {
         }
         let Some(mechanism) = Scram::from_name(mechanism) else {
             let text = format!(
-                "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
+                "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, \
+                 PLAIN or OAUTHBEARER"
             );
             return Err(Usage(text).into());
         };
@@ -320,8 +324,8 @@ mod tests {
 
     #[test]
     fn java_and_librdkafka_settings_are_equivalent() {
-        let jaas = "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
-                    username=\"alice\" password=\"a b;c\";";
+        let jaas = "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule \
+                    required username=\"alice\" password=\"a b;c\";";
         let of_java = [
             "security.protocol=SASL_PLAINTEXT",
             "sasl.mechanism=SCRAM-SHA-512",

@@ -38,7 +38,8 @@ pub const STATE_TARGET: &str = "tailwater::state";
 
 /// The log filter if `log-level` is not set. It includes state changes, a cluster's elections and
 /// fencings, and the console's sign-ins and changes.
-const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,tailwater_cluster=info,tailwater_console=info";
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,\
+                           tailwater_cluster=info,tailwater_console=info";
 
 /// The handles to the log of this process.
 #[derive(Debug, Clone)]

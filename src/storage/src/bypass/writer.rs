@@ -283,7 +283,10 @@ impl Writer<'_> {
     async fn handle_no_space(&self, round: &[QueuedBatch], error: &StorageError) -> bool {
         let Self { shared, log, queue } = *self;
         if !shared.is_full() {
-            tracing::warn!(%error, "not enough disk space to append to a segment; rejecting produce requests");
+            tracing::warn!(
+                %error,
+                "not enough disk space to append to a segment; rejecting produce requests"
+            );
         }
         shared.set_full(true);
         if !self.can_continue() {

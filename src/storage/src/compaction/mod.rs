@@ -222,7 +222,11 @@ fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
             tracing::warn!(partition = %tp, "not enough disk space to compact log");
         }
         Err(CleanerError::Corrupt(corruption)) => {
-            tracing::error!(partition = %tp, %corruption, "log is corrupt; compaction is disabled for it");
+            tracing::error!(
+                partition = %tp,
+                %corruption,
+                "log is corrupt; compaction is disabled for it"
+            );
             log.mark_uncleanable();
             if log.is_replaceable() {
                 log.take_offline(corruption);
@@ -381,7 +385,10 @@ pub(crate) async fn remove_obsolete(shared: &StorageShard, files: Vec<(Log, Obso
             continue;
         }
         if let Err(error) = remove_segment(shared, &log, obsolete.name).await {
-            tracing::warn!(%error, "failed to delete obsolete segment; it will be removed after the next restart");
+            tracing::warn!(
+                %error,
+                "failed to delete obsolete segment; it will be removed after the next restart"
+            );
         }
     }
 }

@@ -48,8 +48,8 @@ impl KeyFile {
 
     /// Returns the error for a key that is needed, but missing or damaged.
     pub(super) fn lost(&self) -> StorageError {
-        let what = "the topic's encryption key is missing or damaged; restore this file from a backup, or move the \
-                    topic's directory aside to start without its segments";
+        let what = "the topic's encryption key is missing or damaged; restore this file from a \
+                    backup, or move the topic's directory aside to start without its segments";
         StorageError::corrupt(self.path(), 0, what)
     }
 
@@ -75,7 +75,9 @@ impl KeyFile {
                     damaged_copy = Some(Corrupt {
                         file: path.clone(),
                         position,
-                        what: "one of the two copies of the topic's key is damaged; startup repairs it".to_owned(),
+                        what: "one of the two copies of the topic's key is damaged; startup \
+                               repairs it"
+                            .to_owned(),
                     });
                 }
                 Err(error) => return Err(StorageError::master_key(path, error)),

@@ -53,14 +53,15 @@ impl<'a> StoredKeys<'a> {
             (None, Some(wrapped)) => {
                 let id = KeyId::of_wrapped(wrapped).map_err(failed)?;
                 let what = format!(
-                    "missing encryption key: the data directory is encrypted; pass the master key with ID {id} as \
-                     --encryption-key"
+                    "missing encryption key: the data directory is encrypted; pass the master key \
+                     with ID {id} as --encryption-key"
                 );
                 return Err(StorageError::master_key(data_dir, what));
             }
             (Some(_), None) => {
-                let what = "the data directory is not encrypted, and cannot be encrypted in place; remove \
-                            --encryption-key, or use an empty directory (see docs/security.md)";
+                let what = "the data directory is not encrypted, and cannot be encrypted in \
+                            place; remove --encryption-key, or use an empty directory (see \
+                            docs/security.md)";
                 return Err(StorageError::master_key(data_dir, what));
             }
         };

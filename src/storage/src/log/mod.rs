@@ -419,7 +419,11 @@ impl Log {
     /// Takes the log offline permanently. The next checkpoint persists the reason.
     pub(crate) fn take_offline(&self, corruption: Corrupt) {
         tailwater_shards::count(tailwater_shards::Counter::CorruptPartitions);
-        tracing::error!(partition = %self.inner.tp, %corruption, "log is corrupt; taking partition offline");
+        tracing::error!(
+            partition = %self.inner.tp,
+            %corruption,
+            "log is corrupt; taking partition offline"
+        );
         self.inner.health.take_offline(corruption);
         self.mark_changed();
         self.observe();

@@ -97,7 +97,12 @@ async fn check_suspects(shared: &StorageShard) {
             // Log the damage of a last copy once, and keep checking the log.
             if failures == FAILED_CHECKS_MIN {
                 count(Counter::CorruptPartitions);
-                tracing::error!(partition = %tp, %damage, "log is damaged and has no other in-sync replica; restore the file, or delete the records up to its end");
+                tracing::error!(
+                    partition = %tp,
+                    %damage,
+                    "log is damaged and has no other in-sync replica; restore the file, or delete \
+                     the records up to its end"
+                );
             }
             if failures >= FAILED_CHECKS_MIN {
                 damaged.insert(tp, damage);

@@ -98,7 +98,10 @@ pub(super) fn classify(
                 report.corruption.push(Corrupt {
                     file,
                     position,
-                    what: format!("{CORRUPT_CHECKPOINT}, but all files needed to recover without it still exist"),
+                    what: format!(
+                        "{CORRUPT_CHECKPOINT}, but all files needed to recover without it still \
+                         exist"
+                    ),
                 });
             }
         }

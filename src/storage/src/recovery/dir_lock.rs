@@ -94,7 +94,11 @@ async fn install_keys(
             tracing::warn!(%corruption, "repairing a key file");
         }
         let rewrapped = keys.rewrap(dir_meta).await?;
-        tracing::info!(master_key_id = %master.current_id(), rewrapped, "encryption at rest is enabled");
+        tracing::info!(
+            master_key_id = %master.current_id(),
+            rewrapped,
+            "encryption at rest is enabled"
+        );
     }
     Ok(())
 }
@@ -126,8 +130,9 @@ async fn check_dir_meta(
     if dir_meta.mode.is_cluster_node() != mode.is_cluster_node() {
         let what = match dir_meta.mode {
             Mode::Standalone => {
-                "the data directory belongs to a standalone broker; convert it with `tailwater serve \
-                 --convert-to-cluster --voters ID@HOST:PORT` (which cannot be undone), or use an empty directory"
+                "the data directory belongs to a standalone broker; convert it with `tailwater \
+                 serve --convert-to-cluster --voters ID@HOST:PORT` (which cannot be undone), or \
+                 use an empty directory"
             }
             Mode::ClusterNode { .. } => {
                 "the data directory belongs to a cluster node; pass --voters to start it"
@@ -335,7 +340,9 @@ pub(super) async fn check_wal_dir(
         Some(id) if id == dir_meta.wal_dir_id => Ok(()),
         Some(_) => foreign("the WAL directory belongs to another data directory; check --wal-dir"),
         None => foreign(
-            "this is not the WAL directory of this data directory; check --wal-dir and that its disk is mounted. If the WAL is lost, replace the node or restore both directories from a backup",
+            "this is not the WAL directory of this data directory; check --wal-dir and that its \
+             disk is mounted. If the WAL is lost, replace the node or restore both directories \
+             from a backup",
         ),
     }
 }

@@ -189,8 +189,8 @@ pub fn recover_cluster_node(
 }
 
 /// Remedy appended to the error for corruption that stops a cluster node from starting.
-const CLUSTER_REMEDY: &str = "; move the data directory aside and restart this node with an empty one, so that it \
-                              fetches its partitions from the other replicas";
+const CLUSTER_REMEDY: &str = "; move the data directory aside and restart this node with an empty \
+                              one, so that it fetches its partitions from the other replicas";
 
 /// Non-generic wrapper, so that the recovery future is compiled only once, in this crate. A cluster
 /// node has no `known_topics`.

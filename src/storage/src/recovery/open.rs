@@ -82,7 +82,9 @@ pub(super) async fn open_wals(
     }
 
     if dir_meta.has_wal && wals.is_empty() {
-        let what = "found no WAL files, although this data directory has written some; check that the WAL's disk is mounted".to_owned();
+        let what = "found no WAL files, although this data directory has written some; check that \
+                    the WAL's disk is mounted"
+            .to_owned();
         return Err(StorageError::Foreign {
             path: config.wal_path(),
             what,

@@ -200,8 +200,9 @@ fn format_other_locations<'a>(locations: impl Iterator<Item = &'a Corrupt>) -> S
 }
 
 /// Explanation and remedy appended to the error for lost metadata.
-const METADATA_REMEDY: &str = "they may define topics, so startup was aborted without modifying any data; \
-                               restore this file or the whole data directory from a backup";
+const METADATA_REMEDY: &str = "they may define topics, so startup was aborted without modifying \
+                               any data; restore this file or the whole data directory from a \
+                               backup";
 
 impl ScanSink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
@@ -651,8 +652,8 @@ mod tests {
             what: String::new(),
         };
         let locations: Vec<Corrupt> = (1..8).map(at).collect();
-        let named = ", or at byte 1 of a.wal, or at byte 2 of a.wal, or at byte 3 of a.wal, or at byte \
-                     4 of a.wal";
+        let named = ", or at byte 1 of a.wal, or at byte 2 of a.wal, or at byte 3 of a.wal, or at \
+                     byte 4 of a.wal";
         assert_eq!(format_other_locations(locations.iter().take(4)), named);
         let all = format_other_locations(locations.iter());
         assert_eq!(all, format!("{named}, or at one of 3 other locations"));

@@ -144,7 +144,8 @@ async fn replay_into_file(
         write(file, together).await.inspect_err(|_| {
             tracing::error!(
                 ring = %ring.display(),
-                "failed to replay the staging buffer, which holds the only copy of the latest acks=1 records; deleting it lets the broker start but loses them"
+                "failed to replay the staging buffer, which holds the only copy of the latest \
+                 acks=1 records; deleting it lets the broker start but loses them"
             );
         })?;
     }

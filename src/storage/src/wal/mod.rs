@@ -674,7 +674,11 @@ async fn first_file(
     loop {
         match WalFile::create(&dir, name, cluster_id, bytes, Fill::Prefix, start_lsn).await {
             Err(error) if error.is_no_space() && bytes > FIRST_FILE_BYTES_MIN => {
-                tracing::warn!(%error, bytes, "not enough disk space for the first WAL file; retrying with a smaller size");
+                tracing::warn!(
+                    %error,
+                    bytes,
+                    "not enough disk space for the first WAL file; retrying with a smaller size"
+                );
                 bytes = (bytes / 2).next_multiple_of(crate::config::BLOCK);
                 bytes = bytes.max(FIRST_FILE_BYTES_MIN);
             }

@@ -81,7 +81,11 @@ impl StagingLocation {
             let path = self.path(shard);
             match staging::remove(&path).await {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, path = %path.display(), "failed to delete staging buffer");
+                    tracing::warn!(
+                        %error,
+                        path = %path.display(),
+                        "failed to delete staging buffer"
+                    );
                 }
                 _ => {}
             }

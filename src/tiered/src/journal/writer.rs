@@ -215,7 +215,11 @@ impl Journal {
             let was_stalled = self.is_stalled();
             self.stalled_objects.update(|objects| objects + 1);
             if !was_stalled {
-                tracing::warn!(journal = %self.id, "the journal is stalled; diskless topics reject records until the bucket responds");
+                tracing::warn!(
+                    journal = %self.id,
+                    "the journal is stalled; diskless topics reject records until the bucket \
+                     responds"
+                );
                 // Collect the streams first, so that no callback runs while the map is borrowed.
                 let streams =
                     Vec::from_iter(self.streams.borrow().values().filter_map(Weak::upgrade));

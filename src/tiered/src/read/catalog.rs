@@ -247,7 +247,8 @@ impl Catalog {
             let epoch = header.partition_leader_epoch;
             match log.owner.epoch_at(offset) {
                 Some(expected) if expected != epoch && offsets.contains(&offset) => Err(format!(
-                    "offset {offset} has leader epoch {epoch}, but {expected} in this replica's log"
+                    "offset {offset} has leader epoch {epoch}, but {expected} in this replica's \
+                     log"
                 )),
                 _ => Ok(()),
             }

@@ -126,7 +126,11 @@ impl RemoteLog {
             .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
         {
             self.warned_at.set(Some(now()));
-            tracing::warn!(partition = %self.owner.name(), %error, "remote read failed; clients will retry");
+            tracing::warn!(
+                partition = %self.owner.name(),
+                %error,
+                "remote read failed; clients will retry"
+            );
         }
     }
 

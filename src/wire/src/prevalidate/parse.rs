@@ -200,7 +200,8 @@ impl<'a> Parser<'a> {
         let element_bytes_min = element.bytes_min();
         if element_bytes_min == 0 {
             return Err(
-                "array elements must take at least one byte, so that the frame size limits their count",
+                "array elements must take at least one byte, so that the frame size limits their \
+                 count",
             );
         }
 

@@ -81,8 +81,12 @@ impl Ring {
     pub(in crate::engine::native) fn new(uring: IoUring, queue: Arc<RunQueue>) -> Ring {
         // SAFETY: the ring is dropped only after all its operations have completed.
         let provided = unsafe { Provided::register(&uring) };
-        let provided =
-            provided.inspect_err(|error| tracing::warn!(%error, "cannot register io_uring buffers; sockets use system calls"));
+        let provided = provided.inspect_err(|error| {
+            tracing::warn!(
+                %error,
+                "cannot register io_uring buffers; sockets use system calls"
+            )
+        });
         let ring = Ring {
             provided: provided.ok().map(RefCell::new),
             sends: Cell::new(0),

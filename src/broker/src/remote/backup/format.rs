@@ -54,7 +54,8 @@ pub enum BackupError {
     NotFound(String),
     /// The bucket has several clusters, and none was selected.
     #[error(
-        "the bucket holds several clusters; select one of {0:?} with --cluster-id, or for `serve` with --read-only-cluster-id"
+        "the bucket holds several clusters; select one of {0:?} with --cluster-id, or for `serve` \
+         with --read-only-cluster-id"
     )]
     SeveralClusters(Vec<Uuid>),
     /// The newest backup is of a metadata version that this node has not reached.
@@ -63,7 +64,8 @@ pub enum BackupError {
     /// The bucket lacks what this cluster has written, so the named diskless topic would start
     /// empty.
     #[error(
-        "the bucket is empty, but held the diskless topic {0}; check the --remote-storage URL, or give up the records with unclean.leader.election.enable=true"
+        "the bucket is empty, but held the diskless topic {0}; check the --remote-storage URL, or \
+         give up the records with unclean.leader.election.enable=true"
     )]
     BucketEmptied(String),
 }

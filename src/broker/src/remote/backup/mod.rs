@@ -154,7 +154,11 @@ impl BackupTask {
                     count(Counter::RemoteMetadataBackupErrors);
                     if now() >= next_warning {
                         next_warning = now() + LOG_INTERVAL;
-                        tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
+                        tracing::warn!(
+                            %error,
+                            "failed to back up the metadata; new partitions are not uploaded \
+                             until this succeeds"
+                        );
                     }
                 }
 
@@ -175,7 +179,8 @@ impl BackupTask {
                 count(Counter::RemoteMetadataBackupConflicts);
                 tracing::error!(
                     help = "tailwater cluster bucket --help",
-                    "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
+                    "a restored or copied cluster with the same ID writes to the bucket; this \
+                     broker no longer uploads or deletes objects"
                 );
             }
 

@@ -143,14 +143,16 @@ impl Controller {
         }
         if image.settings().bucket_conflict != BucketConflict::Detected {
             return reject(
-                "The bucket's records can be adopted only while a conflict is detected and unresolved.",
+                "The bucket's records can be adopted only while a conflict is detected and \
+                 unresolved.",
             );
         }
         let uploaded_topics = image.topics().filter(|topic| topic.is_uploaded());
         let mut states = uploaded_topics.flat_map(|topic| &topic.states);
         if states.any(|state| state.leader == NO_LEADER) {
             return reject(
-                "The bucket's records can be adopted only while all tiered and compacted partitions have a leader.",
+                "The bucket's records can be adopted only while all tiered and compacted \
+                 partitions have a leader.",
             );
         }
         Ok(())

@@ -47,7 +47,8 @@ pub(super) fn check_target(target: &[i32], brokers: &ActiveBrokers) -> Result<()
     match brokers.health(target[0]) {
         Some(Health::Healthy) if !brokers.diskless.failing.contains(&target[0]) => Ok(()),
         _ => Err(MetadataError::InvalidReplicaAssignment(format!(
-            "Broker {} cannot take a diskless partition while it is fenced, degraded or in maintenance, or cannot reach the bucket.",
+            "Broker {} cannot take a diskless partition while it is fenced, degraded or in \
+             maintenance, or cannot reach the bucket.",
             target[0]
         ))),
     }

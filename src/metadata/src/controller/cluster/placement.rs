@@ -241,7 +241,8 @@ impl Controller {
         }
         if factor > candidates.len() {
             return Err(format!(
-                "The target replication factor of {factor} cannot be reached because only {} broker(s) are registered or some brokers have all their log directories cordoned.",
+                "The target replication factor of {factor} cannot be reached because only {} \
+                 broker(s) are registered or some brokers have all their log directories cordoned.",
                 candidates.len()
             ));
         }
@@ -275,7 +276,8 @@ impl Controller {
         for (index, replicas) in assignments {
             let Some(leader) = active.best(replicas.iter().copied()) else {
                 return Err(MetadataError::InvalidReplicaAssignment(format!(
-                    "All brokers specified in the manual partition assignment for partition {index} are fenced or in controlled shutdown."
+                    "All brokers specified in the manual partition assignment for partition \
+                     {index} are fenced or in controlled shutdown."
                 )));
             };
 
@@ -320,7 +322,8 @@ impl Controller {
         match brokers.iter().find(|id| self.is_cordoned(**id)) {
             None => Ok(()),
             Some(id) => Err(MetadataError::InvalidReplicaAssignment(format!(
-                "The manual partition assignment includes broker {id}, but all its log directories are cordoned."
+                "The manual partition assignment includes broker {id}, but all its log \
+                 directories are cordoned."
             ))),
         }
     }

@@ -110,7 +110,8 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
     }
     if is_recovering(state) {
         return Err(MetadataError::InvalidReplicaAssignment(format!(
-            "The replicas of {}:{index} are being restored after a recovery. Assign other replicas instead of cancelling.",
+            "The replicas of {}:{index} are being restored after a recovery. Assign other \
+             replicas instead of cancelling.",
             topic.name
         )));
     }
@@ -124,7 +125,8 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
         || (has_only_fallback && !state.adding_replicas.contains(&state.last_known_leader));
     if !is_clean && !topic.config.unclean_leader_election {
         return Err(MetadataError::InvalidReplicaAssignment(format!(
-            "Unable to revert partition assignment for {}:{index} because it would require an unclean leader election.",
+            "Unable to revert partition assignment for {}:{index} because it would require an \
+             unclean leader election.",
             topic.name
         )));
     }

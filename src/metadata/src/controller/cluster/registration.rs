@@ -64,13 +64,15 @@ impl Controller {
             if !is_restart && self.control().sessions.is_live(id) {
                 let Endpoint { host, port, .. } = &old.identity.cluster_endpoint;
                 return Err(MetadataError::DuplicateBrokerRegistration(format!(
-                    "Node ID {id} is in use by the broker at {host}:{port}. Stop that broker, or choose another node ID."
+                    "Node ID {id} is in use by the broker at {host}:{port}. Stop that broker, or \
+                     choose another node ID."
                 )));
             }
             is_unclean |= !is_restart;
         } else if self.brokers().count() >= BROKERS_MAX {
             return Err(MetadataError::InvalidRegistration(format!(
-                "A cluster has at most {BROKERS_MAX} brokers. Unregister those that are no longer used."
+                "A cluster has at most {BROKERS_MAX} brokers. Unregister those that are no longer \
+                 used."
             )));
         }
 

@@ -311,8 +311,9 @@ impl Comparison {
         match writer {
             ContentModel::Open if read.facet != Facet::Anything => {
                 let description = format!(
-                    "the reader constrains this {noun}, but the writer does not declare it and allows any value for \
-                     it; a new {noun} is compatible if the writer sets {additional} to false"
+                    "the reader constrains this {noun}, but the writer does not declare it and \
+                     allows any value for it; a new {noun} is compatible if the writer sets \
+                     {additional} to false"
                 );
                 report.add(rules.added_to_open, "", description);
             }
@@ -320,7 +321,8 @@ impl Comparison {
                 report = self.compare(written, read)?;
                 if !report.is_empty() {
                     let description = format!(
-                        "the reader rejects values that the writer allows for this undeclared {noun}"
+                        "the reader rejects values that the writer allows for this undeclared \
+                         {noun}"
                     );
                     report.add(rules.added_not_covered, "", description);
                 }
@@ -344,8 +346,8 @@ impl Comparison {
         match reader {
             ContentModel::Closed if written.facet != Facet::Nothing => {
                 let description = format!(
-                    "the writer has this {noun}, but the reader's content model is closed to it; declare it in the \
-                     reader, or cover it with {additional}"
+                    "the writer has this {noun}, but the reader's content model is closed to it; \
+                     declare it in the reader, or cover it with {additional}"
                 );
                 report.add(rules.removed_from_closed, "", description);
             }
@@ -353,7 +355,8 @@ impl Comparison {
                 report = self.compare(written, read)?;
                 if !report.is_empty() {
                     let description = format!(
-                        "the reader does not declare this {noun}, and its fallback schema does not cover the writer's"
+                        "the reader does not declare this {noun}, and its fallback schema does \
+                         not cover the writer's"
                     );
                     report.add(rules.removed_not_covered, "", description);
                 }

@@ -118,7 +118,8 @@ pub(crate) enum FrameError {
     #[error("reading failed: {0}")]
     Io(#[from] io::Error),
     #[error(
-        "TLS client on a plaintext listener; set the client's security.protocol to PLAINTEXT or SASL_PLAINTEXT"
+        "TLS client on a plaintext listener; set the client's security.protocol to PLAINTEXT or \
+         SASL_PLAINTEXT"
     )]
     UnexpectedTls,
 }

@@ -58,7 +58,8 @@ impl Endpoint {
         };
         if url.password().is_some() {
             return invalid(
-                "it must not have a password; put that in a file in --analytics-secrets-dir, and name it with --password-secret",
+                "it must not have a password; put that in a file in --analytics-secrets-dir, and \
+                 name it with --password-secret",
             );
         } else if url.query_pairs().any(|(key, _)| key != "sslmode") {
             return invalid("its only parameter is sslmode");

@@ -109,12 +109,17 @@ impl Format {
             schema: avro::schema(schema, &mut BTreeSet::new()).to_string(),
             references: Vec::new(),
         };
-        registry.register(subject, &source).map_err(|error| match error {
-            RegistryError::Rejected { status: 409, .. } => JobError::Fatal(format!(
-                "the table's columns have changed incompatibly; to accept that, set the compatibility of subject {subject} to NONE, and resume the job: {error}"
-            )),
-            _ => JobError::Unavailable(format!("cannot register a schema for subject {subject}: {error}")),
-        })
+        registry
+            .register(subject, &source)
+            .map_err(|error| match error {
+                RegistryError::Rejected { status: 409, .. } => JobError::Fatal(format!(
+                    "the table's columns have changed incompatibly; to accept that, set the \
+                     compatibility of subject {subject} to NONE, and resume the job: {error}"
+                )),
+                _ => JobError::Unavailable(format!(
+                    "cannot register a schema for subject {subject}: {error}"
+                )),
+            })
     }
 }
 

@@ -192,8 +192,10 @@ impl ProcessorType for Captures {
         });
         dropped.await.map_err(|error| {
             JobError::Unavailable(format!(
-                "the job is only paused, because its replication slot {} cannot be dropped: {error}. If the database is gone, first run `tailwater cdc alter {} --keep-slot`",
-                postgres::slot_name(spec, id), spec.name
+                "the job is only paused, because its replication slot {} cannot be dropped: \
+                 {error}. If the database is gone, first run `tailwater cdc alter {} --keep-slot`",
+                postgres::slot_name(spec, id),
+                spec.name
             ))
         })
     }

@@ -99,7 +99,8 @@ impl Divergence {
 /// Returns the warning about a table that has diverged for this `cause`.
 pub(crate) fn divergence_warning(spec: &JobSpec, table: &str, cause: &str) -> String {
     format!(
-        "in {table}, {cause}, so rows in its topic and lake tables may differ from the database; run `tailwater cdc snapshot {} {table}`",
+        "in {table}, {cause}, so rows in its topic and lake tables may differ from the database; \
+         run `tailwater cdc snapshot {} {table}`",
         spec.name
     )
 }
@@ -119,8 +120,10 @@ pub(crate) fn check_divergences<'a>(
     };
     let names = Vec::from_iter(found.iter().map(|(name, _)| *name)).join(" ");
     Err(JobError::Fatal(format!(
-        "in {table}, {}, and the log does not have the resulting rows; to repeat the rows after all logged changes, run `tailwater cdc alter {job} --auto-snapshot`. \
-         Or start again from the current rows with `tailwater cdc snapshot {job} {names}`, or set --on-error skip to accept the difference",
+        "in {table}, {}, and the log does not have the resulting rows; to repeat the rows after \
+         all logged changes, run `tailwater cdc alter {job} --auto-snapshot`. Or start again from \
+         the current rows with `tailwater cdc snapshot {job} {names}`, or set --on-error skip to \
+         accept the difference",
         first.cause,
         job = spec.name
     )))
@@ -128,7 +131,9 @@ pub(crate) fn check_divergences<'a>(
 
 pub(crate) fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {
     Err(JobError::Fatal(format!(
-        "{cause}, so the capture cannot continue without a gap; to start again from the current rows, run `tailwater cdc snapshot` with the table if one is named here, and otherwise with --all"
+        "{cause}, so the capture cannot continue without a gap; to start again from the current \
+         rows, run `tailwater cdc snapshot` with the table if one is named here, and otherwise \
+         with --all"
     )))
 }
 
@@ -147,7 +152,8 @@ pub(crate) fn rejected(spec: &JobSpec, change: &str, reason: &str) -> Result<Str
     match spec.on_error {
         ErrorPolicy::Stop => Err(JobError::Fatal(
             message
-                + "; change that setting and resume the job, or correct the table and run `tailwater cdc snapshot`, or set --on-error skip",
+                + "; change that setting and resume the job, or correct the table and run \
+                   `tailwater cdc snapshot`, or set --on-error skip",
         )),
         _ => Ok(message),
     }

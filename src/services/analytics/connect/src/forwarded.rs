@@ -148,7 +148,8 @@ impl<'a> Forwarded<'a> {
         match password_keys {
             Some(keys) => inline_secrets::check(config, self.stored.as_ref(), &keys),
             None => Err(unusable(
-                "it fails to say which properties of the class are passwords, so inline secrets cannot be ruled out",
+                "it fails to say which properties of the class are passwords, so inline secrets \
+                 cannot be ruled out",
             )),
         }
     }

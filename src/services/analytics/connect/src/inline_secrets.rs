@@ -89,8 +89,9 @@ pub(crate) fn check(
         return Ok(());
     }
     Err(ConnectError::invalid(format!(
-        "Kafka Connect would store the secret in {keys} in its config topic: write ${{file:/PATH/secrets.properties:KEY}} in its place, \
-         and give the workers that file, config.providers=file and \
+        "Kafka Connect would store the secret in {keys} in its config topic: write \
+         ${{file:/PATH/secrets.properties:KEY}} in its place, and give the workers that file, \
+         config.providers=file and \
          config.providers.file.class=org.apache.kafka.common.config.provider.FileConfigProvider. \
          To accept the risk, start the service with --connect-inline-secrets"
     )))

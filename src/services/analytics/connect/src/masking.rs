@@ -19,8 +19,10 @@ pub(crate) const MASK: &str = "********";
 const SECRETS_MAX: usize = 256;
 
 /// Parts of the names of properties that decide who receives a secret.
-const DESTINATION_WORDS: &str = "account addr auth bootstrap broker class cluster connection contact domain driver dsn endpoint \
-    factory host instance .ip jdbc node partner port protocol proxy region sasl seed server site socket ssl tls trust uri url";
+const DESTINATION_WORDS: &str = "account addr auth bootstrap broker class cluster connection \
+                                 contact domain driver dsn endpoint factory host instance .ip \
+                                 jdbc node partner port protocol proxy region sasl seed server \
+                                 site socket ssl tls trust uri url";
 
 /// Returns a property that is added, changed or removed, and may direct secrets elsewhere.
 fn changed_destination<'a>(
@@ -193,7 +195,8 @@ impl Masker {
                 .any(|range| value[range].contains(MASK))
             {
                 return Err(ConnectError::invalid(format!(
-                    "{key} is new or changed, but has {MASK} in place of a secret: send the real value"
+                    "{key} is new or changed, but has {MASK} in place of a secret: send the real \
+                     value"
                 )));
             }
         }

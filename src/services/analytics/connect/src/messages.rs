@@ -196,7 +196,8 @@ pub(crate) fn named_config(name: &str, object: &Value) -> Result<ConnectorConfig
             "the property name is {other:?}, but the request is for connector {name:?}"
         ))),
         _ if class_of(&config).is_empty() => Err(ConnectError::invalid(
-            "the property connector.class is missing; `tailwater connectors classes` lists its values",
+            "the property connector.class is missing; `tailwater connectors classes` lists its \
+             values",
         )),
         _ => Ok(config),
     }

@@ -122,7 +122,8 @@ async fn list(call: Call) -> Result<Reply> {
         let fields = json!({"info": found.info(), "status": found.status()});
         if all.insert(name.clone(), fields).is_some() {
             let message = format!(
-                "two connectors are named {name}: delete the built-in one here, or the other on the Kafka Connect cluster itself"
+                "two connectors are named {name}: delete the built-in one here, or the other on \
+                 the Kafka Connect cluster itself"
             );
             return Err(ConnectError::new(StatusCode::CONFLICT, message));
         }
@@ -545,12 +546,14 @@ impl Call {
             }
             Endpoint::ResetTopics => {
                 return Err(ConnectError::invalid(
-                    "the topics of a built-in connector follow from its properties, and cannot be reset",
+                    "the topics of a built-in connector follow from its properties, and cannot be \
+                     reset",
                 ));
             }
             Endpoint::AlterOffsets => {
                 return Err(ConnectError::invalid(
-                    "a built-in connector commits its offsets with its output, so they cannot be changed: create a new connector",
+                    "a built-in connector commits its offsets with its output, so they cannot be \
+                     changed: create a new connector",
                 ));
             }
         })

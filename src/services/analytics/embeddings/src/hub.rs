@@ -86,7 +86,8 @@ impl ModelHub {
                 Err(ureq::Error::StatusCode(404)) if file.default.is_some() => {}
                 Err(ureq::Error::StatusCode(status @ (401 | 403 | 404))) => {
                     return Err(EmbeddingError::InvalidModel(format!(
-                        "{failed}: status {status}; check the ID, and set HF_TOKEN for a private model"
+                        "{failed}: status {status}; check the ID, and set HF_TOKEN for a private \
+                         model"
                     )));
                 }
                 Err(error @ ureq::Error::BodyExceedsLimit(_)) => {

@@ -122,7 +122,12 @@ impl LocalModel {
         // Check that the model is BERT, without further layers.
         let config: Value = serde_json::from_slice(&read(CONFIG)?)?;
         if config["model_type"] != "bert" {
-            return Err(format!("its type is {}, but only BERT runs locally; serve other models through an endpoint", config["model_type"]).into());
+            return Err(format!(
+                "its type is {}, but only BERT runs locally; serve other models through an \
+                 endpoint",
+                config["model_type"]
+            )
+            .into());
         }
         let config: Config = serde_json::from_value(config)?;
         for module in serde_json::from_slice::<Vec<Value>>(&read(MODULES)?)? {

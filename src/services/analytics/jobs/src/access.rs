@@ -34,8 +34,9 @@ pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<S
                 Err(JobError::from(ServiceError::from(error)))
             }
             Err(error) => Err(JobError::Forbidden(format!(
-                "a job runs with a delegation token of its owner, which the broker refused ({error}): set \
-                 delegation.token.secret.key on the brokers and log in with a password, or use --credentials-secret"
+                "a job runs with a delegation token of its owner, which the broker refused \
+                 ({error}): set delegation.token.secret.key on the brokers and log in with a \
+                 password, or use --credentials-secret"
             ))),
         }
     };

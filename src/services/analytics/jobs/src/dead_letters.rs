@@ -232,7 +232,8 @@ async fn read_sent(
         sent.extend(chunk.records.iter().filter_map(origin));
         if sent.len() > SENT_MAX {
             return Err(JobError::Unavailable(format!(
-                "it already has more than {SENT_MAX} of the records ahead of this job; name another topic"
+                "it already has more than {SENT_MAX} of the records ahead of this job; name \
+                 another topic"
             )));
         }
     }

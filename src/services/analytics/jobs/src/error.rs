@@ -29,7 +29,8 @@ pub enum JobError {
     Forbidden(String),
     /// The service has no Kafka credentials of its own.
     #[error(
-        "jobs are disabled: the analytics service needs Kafka credentials of its own, in --analytics-client-config"
+        "jobs are disabled: the analytics service needs Kafka credentials of its own, in \
+         --analytics-client-config"
     )]
     Disabled,
     /// A request to the broker on behalf of the caller failed.

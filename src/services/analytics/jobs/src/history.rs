@@ -151,7 +151,10 @@ pub(crate) async fn check_start(
                 .any(|available| available.start > 0 || always_differs && available.end > 0)
         {
             return Err(JobError::Invalid(format!(
-                "a link has copied topic {name} from another cluster, but not the positions of jobs. If this {} ran there, delete it there; starting at `earliest` then processes the retained records again, and `latest` skips those that it had not read. To accept that, or if the job is new, set --start-over",
+                "a link has copied topic {name} from another cluster, but not the positions of \
+                 jobs. If this {} ran there, delete it there; starting at `earliest` then \
+                 processes the retained records again, and `latest` skips those that it had not \
+                 read. To accept that, or if the job is new, set --start-over",
                 spec.kind()
             )));
         }

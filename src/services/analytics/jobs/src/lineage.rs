@@ -138,7 +138,8 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
             .any(|job| is_capture_with_name(&job.settings.spec))
     {
         return Err(JobError::Invalid(format!(
-            "another job that reads a database has the name {}, and they would share a publication: use another name",
+            "another job that reads a database has the name {}, and they would share a \
+             publication: use another name",
             spec.name
         )));
     }

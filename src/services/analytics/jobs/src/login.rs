@@ -20,7 +20,8 @@ const RENEWAL_MARGIN_MS: i64 = 30 * 60 * 1_000;
 /// brokers.
 const LOGIN_DELAYS_MS: [u64; 3] = [100, 400, 1_000];
 
-const NEEDS_ALTER: &str = "the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets";
+const NEEDS_ALTER: &str = "the job's owner needs Alter on the cluster, because it uses the \
+                           service's files, network or secrets";
 const NEEDS_SCRAM: &str =
     "delegation tokens need SCRAM on the broker's listener: enable it, or use --credentials-secret";
 
@@ -146,7 +147,7 @@ async fn token(runtime: &JobRuntime, owner: &str) -> Result<DelegationToken, Job
         .map_err(|error| {
             JobError::Unavailable(format!(
                 "the service cannot act as {owner} ({error}); its user needs CreateTokens: \
-             `tailwater acls allow SERVICE_USER create-tokens user:User:{owner}`"
+                 `tailwater acls allow SERVICE_USER create-tokens user:User:{owner}`"
             ))
         })
 }

@@ -148,7 +148,10 @@ fn describe_missing(missing: MissingRecords) -> Option<String> {
     }
     let names = names.join(", ");
     Some(format!(
-        "cannot verify the job's position in {names}: the record before it was deleted or compacted, or its lookup failed or timed out. The output is complete unless the log was also restored from a backup or truncated by an unclean election. To dismiss this, resume the job with --skip-deleted"
+        "cannot verify the job's position in {names}: the record before it was deleted or \
+         compacted, or its lookup failed or timed out. The output is complete unless the log was \
+         also restored from a backup or truncated by an unclean election. To dismiss this, resume \
+         the job with --skip-deleted"
     ))
 }
 

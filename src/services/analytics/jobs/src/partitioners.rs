@@ -61,7 +61,9 @@ pub struct Partitioners {
 
 impl Partitioners {
     /// Why a record is not admitted, for an error message.
-    pub const REASON: &str = "its key may also have records in another partition, whose order is unknown, because the topic has gained partitions, the key's schema has changed, or the producers do not use one default partitioner";
+    pub const REASON: &str = "its key may also have records in another partition, whose order is \
+                              unknown, because the topic has gained partitions, the key's schema \
+                              has changed, or the producers do not use one default partitioner";
 
     /// Returns the state before the first record of a topic with this many partitions.
     #[must_use]

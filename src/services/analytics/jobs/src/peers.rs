@@ -56,7 +56,8 @@ impl Peers {
             Some(url) if !was_forwarded => url,
             _ => {
                 return Err(JobError::Unavailable(format!(
-                    "{kind} {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
+                    "{kind} {name} is being assigned to an instance; retry, and check \
+                     --analytics-advertise if this persists"
                 )));
             }
         };
@@ -65,7 +66,8 @@ impl Peers {
             && !tailwater_schema::is_confidential(url)
         {
             return Err(JobError::Unavailable(format!(
-                "{kind} {name} is at {url}, where your credentials would be sent unencrypted: enable TLS, or accept the risk with --services-allow-insecure"
+                "{kind} {name} is at {url}, where your credentials would be sent unencrypted: \
+                 enable TLS, or accept the risk with --services-allow-insecure"
             )));
         }
 

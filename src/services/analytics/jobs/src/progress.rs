@@ -14,7 +14,8 @@ fn belongs_to(progress: &PartitionProgress, topic: &str) -> bool {
 
 /// Resets the counts of a job whose output is new, and warns if a sink's table should not be new.
 pub(crate) fn reset_counts(status: &mut JobStatus, spec: &JobSpec) {
-    const RESTARTED: &str = "the table lacks the sink's earlier commits, so the sink has started again; all instances of the service must see the same location";
+    const RESTARTED: &str = "the table lacks the sink's earlier commits, so the sink has started \
+                             again; all instances of the service must see the same location";
     if status.records_written > 0 {
         if matches!(spec.output, JobOutput::Sink(_)) {
             report_loss(status, &RESTARTED);

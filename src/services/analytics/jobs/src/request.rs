@@ -127,7 +127,8 @@ fn check_start_size(start: &impl Serialize) -> Result<()> {
     match json.len() {
         ..=START_BYTES_MAX => Ok(()),
         bytes => Err(JobError::Invalid(format!(
-            "the job has too many partitions: their start positions take {bytes} bytes, and the limit is {START_BYTES_MAX}. Divide the topics among several jobs"
+            "the job has too many partitions: their start positions take {bytes} bytes, and the \
+             limit is {START_BYTES_MAX}. Divide the topics among several jobs"
         ))),
     }
 }

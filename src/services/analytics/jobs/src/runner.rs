@@ -287,7 +287,13 @@ impl Runner {
             let spec = &self.job.settings.spec;
             match &error {
                 Some(error) => {
-                    tracing::warn!(kind = %spec.kind(), name = spec.name, %state, error, "job stopped")
+                    tracing::warn!(
+                        kind = %spec.kind(),
+                        name = spec.name,
+                        %state,
+                        error,
+                        "job stopped"
+                    )
                 }
                 None => tracing::info!(kind = %spec.kind(), name = spec.name, "job is running"),
             }

@@ -85,7 +85,9 @@ impl SessionPolicy {
         }
 
         let remedy = format!(
-            "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed"
+            "buffered records keep their form when the source or the steps change, so make the \
+             destination accept it and resume the job, or correct the job and {SKIP} until those \
+             records have passed"
         );
         if spec.capture().is_none() {
             return remedy;

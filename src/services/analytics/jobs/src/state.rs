@@ -331,7 +331,12 @@ impl ClusterState {
 
         self.unreadable.remove(&(id, entry_type.to_owned()));
         if let Err(error) = stored {
-            tracing::warn!(%key, offset = record.offset, %error, "ignoring an unreadable record of the jobs topic");
+            tracing::warn!(
+                %key,
+                offset = record.offset,
+                %error,
+                "ignoring an unreadable record of the jobs topic"
+            );
             self.unreadable.insert((id, entry_type.to_owned()));
         }
     }

@@ -122,14 +122,16 @@ impl TombstoneWatch {
         }
 
         let warning = format!(
-            "the job was behind by more than delete.retention.ms of {topic}, so it may have missed deletions"
+            "the job was behind by more than delete.retention.ms of {topic}, so it may have \
+             missed deletions"
         );
         let loss = Loss::LaggedPastTombstones {
             position,
             horizon_ms,
         };
         if cursor.judge(partition, loss) == Verdict::Fail {
-            const REMEDY: &str = "create it again with an empty output, or accept that by resuming it with --skip-deleted";
+            const REMEDY: &str = "create it again with an empty output, or accept that by \
+                                  resuming it with --skip-deleted";
             return Err(JobError::Fatal(format!("{warning}; {REMEDY}")));
         }
         Ok(Some(warning))

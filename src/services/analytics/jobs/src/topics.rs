@@ -78,7 +78,8 @@ pub(crate) fn unmatched_warning(spec: &JobSpec, status: &JobStatus) -> Option<St
     let unmatched =
         selectors(spec).find(|selector| !names.iter().any(|name| matches(selector, name)))?;
     Some(format!(
-        "no topic matches {unmatched} yet; this is not a regular expression, and * is the only wildcard"
+        "no topic matches {unmatched} yet; this is not a regular expression, and * is the only \
+         wildcard"
     ))
 }
 

@@ -36,7 +36,8 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
         Ok(())
     } else {
         Err(JobError::Invalid(format!(
-            "invalid {what} name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', without a leading '.'"
+            "invalid {what} name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' \
+             and '-', without a leading '.'"
         )))
     }
 }
@@ -93,7 +94,8 @@ fn find_mistake(runtime: &JobRuntime, spec: &JobSpec) -> Option<&'static str> {
     let written = spec.written_topics();
     if !written.iter().all(|topic| is_valid_topic_name(topic)) {
         return Some(
-            "the name of an output or a dead-letter topic must have 1 to 249 letters, digits, '.', '_' and '-'",
+            "the name of an output or a dead-letter topic must have 1 to 249 letters, digits, \
+             '.', '_' and '-'",
         );
     }
     if written.iter().any(|topic| is_internal(topic)) {
@@ -235,7 +237,8 @@ async fn check_not_compacted(client: &mut Client<Tokio>, name: &str) -> Result<(
     let policies = client.topic_config_values(&[name], "cleanup.policy").await;
     match policies.unwrap_or_default().get(name) {
         Some(policy) if policy.contains("compact") => Err(JobError::Invalid(format!(
-            "dead-letter topic {name} is compacted, so it would lose records: set cleanup.policy=delete, or name another"
+            "dead-letter topic {name} is compacted, so it would lose records: set \
+             cleanup.policy=delete, or name another"
         ))),
         _ => Ok(()),
     }

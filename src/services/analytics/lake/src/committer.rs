@@ -85,12 +85,14 @@ impl Rollback {
     pub(crate) fn warning(self) -> String {
         let event = match self {
             Self::Possible => {
-                "other writers' commits were too many or too old to search for a RESTORE; if there was one, the table was rolled back"
+                "other writers' commits were too many or too old to search for a RESTORE; if there \
+                 was one, the table was rolled back"
             }
             Self::Certain => "the table was rolled back",
         };
         format!(
-            "{event}, but not the sink's offsets, so the records of any undone commits are missing; to load them again, use a new table"
+            "{event}, but not the sink's offsets, so the records of any undone commits are \
+             missing; to load them again, use a new table"
         )
     }
 }
@@ -189,7 +191,8 @@ impl TableOptions {
         match self.partition_names() {
             wanted if wanted == found => Ok(()),
             wanted => Err(JobError::Fatal(format!(
-                "the table is partitioned by {found:?} and the sink by {wanted:?}; create the sink with a matching --partition-by"
+                "the table is partitioned by {found:?} and the sink by {wanted:?}; create the \
+                 sink with a matching --partition-by"
             ))),
         }
     }

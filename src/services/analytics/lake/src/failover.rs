@@ -90,7 +90,8 @@ impl TableOpener {
             warning = None;
         } else if exists && start.is_empty() && self.history.is_truncated() {
             warning = Some(format!(
-                "{topic} has had too many failovers to find older offsets in the table, so any rows from before them repeat"
+                "{topic} has had too many failovers to find older offsets in the table, so any \
+                 rows from before them repeat"
             ));
         }
 
@@ -159,7 +160,9 @@ impl TableOpener {
 
     fn superseded(&self) -> JobError {
         JobError::Fatal(format!(
-            "topic {} has failed over to another cluster, whose sink has taken over the table; delete this sink. To write the table from here again, first mirror the topic from that cluster",
+            "topic {} has failed over to another cluster, whose sink has taken over the table; \
+             delete this sink. To write the table from here again, first mirror the topic from \
+             that cluster",
             self.options.source
         ))
     }

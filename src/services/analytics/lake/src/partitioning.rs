@@ -102,8 +102,9 @@ impl PartitionField {
             });
         if !is_identifier || column.len() > COLUMN_BYTES_MAX {
             return Err(JobError::Invalid(format!(
-                "cannot partition by {text:?}: expected hour, day, month, COLUMN or a form like day(COLUMN), \
-                 with a column of up to {COLUMN_BYTES_MAX} letters, digits and '_'; only a time can be a nested field"
+                "cannot partition by {text:?}: expected hour, day, month, COLUMN or a form like \
+                 day(COLUMN), with a column of up to {COLUMN_BYTES_MAX} letters, digits and '_'; \
+                 only a time can be a nested field"
             )));
         }
 
@@ -164,7 +165,8 @@ impl PartitionField {
             Some(other) => format!("its type is {other}, not a string, integer, boolean or date"),
         };
         Err(JobError::Fatal(format!(
-            "cannot partition by column {}: {reason}; delete the sink, and create it with --partition-by hour, day, month or another column",
+            "cannot partition by column {}: {reason}; delete the sink, and create it with \
+             --partition-by hour, day, month or another column",
             self.column
         )))
     }

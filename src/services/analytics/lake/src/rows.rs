@@ -112,7 +112,11 @@ impl RowDecoder {
             .field_with_name(KEY)
             .is_ok_and(|key| !key.data_type().is_string());
         if options.rules.merges && (has_binary_keys || schema.index_of(TOMBSTONE).is_ok()) {
-            return Err(format!("it has {TOMBSTONE} or a binary {KEY}, like that of an appending sink; use a new table")).or_fatal("merge into the table");
+            return Err(format!(
+                "it has {TOMBSTONE} or a binary {KEY}, like that of an appending sink; use a new \
+                 table"
+            ))
+            .or_fatal("merge into the table");
         }
 
         let schema =
@@ -313,7 +317,8 @@ impl RowDecoder {
             // it.
             if field.source_type(&schema).is_none() {
                 return Err(JobError::Unavailable(format!(
-                    "cannot partition by column {}: there is no such column in the records so far; waiting for one that has it",
+                    "cannot partition by column {}: there is no such column in the records so \
+                     far; waiting for one that has it",
                     field.column
                 )));
             }
@@ -386,7 +391,8 @@ impl RowOptions {
             .iter()
             .find(|field| field.is_derived() && field.source(batch).null_count() > 0)?;
         Some(format!(
-            "some records are in the null partition, because their {0} is not an ISO 8601 or Unix time. For Unix times close to 1970, name the unit: --type '{0}=timestamp(ms)'",
+            "some records are in the null partition, because their {0} is not an ISO 8601 or Unix \
+             time. For Unix times close to 1970, name the unit: --type '{0}=timestamp(ms)'",
             field.column
         ))
     }
@@ -402,7 +408,8 @@ impl RowOptions {
             .keys()
             .find_map(|values| values.iter().position(|value| *value == empty))?;
         Some(format!(
-            "empty strings in partition column {} read as null; to keep them, use Iceberg or partition by another column",
+            "empty strings in partition column {} read as null; to keep them, use Iceberg or \
+             partition by another column",
             self.partitioning[index].column
         ))
     }

@@ -154,7 +154,8 @@ async fn check_first_merge(
         let (_, files) = committer.files().await?;
         if !files.is_empty() {
             return Err(JobError::Fatal(format!(
-                "the table has rows that are not from the current topic {topic}, and merging would mix them; use a new or empty table"
+                "the table has rows that are not from the current topic {topic}, and merging \
+                 would mix them; use a new or empty table"
             )));
         }
     }
@@ -164,7 +165,8 @@ async fn check_first_merge(
         return Ok(None);
     }
     Ok(Some(format!(
-        "the oldest records of {topic} have been deleted, so the table may lack rows; for a capture, run `tailwater cdc snapshot`"
+        "the oldest records of {topic} have been deleted, so the table may lack rows; for a \
+         capture, run `tailwater cdc snapshot`"
     )))
 }
 

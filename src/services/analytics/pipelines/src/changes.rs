@@ -31,12 +31,23 @@ use crate::Result;
 use crate::derived::settings;
 use crate::moved_keys::MovedKeys;
 
-pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because skipping would lose the change. A delete and a TRUNCATE have no `after`, and a tombstone has no value";
-const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if UNWANTED then .value = null else . end`; if rows never change, set `allow_stale_rows`)";
-const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep deleted rows (let deletes, tombstones and TRUNCATEs pass, or set `allow_stale_rows`)";
-const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
-const MOVED_REMEDY: &str = "use a sink with --order-by-timestamp; if no key has unread records in two partitions, set `allow_stale_rows`";
-const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
+pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because \
+                                 skipping would lose the change. A delete and a TRUNCATE have no \
+                                 `after`, and a tombstone has no value";
+const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, \
+                       replace `select` with `if UNWANTED then .value = null else . end`; if rows \
+                       never change, set `allow_stale_rows`)";
+const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep \
+                           deleted rows (let deletes, tombstones and TRUNCATEs pass, or set \
+                           `allow_stale_rows`)";
+const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update \
+                       or a delete could leave an outdated row (compute the key only from `.key` \
+                       and let tombstones pass; if the new key never changes, set \
+                       `allow_stale_rows`)";
+const MOVED_REMEDY: &str = "use a sink with --order-by-timestamp; if no key has unread records in \
+                            two partitions, set `allow_stale_rows`";
+const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and \
+                         partitions, and would delete the rows of all";
 
 /// The key of a state record, which says that the source has gained a partition.
 const SEVERAL_INPUTS_KEY: &[u8] = b"several-inputs";
@@ -182,7 +193,9 @@ impl CheckedSteps {
             for (name, json) in undeclared.chain([("_value", &row.scalar)]) {
                 if has_decimal(json) {
                     return Ok(Some(format!(
-                        "field {name:.100} has no schema after the steps, so the table would get a decimal in Base64 (keep its name and the wrapper, which `mode: merge` removes, or capture with `decimals: string`)"
+                        "field {name:.100} has no schema after the steps, so the table would get \
+                         a decimal in Base64 (keep its name and the wrapper, which `mode: merge` \
+                         removes, or capture with `decimals: string`)"
                     )));
                 }
             }

@@ -75,7 +75,8 @@ impl HttpClient {
         };
         let Some(url) = Url::parse(settings.url).ok().filter(is_valid) else {
             return invalid(
-                "expected an http:// or https:// URL without credentials, which belong in `headers_secret`",
+                "expected an http:// or https:// URL without credentials, which belong in \
+                 `headers_secret`",
             );
         };
 

@@ -71,10 +71,12 @@ fn check(spec: &JobSpec) -> Result<()> {
         (_, output)
             if spec.topic.contains(',') && output.is_keyed() && !pipeline.allow_stale_rows =>
         {
-            "the records of several topics have no order in this output: if the topics share no keys, set `allow_stale_rows`"
+            "the records of several topics have no order in this output: if the topics share no \
+             keys, set `allow_stale_rows`"
         }
         (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
-            "the keys of several tables would collide in this output: use one pipeline for each table"
+            "the keys of several tables would collide in this output: use one pipeline for each \
+             table"
         }
 
         // A table must be able to read the values.
@@ -82,19 +84,22 @@ fn check(spec: &JobSpec) -> Result<()> {
             if cdc.encoding == ChangeEncoding::SchemalessJson
                 && cdc.decimals == DecimalMode::Precise =>
         {
-            "precise decimals cannot be read without their schema: set `decimals: string`, or another encoding"
+            "precise decimals cannot be read without their schema: set `decimals: string`, or \
+             another encoding"
         }
 
         // The settings are stored in the jobs topic, so they must have no credentials.
         (PipelineSource::Http(http), _)
             if http.url.as_deref().is_some_and(is_url_with_credential) =>
         {
-            "the source's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
+            "the source's `url` contains a credential, which would be stored in a topic: use \
+             `url_secret` or `headers_secret`"
         }
         (_, PipelineOutput::Webhook(hook))
             if hook.url.as_deref().is_some_and(is_url_with_credential) =>
         {
-            "the webhook's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
+            "the webhook's `url` contains a credential, which would be stored in a topic: use \
+             `url_secret` or `headers_secret`"
         }
 
         // An MQTT server has one session for each client ID.
@@ -290,7 +295,11 @@ impl ProcessorType for Pipelines {
             let ending = on_thread(move || sources::end_mqtt_session(&source, id, &secrets));
             let outcome = tokio::time::timeout(END_SESSION_TIMEOUT, ending).await;
             if !matches!(outcome, Ok(Ok(()))) {
-                tracing::warn!(job = %spec.name, ?outcome, "the MQTT session remains until it expires");
+                tracing::warn!(
+                    job = %spec.name,
+                    ?outcome,
+                    "the MQTT session remains until it expires"
+                );
             }
         }
 

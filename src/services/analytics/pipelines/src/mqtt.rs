@@ -82,7 +82,8 @@ impl MqttServer {
         };
         let Some(url) = Url::parse(settings.url).ok().filter(is_valid) else {
             return invalid(
-                "expected the URL mqtt://[USER@]HOST[:PORT] or mqtts://[USER@]HOST[:PORT]; a password belongs in `password_secret`",
+                "expected the URL mqtt://[USER@]HOST[:PORT] or mqtts://[USER@]HOST[:PORT]; a \
+                 password belongs in `password_secret`",
             );
         };
 
@@ -98,7 +99,8 @@ impl MqttServer {
         let needs_tls = has_tls_settings || (settings.password_secret.is_some() && !is_local);
         if needs_tls && !has_tls {
             return invalid(
-                "the URL must start with mqtts:// to use a CA or a certificate, or to send a password to another host",
+                "the URL must start with mqtts:// to use a CA or a certificate, or to send a \
+                 password to another host",
             );
         }
         if settings

@@ -85,7 +85,8 @@ impl RecordDocument {
         if !output.vector.is_empty() {
             let invalid = || {
                 format!(
-                    "the vector must be an array of at most {DIMENSIONS_MAX} finite numbers that are not all zero"
+                    "the vector must be an array of at most {DIMENSIONS_MAX} finite numbers that \
+                     are not all zero"
                 )
             };
             output.vector = normalize(&output.vector)

@@ -112,7 +112,8 @@ impl EmbedderLoader {
                 match &spec.api_key_secret {
                     Some(_) if !self.allows_insecure && !tailwater_schema::is_confidential(url) => {
                         invalid(
-                            "the API key would be sent unencrypted: use https://, or accept the risk with --services-allow-insecure",
+                            "the API key would be sent unencrypted: use https://, or accept the \
+                             risk with --services-allow-insecure",
                         )
                     }
                     Some(name) => self

@@ -150,14 +150,16 @@ async fn shared_ends(
 }
 
 async fn is_compacted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, JobError> {
-    let configs = Box::pin(client.configs(topic)).await.map_err(|error| {
-        match error.error_code() {
-            Some(ErrorCode::TopicAuthorizationFailed) => JobError::Forbidden(format!(
-                "an index needs DescribeConfigs on topic {topic}, to see whether it is compacted"
-            )),
-            _ => error.into(),
-        }
-    })?;
+    let configs =
+        Box::pin(client.configs(topic))
+            .await
+            .map_err(|error| match error.error_code() {
+                Some(ErrorCode::TopicAuthorizationFailed) => JobError::Forbidden(format!(
+                    "an index needs DescribeConfigs on topic {topic}, to see whether it is \
+                     compacted"
+                )),
+                _ => error.into(),
+            })?;
 
     let policy = configs
         .into_iter()
@@ -176,7 +178,8 @@ async fn check_encryption(
         && !service.config.indexes_encrypted_topics
     {
         return Err(JobError::Invalid(format!(
-            "topic {topic} is encrypted at rest, but its index would not be; the operator can allow that with --analytics-index-encrypted"
+            "topic {topic} is encrypted at rest, but its index would not be; the operator can \
+             allow that with --analytics-index-encrypted"
         )));
     }
     Ok(())

@@ -414,7 +414,8 @@ impl Compiler<'_> {
         self.scans += scans;
         if self.terms > TERMS_MAX || self.scans > SCANS_MAX {
             return invalid(format!(
-                "the query has more than {TERMS_MAX} words, or more than {SCANS_MAX} ranges and prefixes"
+                "the query has more than {TERMS_MAX} words, or more than {SCANS_MAX} ranges and \
+                 prefixes"
             ));
         }
         Ok(())

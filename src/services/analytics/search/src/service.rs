@@ -277,14 +277,17 @@ impl Search<'_> {
         let message = match index {
             Some(name) if jobs.is_empty() => format!("topic {topic} has no index {name}"),
             Some(name) => format!(
-                "index {name} has no model; it supports text search, and search by vector if it has a vector field"
+                "index {name} has no model; it supports text search, and search by vector if it \
+                 has a vector field"
             ),
             None if !mode.uses_vectors() => format!(
-                "topic {topic} has no search index; create one with `tailwater indexes create {topic} --topic {topic}`"
+                "topic {topic} has no search index; create one with `tailwater indexes create \
+                 {topic} --topic {topic}`"
             ),
             None => format!(
-                "topic {topic} has no index with a model; create one with `tailwater indexes create {topic}-semantic --topic {topic} \
-                 --model sentence-transformers/all-MiniLM-L6-v2`"
+                "topic {topic} has no index with a model; create one with `tailwater indexes \
+                 create {topic}-semantic --topic {topic} --model \
+                 sentence-transformers/all-MiniLM-L6-v2`"
             ),
         };
         Ok(jobs

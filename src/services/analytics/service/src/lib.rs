@@ -198,6 +198,8 @@ async fn limit_body(request: Request) -> Result<Request, ServiceError> {
 }
 
 async fn unknown_path() -> Response {
-    let message = "unknown path; the analytics service has /connectors, /connector-plugins, /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/pipelines, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
+    let message = "unknown path; the analytics service has /connectors, /connector-plugins, \
+                   /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/pipelines, \
+                   /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
     error_response(StatusCode::NOT_FOUND, 40400, message)
 }

@@ -216,7 +216,11 @@ impl ConnectSettings {
             if !tailwater_schema::is_confidential(&own.url)
                 && !settings.switch("services-allow-insecure")?
             {
-                return Err("connect-secret requires a connect-url with https:// or on loopback, unless you accept the risk with --services-allow-insecure".to_owned());
+                return Err(
+                    "connect-secret requires a connect-url with https:// or on loopback, unless \
+                     you accept the risk with --services-allow-insecure"
+                        .to_owned(),
+                );
             }
         } else if own.url.is_empty() {
             return Ok(None);

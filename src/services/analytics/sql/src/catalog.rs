@@ -322,8 +322,10 @@ impl TopicCatalog {
             is_wider |= self.widen(table, None, EXAMINED_BYTES_MAX).await?;
             let name = &*table.topic.name;
             if !unexamined_ranges(&lock(&self.tables)[name]).is_empty() {
-                return Err(ErrorKind::TooComplex.error(format!("the meaning of this query depends on all records in topic {name}, and not all could be examined. Run it again \
-                     to examine more, or {remedy}")));
+                return Err(ErrorKind::TooComplex.error(format!(
+                    "the meaning of this query depends on all records in topic {name}, and not \
+                     all could be examined. Run it again to examine more, or {remedy}"
+                )));
             }
         }
         Ok(is_wider)

@@ -173,7 +173,10 @@ impl From<DataFusionError> for QueryError {
             DataFusionError::NotImplemented(text)
                 if text.starts_with("Physical plan does not support") =>
             {
-                return ErrorKind::Unsupported.error("not supported: this use of a subquery or of an outer query's column; use a join");
+                return ErrorKind::Unsupported.error(
+                    "not supported: this use of a subquery or of an outer query's column; use a \
+                     join",
+                );
             }
             DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
             // This is a type error. Report it as an invalid query, so that the query is retried
@@ -206,7 +209,9 @@ fn reword(kind: ErrorKind, message: &str) -> String {
         return format!("{message}: put a topic name with dots in double quotes");
     }
     if message.starts_with("unnest() can only") {
-        return "unnest needs an array; for a json column x, use jsonb_array_elements(x) or unnest(TRY_CAST(x AS text[]))".to_owned();
+        return "unnest needs an array; for a json column x, use jsonb_array_elements(x) or \
+                unnest(TRY_CAST(x AS text[]))"
+            .to_owned();
     }
     if message.ends_with("not found in struct") {
         return format!("{message}: put a name with capitals in double quotes");

@@ -130,7 +130,8 @@ async fn run_query(
     // Stream the rest. Only chunked encoding or events let the client notice a failure from here
     // on.
     if version < Version::HTTP_11 && !has_events {
-        let reason = "with HTTP/1.0, a large result that fails would look complete: use HTTP/1.1, or \"events\": true";
+        let reason = "with HTTP/1.0, a large result that fails would look complete: use HTTP/1.1, \
+                      or \"events\": true";
         return Err(ErrorKind::Protocol.error(reason));
     }
     let body = ResponseBody {

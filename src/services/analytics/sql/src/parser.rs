@@ -101,8 +101,10 @@ pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
         .parse_statement()
         .map_err(|error| syntax_error(error, end))?;
     if !is_read_only(&statement) {
-        return Err(ErrorKind::ReadOnly
-            .error("SQL is read-only: use SELECT, EXPLAIN, DESCRIBE, SHOW TABLES, or CREATE or DROP MATERIALIZED VIEW"));
+        return Err(ErrorKind::ReadOnly.error(
+            "SQL is read-only: use SELECT, EXPLAIN, DESCRIBE, SHOW TABLES, or CREATE or DROP \
+             MATERIALIZED VIEW",
+        ));
     }
 
     while parser.consume_token(&Token::SemiColon) {}

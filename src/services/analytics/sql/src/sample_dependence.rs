@@ -131,7 +131,9 @@ impl FieldReferences {
             .iter()
             .find(|field| reads_whole_row || is_named(field))?;
         Some(format!(
-            "an update has a placeholder for the unchanged value of {field:.100}, which latest() cannot replace; select only other fields, or set REPLICA IDENTITY FULL on the source table and take a new snapshot"
+            "an update has a placeholder for the unchanged value of {field:.100}, which latest() \
+             cannot replace; select only other fields, or set REPLICA IDENTITY FULL on the source \
+             table and take a new snapshot"
         ))
     }
 

@@ -73,11 +73,14 @@ impl QuerySlots {
 
     /// Waits a limited time for the slot of a new query.
     pub(crate) async fn admit(&self, principal: &str) -> QueryResult<QuerySlot<'_>> {
-        timeout(QUEUE_TIMEOUT, self.acquire(principal)).await.map_err(|_| {
-            ErrorKind::Busy.error(format!(
-                "too many running queries (at most {RUNNING_PER_USER_MAX} per user, and only one while {SHARED_MAX} run in total); retry later"
-            ))
-        })
+        timeout(QUEUE_TIMEOUT, self.acquire(principal))
+            .await
+            .map_err(|_| {
+                ErrorKind::Busy.error(format!(
+                    "too many running queries (at most {RUNNING_PER_USER_MAX} per user, and only \
+                     one while {SHARED_MAX} run in total); retry later"
+                ))
+            })
     }
 
     async fn acquire(&self, principal: &str) -> QuerySlot<'_> {

@@ -237,7 +237,8 @@ pub fn check_unchanged<'a>(
     };
     match unchanged.into_iter().find(|name| !listed.contains(*name)) {
         Some(name) => undecodable(&format!(
-            "cannot tell whether field {name:.100} is unchanged: a step that renames or removes a field must also do so in the header {UNCHANGED_HEADER}"
+            "cannot tell whether field {name:.100} is unchanged: a step that renames or removes a \
+             field must also do so in the header {UNCHANGED_HEADER}"
         )),
         None => Ok(()),
     }
@@ -447,7 +448,8 @@ impl ChangeDecoder {
     fn key(&mut self, record: &Record) -> Result<String, SourceError> {
         let Some(key) = &record.key else {
             return undecodable(
-                "the record has no key, which --mode merge needs (give its table a primary key, or use --mode append)",
+                "the record has no key, which --mode merge needs (give its table a primary key, \
+                 or use --mode append)",
             );
         };
         let decoded = if self.decodes_key(key, record)? {

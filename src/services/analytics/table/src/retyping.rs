@@ -11,7 +11,8 @@ use crate::SinkRules;
 use crate::names::ColumnNames;
 
 /// The end of the reason for rejecting a record whose declared type does not suit a column.
-pub(crate) const RETYPED: &str = "because its type has changed in the source; merge into a new table, and choose the type with --type";
+pub(crate) const RETYPED: &str = "because its type has changed in the source; merge into a new \
+                                  table, and choose the type with --type";
 
 /// Returns the reason to reject all rows of a type, if there is one. `prefix` is the struct's path
 /// and a dot, or empty.

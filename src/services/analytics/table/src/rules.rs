@@ -61,8 +61,9 @@ impl SinkRules {
     pub fn add_hint(&mut self, text: &str) -> Result<(), String> {
         let invalid = || {
             format!(
-                "invalid type hint {text:?}: expected FIELD=TYPE with boolean, int, long, float, double, decimal(P,S), \
-                 string, json, binary, date, timestamp or timestamp(s|ms|us|ns)"
+                "invalid type hint {text:?}: expected FIELD=TYPE with boolean, int, long, float, \
+                 double, decimal(P,S), string, json, binary, date, timestamp or \
+                 timestamp(s|ms|us|ns)"
             )
         };
         let (path, type_name) = text.rsplit_once('=').ok_or_else(invalid)?;
@@ -97,7 +98,8 @@ impl SinkRules {
             path.starts_with(['/', '.']) || path.starts_with("$.") || path.contains(['[', '*'])
         }) {
             Some(path) => Err(format!(
-                "invalid field {path:?}: expected names with dots and without list indexes, such as items.price"
+                "invalid field {path:?}: expected names with dots and without list indexes, such \
+                 as items.price"
             )),
             None => Ok(()),
         }

@@ -87,7 +87,11 @@ fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, Str
         .filter(|name| member(result, name).is_some())
         .count();
     if member(result, "value").is_none() || !matches!(result, Val::Obj(all) if all.len() == known) {
-        return Err("each result must be a record, with a value and optionally a key, headers, timestamp and topic; to change the value, write `.value |= ...`".to_owned());
+        return Err(
+            "each result must be a record, with a value and optionally a key, headers, timestamp \
+             and topic; to change the value, write `.value |= ...`"
+                .to_owned(),
+        );
     }
     let changed = |name| member(result, name).filter(|value| Some(*value) != member(input, name));
     if changed("partition").is_some() {

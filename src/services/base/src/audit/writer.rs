@@ -77,7 +77,11 @@ fn run(mut file: AuditFile, queue: &Mutex<Queue>, woken: &Receiver<()>) {
         if !text.is_empty()
             && let Err(error) = file.append(text.as_bytes())
         {
-            tracing::error!(%error, path = %file.path.display(), "failed to write the services' audit log");
+            tracing::error!(
+                %error,
+                path = %file.path.display(),
+                "failed to write the services' audit log"
+            );
             log_changes(&changes);
         }
         if is_last {

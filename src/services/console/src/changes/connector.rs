@@ -78,7 +78,8 @@ impl ConnectorChange {
     pub(super) fn warning(&self) -> Option<&'static str> {
         match self.request {
             ConnectorRequest::Delete => Some(
-                "What it has written is kept. A built-in connector loses its position, so no new one can continue from there.",
+                "What it has written is kept. A built-in connector loses its position, so no new \
+                 one can continue from there.",
             ),
             _ => None,
         }

@@ -97,7 +97,8 @@ impl JobChange {
                 "Its output topics are kept, but get no more messages."
             }
             (Operation::Delete, JobKind::Cdc) => {
-                "Its topics are kept. Its replication slot is dropped, so no new job can continue them."
+                "Its topics are kept. Its replication slot is dropped, so no new job can continue \
+                 them."
             }
             (Operation::Delete, JobKind::Pipeline) => {
                 "Its position, its undelivered messages and any replication slot are deleted."

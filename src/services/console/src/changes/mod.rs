@@ -344,7 +344,11 @@ pub(crate) async fn confirm(
     fields: &Location,
 ) -> Result<Location> {
     let expired = || {
-        ConsoleError::NotFound("This change has expired or was already submitted. Check the current state, and start again.".to_owned())
+        ConsoleError::NotFound(
+            "This change has expired or was already submitted. Check the current state, and start \
+             again."
+                .to_owned(),
+        )
     };
 
     // Taking the change out of the session ensures that it is applied at most once.
@@ -409,7 +413,13 @@ async fn apply_and_log(
     match &result {
         Ok(_) => tracing::info!(user, %client, action, "console change applied"),
         Err(error) => {
-            tracing::warn!(user, %client, action, error = escape::one_line(&error.to_string()), "console change failed")
+            tracing::warn!(
+                user,
+                %client,
+                action,
+                error = escape::one_line(&error.to_string()),
+                "console change failed"
+            )
         }
     }
 

@@ -62,7 +62,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let gateways = &cx.console.config.gateways;
     if gateways.is_empty() {
         return Err(ConsoleError::Disabled(
-            "This console has no gateways. Start the full edition with `--services console,mqtt,amqp,redis,grpc,graphql`, or set `--console-gateways`.",
+            "This console has no gateways. Start the full edition with `--services \
+             console,mqtt,amqp,redis,grpc,graphql`, or set `--console-gateways`.",
         ));
     }
     cx.check_may_describe_cluster()?;
@@ -94,7 +95,10 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
                 client_rows.extend(clients.iter().map(|client| client_row(&service, client)));
                 if total > clients.len() {
                     let listed = format::count(clients.len());
-                    warnings.push(format!("Only the newest {listed} clients of {address} are listed. Filter to find others."));
+                    warnings.push(format!(
+                        "Only the newest {listed} clients of {address} are listed. Filter to find \
+                         others."
+                    ));
                 }
             }
             Err(reason) => warnings.push(format!("The clients of {address} are missing: {reason}")),

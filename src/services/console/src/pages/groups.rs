@@ -177,7 +177,8 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     });
 
     let columns = &["Group", "State", "Protocol", "Topics", "Partitions", "Lag"];
-    let if_empty = "There are no consumer groups that you may see. A group appears when its first consumer joins.";
+    let if_empty = "There are no consumer groups that you may see. A group appears when its first \
+                    consumer joins.";
     let table = Table {
         id: "groups",
         columns,

@@ -415,7 +415,8 @@ async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location
         }
     }
 
-    let if_empty = "No client has reported any. Subscribe with `tailwater configs set --client-metrics all metrics=org.apache.kafka interval.ms=10000`.";
+    let if_empty = "No client has reported any. Subscribe with `tailwater configs set \
+                    --client-metrics all metrics=org.apache.kafka interval.ms=10000`.";
     Table {
         id: "clients",
         columns: &["Client", "Metric", "Attributes", "Value"],

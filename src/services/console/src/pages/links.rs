@@ -12,8 +12,12 @@ use crate::view::table::{Cell, Table};
 use crate::view::{Tone, card, format, stats};
 
 async fn status(cx: &mut Context, link: &str) -> Result<LinkStatus> {
-    serde_json::from_str(&cx.client.link_status(link).await?)
-        .map_err(|_| ConsoleError::Disabled("This console cannot read the brokers' link status. Run the same version as the brokers."))
+    serde_json::from_str(&cx.client.link_status(link).await?).map_err(|_| {
+        ConsoleError::Disabled(
+            "This console cannot read the brokers' link status. Run the same version as the \
+             brokers.",
+        )
+    })
 }
 
 /// Renders a message, which may contain text from the source cluster.
@@ -46,7 +50,8 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         id: "links",
         columns: &["Link", "Source", "State", "Mirrors", "Lag", "Message"],
         order: "Link",
-        if_empty: "There are no links. A Tailwater cluster mirrors another cluster after `tailwater links create`.",
+        if_empty: "There are no links. A Tailwater cluster mirrors another cluster after \
+                   `tailwater links create`.",
     };
     Ok(Page::new(
         "Links",

@@ -60,7 +60,8 @@ fn partial_data_warning(cx: &Context) -> Option<String> {
     let running = coverage.running;
     if sampled < running {
         return Some(format!(
-            "Partial data: rates and latency cover {sampled} of {running} running brokers. Each needs an `--admin` address that the console can reach."
+            "Partial data: rates and latency cover {sampled} of {running} running brokers. Each \
+             needs an `--admin` address that the console can reach."
         ));
     }
 

@@ -150,7 +150,8 @@ pub(crate) async fn run(console: &Console, session: &Session, fields: &Location)
 }
 
 fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
-    let example = "SELECT item, count(*) FROM orders WHERE _timestamp > now() - interval '1 hour' GROUP BY item";
+    let example = "SELECT item, count(*) FROM orders WHERE _timestamp > now() - interval '1 hour' \
+                   GROUP BY item";
     let policies = [("fail", "Fail the query"), ("skip", "Skip them")];
     let body = html! {
         form.card.controls #query method="post" action="/query" {

@@ -81,7 +81,8 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
         }
         if wanted.contains(&(partition, offset)) {
             return Err(ConsoleError::NotFound(format!(
-                "There is no message at offset {offset} of partition {partition}. It may have been deleted or compacted."
+                "There is no message at offset {offset} of partition {partition}. It may have \
+                 been deleted or compacted."
             )));
         }
     }

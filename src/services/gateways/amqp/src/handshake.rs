@@ -73,7 +73,11 @@ fn log_old_version(gateway: &Gateway, address: IpAddr) {
     let mut logged = lock(&gateway.old_version_logged);
     if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         *logged = Some(Instant::now());
-        tracing::warn!(%address, "refused a client of AMQP 0-9-1 or another old version, such as pika or amqplib; use an AMQP 1.0 client, such as Qpid Proton");
+        tracing::warn!(
+            %address,
+            "refused a client of AMQP 0-9-1 or another old version, such as pika or amqplib; use \
+             an AMQP 1.0 client, such as Qpid Proton"
+        );
     }
 }
 

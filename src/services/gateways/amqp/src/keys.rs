@@ -14,6 +14,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "amqp-idle-timeout",
         shape: "DURATION",
         default: Some("60s"),
-        doc: "Time without a frame after which an AMQP connection is closed, and its unsettled messages are released.",
+        doc: "Time without a frame after which an AMQP connection is closed, and its unsettled \
+              messages are released.",
     },
 ];

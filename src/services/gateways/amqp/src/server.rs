@@ -95,7 +95,8 @@ fn parse_open(frame: &Frame) -> Result<Open<'_>> {
         || (1..CLIENT_IDLE_TIMEOUT_MIN_MS).contains(&open.idle_timeout_ms)
     {
         return Err(Failure::invalid(format!(
-            "max-frame-size must be at least {FRAME_BYTES_MIN}, and idle-time-out at least {CLIENT_IDLE_TIMEOUT_MIN_MS} ms"
+            "max-frame-size must be at least {FRAME_BYTES_MIN}, and idle-time-out at least \
+             {CLIENT_IDLE_TIMEOUT_MIN_MS} ms"
         )));
     }
     Ok(open)

@@ -51,8 +51,9 @@ impl Address {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let invalid = || {
             Failure::invalid(format!(
-                "expected /queues/TOPIC, /topics/TOPIC, /topics/TOPIC/partitions/N or /topics/TOPIC/groups/GROUP, \
-                 with a topic name of letters, digits, '.', '_' and '-', but the address is {text:.300}"
+                "expected /queues/TOPIC, /topics/TOPIC, /topics/TOPIC/partitions/N or \
+                 /topics/TOPIC/groups/GROUP, with a topic name of letters, digits, '.', '_' and \
+                 '-', but the address is {text:.300}"
             ))
         };
 
@@ -246,7 +247,8 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
 
         let invalid = || {
             Failure::invalid(
-                "the stream offset must be first, last, next, an offset, a timestamp, an interval or a position",
+                "the stream offset must be first, last, next, an offset, a timestamp, an interval \
+                 or a position",
             )
         };
         let start = StreamStart::parse(value).ok_or_else(invalid)?;

@@ -50,7 +50,8 @@ impl QueueMetrics {
             ),
             gaps: counter(
                 "queue_gaps",
-                "Times that a consumer found records deleted that its share group may not have received",
+                "Times that a consumer found records deleted that its share group may not have \
+                 received",
             ),
             confirmed_gaps: ConfirmedGaps::default(),
             last_deliveries: counter(
@@ -263,7 +264,11 @@ impl QueueMember {
         static WARNING: Once = Once::new();
         if self.consumer.report().may_skip_gaps {
             WARNING.call_once(|| {
-                tracing::warn!("the broker skips deleted records of queues without notice, so a loss can go unreported, as when this gateway fails; give the topics more retention than the longest backlog, and do not compact them");
+                tracing::warn!(
+                    "the broker skips deleted records of queues without notice, so a loss can go \
+                     unreported, as when this gateway fails; give the topics more retention than \
+                     the longest backlog, and do not compact them"
+                );
             });
         }
     }
@@ -299,8 +304,14 @@ impl QueueMember {
         }
 
         UNSUPPORTED.call_once(|| {
-            tracing::warn!("the broker skips messages at share.delivery.count.limit, even if clients have only prefetched them");
-            tracing::warn!("the broker delivers records of aborted transactions to AMQP queues; set share.isolation.level=read_committed on their groups");
+            tracing::warn!(
+                "the broker skips messages at share.delivery.count.limit, even if clients have \
+                 only prefetched them"
+            );
+            tracing::warn!(
+                "the broker delivers records of aborted transactions to AMQP queues; set \
+                 share.isolation.level=read_committed on their groups"
+            );
         });
 
         for (partition, range) in &report.acquired {

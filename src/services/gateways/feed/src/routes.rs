@@ -101,7 +101,8 @@ impl Routes {
 
             if filter.contains('*') {
                 return Err(format!(
-                    "`*` in `{route}` is not a wildcard: use + for one level between slashes, or # for all further levels, such as news/#=news"
+                    "`*` in `{route}` is not a wildcard: use + for one level between slashes, or \
+                     # for all further levels, such as news/#=news"
                 ));
             }
             if topic.starts_with('_') {

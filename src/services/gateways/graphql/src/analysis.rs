@@ -109,7 +109,8 @@ fn check_block_string(literal: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::bad_request(
-        "unsupported block string: indent each line with spaces, or use a quoted string or a variable",
+        "unsupported block string: indent each line with spaces, or use a quoted string or a \
+         variable",
     ))
 }
 

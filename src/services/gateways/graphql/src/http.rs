@@ -41,7 +41,8 @@ struct Params<V> {
 fn to_body(uri: &Uri) -> Result<Vec<u8>, ApiError> {
     if uri.query().is_none_or(str::is_empty) {
         return Err(ApiError::bad_request(
-            "no query: POST a JSON object with the field `query`, or try GET /graphql?query={topics{name}}",
+            "no query: POST a JSON object with the field `query`, or try GET \
+             /graphql?query={topics{name}}",
         ));
     }
 

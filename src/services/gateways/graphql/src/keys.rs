@@ -14,6 +14,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "graphql-origins",
         shape: "ORIGIN,...",
         default: None,
-        doc: "Origins of the web pages that may call the GraphQL gateway (CORS and WebSocket), or * for all. Default: none.",
+        doc: "Origins of the web pages that may call the GraphQL gateway (CORS and WebSocket), or \
+              * for all. Default: none.",
     },
 ];

@@ -90,7 +90,8 @@ impl Connection {
         if request.method() != "POST"
             || !matches!(content_type, "application/grpc" | "application/grpc+proto")
         {
-            let message = "HTTP/2 serves only POST with application/grpc; use HTTP/1.1 for /ready and /metrics\n";
+            let message = "HTTP/2 serves only POST with application/grpc; use HTTP/1.1 for /ready \
+                           and /metrics\n";
             return (StatusCode::UNSUPPORTED_MEDIA_TYPE, message).into_response();
         }
 

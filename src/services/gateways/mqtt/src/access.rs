@@ -353,7 +353,8 @@ impl Device {
         {
             self.caller.audit_denial("Read", "Topic", denied);
             return Err(MqttError::NotAuthorized(
-                "subscribing requires Read on the Kafka topics of all routes that the filter overlaps",
+                "subscribing requires Read on the Kafka topics of all routes that the filter \
+                 overlaps",
             ));
         }
         Ok(topics)

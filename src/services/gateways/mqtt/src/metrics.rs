@@ -34,7 +34,8 @@ impl Metrics {
             ),
             dropped_messages: counter(
                 "dropped_messages",
-                "Deliveries that had expired, were too large for their client, or could not be decoded",
+                "Deliveries that had expired, were too large for their client, or could not be \
+                 decoded",
             ),
             gaps: counter(
                 "gaps",

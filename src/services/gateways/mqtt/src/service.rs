@@ -62,8 +62,8 @@ impl Service for MqttService {
         }
 
         // The listener uses SASL, and the gateway has no credentials.
-        let reason = "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \
-                      --mqtt-client-config, or use --secure";
+        let reason = "the MQTT gateway needs Kafka credentials of its own: name a client \
+                      properties file with --mqtt-client-config, or use --secure";
         if settings.is_set("services") {
             return Err(reason.to_owned());
         }

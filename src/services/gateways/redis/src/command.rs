@@ -254,7 +254,8 @@ fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
             "nomkstream" => may_create = false,
             "maxlen" | "minid" => {
                 return Err(RedisError::Invalid(
-                    "MAXLEN and MINID are not supported: set the topic's retention.bytes or retention.ms",
+                    "MAXLEN and MINID are not supported: set the topic's retention.bytes or \
+                     retention.ms",
                 ));
             }
             _ => {

@@ -19,7 +19,8 @@ pub(crate) enum RedisError {
     #[error("ERR Protocol error: {0}")]
     Protocol(&'static str),
     #[error(
-        "ERR unknown command '{0}': this server supports only publish and subscribe, and streams without groups"
+        "ERR unknown command '{0}': this server supports only publish and subscribe, and streams \
+         without groups"
     )]
     UnknownCommand(String),
     #[error("ERR unknown subcommand '{0}'")]
@@ -33,7 +34,8 @@ pub(crate) enum RedisError {
     #[error("ERR at most {0} {1}")]
     Limit(usize, &'static str),
     #[error(
-        "ERR invalid stream name '{0}': expected TOPIC or TOPIC/PARTITION, with letters, digits, '.', '_' and '-' in TOPIC"
+        "ERR invalid stream name '{0}': expected TOPIC or TOPIC/PARTITION, with letters, digits, \
+         '.', '_' and '-' in TOPIC"
     )]
     StreamName(String),
     #[error("ERR a stream is one partition: use a name from {topic}/0 to {topic}/{last}")]
@@ -58,7 +60,8 @@ pub(crate) enum RedisError {
     #[error("EXECABORT Transaction discarded because of previous errors.")]
     ExecAbort,
     #[error(
-        "CROSSSLOT a transaction can use only one stream or channel; send the commands without MULTI, as with pipeline(transaction=False)"
+        "CROSSSLOT a transaction can use only one stream or channel; send the commands without \
+         MULTI, as with pipeline(transaction=False)"
     )]
     CrossSlot,
     #[error("TRYAGAIN reading the stream takes too long")]

@@ -128,7 +128,8 @@ impl Page {
             Ok(())
         } else {
             Err(ApiError::BadRequest(format!(
-                "The list exceeds {LIST_BYTES_MAX} bytes. Request it in parts with offset and limit"
+                "The list exceeds {LIST_BYTES_MAX} bytes. Request it in parts with offset and \
+                 limit"
             )))
         }
     }

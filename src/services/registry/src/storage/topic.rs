@@ -61,7 +61,8 @@ pub(super) async fn check_compaction(
     {
         "compact" => Ok(()),
         policy => Err(StorageError::Unusable(format!(
-            "topic {topic} has cleanup.policy={policy}, which would lose schemas; set it to compact"
+            "topic {topic} has cleanup.policy={policy}, which would lose schemas; set it to \
+             compact"
         ))),
     }
 }

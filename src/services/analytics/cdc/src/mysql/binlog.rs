@@ -22,8 +22,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 pub(super) const FIRST_OFFSET: u32 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// The user variables with which a replica states its abilities, by their old and new names.
-const REPLICA_SETTINGS: &str = "SET @master_binlog_checksum = 'CRC32', @source_binlog_checksum = 'CRC32', \
-    @master_heartbeat_period = 1000000000, @source_heartbeat_period = 1000000000, @mariadb_slave_capability = 4";
+const REPLICA_SETTINGS: &str = "SET @master_binlog_checksum = 'CRC32', @source_binlog_checksum = \
+                                'CRC32', @master_heartbeat_period = 1000000000, \
+                                @source_heartbeat_period = 1000000000, @mariadb_slave_capability \
+                                = 4";
 
 static FORMAT: LazyLock<FormatDescriptionEvent<'static>> =
     LazyLock::new(|| FormatDescriptionEvent::new(BinlogVersion::Version4));

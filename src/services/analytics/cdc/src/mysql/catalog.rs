@@ -78,13 +78,19 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
     let mut auto_increment = None;
     let mut expressions = Vec::new();
     let described = format!(
-        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra, generation_expression {} ORDER BY ordinal_position",
+        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra, \
+         generation_expression {} ORDER BY ordinal_position",
         rows_of("COLUMNS", name)
     );
     for [column, declared, charset, nullable, key, extra, expression] in
         connection.query(&described)?
     {
-        let kind = Kind::declared(&declared, &charset).ok_or_else(|| JobError::Invalid(format!("column {name}.{column} has a type or character set that cannot be captured: {declared} {charset}")))?;
+        let kind = Kind::declared(&declared, &charset).ok_or_else(|| {
+            JobError::Invalid(format!(
+                "column {name}.{column} has a type or character set that cannot be captured: \
+                 {declared} {charset}"
+            ))
+        })?;
         if extra.contains("auto_increment") {
             auto_increment = Some(column.to_lowercase());
         }

@@ -38,8 +38,10 @@ const PUBLIC_KEY_BYTES_MAX: usize = 2048;
 
 /// The settings that must not depend on the server's defaults. Writers queue behind a request for a
 /// lock, so it waits briefly.
-const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', autocommit = 1, sql_select_limit = 18446744073709551615, \
-    sql_big_selects = 1, sql_quote_show_create = 1, lock_wait_timeout = 2, net_write_timeout = 600, wait_timeout = 28800";
+const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', autocommit = 1, \
+                        sql_select_limit = 18446744073709551615, sql_big_selects = 1, \
+                        sql_quote_show_create = 1, lock_wait_timeout = 2, net_write_timeout = \
+                        600, wait_timeout = 28800";
 
 /// An error packet. Only after this kind of error can the connection be used again.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +101,8 @@ fn scramble(plugin: &AuthPlugin<'_>, password: &str, nonce: &[u8]) -> io::Result
             .map(|data| data.to_vec())
             .unwrap_or_default()),
         _ => Err(io::Error::other(
-            "the user must exist, and authenticate with caching_sha2_password or mysql_native_password",
+            "the user must exist, and authenticate with caching_sha2_password or \
+             mysql_native_password",
         )),
     }
 }

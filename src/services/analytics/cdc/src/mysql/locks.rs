@@ -16,7 +16,8 @@ pub(super) const TABLES_MAX: usize = 16;
 /// The time after which no further table is locked, because the writers of the first one are
 /// waiting.
 const LOCKING_TIME_MAX: Duration = Duration::from_secs(1);
-const REMEDY: &str = "set --global-lock, with which a first snapshot or `tailwater cdc snapshot` takes a lock that can stall queries of other tables";
+const REMEDY: &str = "set --global-lock, with which a first snapshot or `tailwater cdc snapshot` \
+                      takes a lock that can stall queries of other tables";
 
 /// The locks that a snapshot may take, if the server needs any.
 #[derive(Clone, Copy, PartialEq)]
@@ -72,7 +73,8 @@ fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>>
             .execute(&format!("LOCK TABLES {} READ", quoted(name)))
             .map_err(|error| {
                 JobError::Unavailable(format!(
-                    "the snapshot of {name} needs the LOCK TABLES privilege and a moment without uncommitted writes ({error}); if none comes, {REMEDY}"
+                    "the snapshot of {name} needs the LOCK TABLES privilege and a moment without \
+                     uncommitted writes ({error}); if none comes, {REMEDY}"
                 ))
             })?;
     }
@@ -91,7 +93,8 @@ fn lock_server(endpoint: &Endpoint) -> Result<Connection> {
         "info IS NOT NULL"
     };
     let slow = format!(
-        "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND {is_awaited} AND state <> 'User lock' AND time >= 2 LIMIT 1"
+        "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND \
+         {is_awaited} AND state <> 'User lock' AND time >= 2 LIMIT 1"
     );
     if let Some([id]) = connection.query(&slow)?.pop() {
         return Err(JobError::Unavailable(format!(

@@ -78,9 +78,16 @@ impl Variables {
         ] {
             if ![value, ""].contains(&self.get(name)) {
                 fixes.push(match is_mariadb {
-                    true => format!("SET GLOBAL {name} = '{value}'; -- also in the option file; then reconnect the applications"),
-                    false if name == "binlog_row_metadata" => format!("SET PERSIST {name} = '{value}';"),
-                    false => format!("SET PERSIST {name} = '{value}'; -- then reconnect the applications"),
+                    true => format!(
+                        "SET GLOBAL {name} = '{value}'; -- also in the option file; then \
+                         reconnect the applications"
+                    ),
+                    false if name == "binlog_row_metadata" => {
+                        format!("SET PERSIST {name} = '{value}';")
+                    }
+                    false => format!(
+                        "SET PERSIST {name} = '{value}'; -- then reconnect the applications"
+                    ),
                 });
             }
         }
@@ -153,7 +160,10 @@ pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Re
         .filter(|_| variables.get("gtid_mode") == "ON")
     {
         let set = literal(&gtids.parts().join(","));
-        let [lost, purged] = connection.query_one(&format!("SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), GTID_SUBTRACT(@@global.gtid_purged, {set})"))?;
+        let [lost, purged] = connection.query_one(&format!(
+            "SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), \
+             GTID_SUBTRACT(@@global.gtid_purged, {set})"
+        ))?;
         if !lost.is_empty() || !is_same && gtids.parts().is_empty() {
             return gap(format!(
                 "the server lacks transactions that were already captured ({lost:.200})"
@@ -209,11 +219,15 @@ pub(crate) fn log_status(endpoint: &Endpoint, status: &mut SourceStatus) -> Resu
             .push("the server has purged the binary log at the job's position".to_owned());
     }
     if let Ok(seconds @ 1..DAY_SECONDS) = variables.get("binlog_expire_logs_seconds").parse() {
-        status.warnings.push(format!("binlog_expire_logs_seconds is {seconds}, so the job needs a new snapshot if it stops for longer"));
+        status.warnings.push(format!(
+            "binlog_expire_logs_seconds is {seconds}, so the job needs a new snapshot if it stops \
+             for longer"
+        ));
     }
     if variables.get("sync_binlog") != "1" {
         status.warnings.push(
-            "sync_binlog is not 1, so the job needs a new snapshot if the database server loses power; SET GLOBAL sync_binlog = 1 prevents that"
+            "sync_binlog is not 1, so the job needs a new snapshot if the database server loses \
+             power; SET GLOBAL sync_binlog = 1 prevents that"
                 .to_owned(),
         );
     }

@@ -114,7 +114,10 @@ pub(super) fn log_fixes(connection: &mut Connection, cdc: &CdcSpec) -> Result<Ve
         {
             let has = |list: &str| list.split(',').any(|listed| listed == database);
             if !has(&included) && (!included.is_empty() || has(&excluded)) {
-                fixes.push(format!("-- let binlog_do_db and binlog_ignore_db include {database:?}, and restart the server"));
+                fixes.push(format!(
+                    "-- let binlog_do_db and binlog_ignore_db include {database:?}, and restart \
+                     the server"
+                ));
             }
         }
     }
@@ -142,7 +145,9 @@ pub(super) fn checked_table(
     let [_, definition] = connection.query_one(&format!("SHOW CREATE TABLE {quoted}"))?;
     if !allows_cascades && statements::has_cascade(&definition) {
         return Err(JobError::Invalid(format!(
-            "table {name} has a foreign key with CASCADE or SET NULL, and the server does not log the changes that it makes; remove that action, or accept that the topic lacks them with --ignore-cascades"
+            "table {name} has a foreign key with CASCADE or SET NULL, and the server does not log \
+             the changes that it makes; remove that action, or accept that the topic lacks them \
+             with --ignore-cascades"
         )));
     }
     Ok(table)
@@ -152,7 +157,8 @@ pub(super) fn require(fixes: &[String]) -> Result<()> {
     match fixes {
         [] => Ok(()),
         _ => Err(JobError::Invalid(format!(
-            "database server is not ready, or lacks a table: run these statements as an administrator, and try again\n{}",
+            "database server is not ready, or lacks a table: run these statements as an \
+             administrator, and try again\n{}",
             fixes.join("\n")
         ))),
     }

@@ -509,7 +509,8 @@ mod tests {
                     "CREATE TABLE u LIKE t",
                     "CREATE TABLE IF NOT EXISTS t (a int)",
                     "DROP DATABASE t",
-                    "ALTER TABLE t ADD n decimal(4,1) DEFAULT NULL COMMENT 'it\\'s, NOT NULL', DROP s",
+                    "ALTER TABLE t ADD n decimal(4,1) DEFAULT NULL COMMENT 'it\\'s, NOT NULL', \
+                     DROP s",
                     "ALTER TABLE t CHANGE s `s` text, ADD INDEX (id, s), ALGORITHM=COPY",
                     "/*!40000 ALTER TABLE `t` DISABLE KEYS */",
                     "ALTER TABLE u ADD t int NOT NULL",

@@ -170,10 +170,23 @@ impl TableWriter {
                 (Some(bytes), None) => column.kind.text(bytes).map(Datum::Text),
                 (Some(bytes), Some(decimals)) => column.kind.parse(bytes, *decimals),
             };
-            row.push(datum.filter(|datum| column.is_nullable || *datum != Datum::Null).ok_or_else(|| match cell.as_ref().and_then(|bytes| column.kind.text(bytes)) {
-                Some(text) => format!("column {0} has the value {text:.40}, which its type in Kafka Connect cannot hold (--text-columns {1}.{0} captures it as text)", column.name, self.name),
-                None => format!("column {} has bytes that are not valid in its character set", column.name),
-            })?);
+            row.push(
+                datum
+                    .filter(|datum| column.is_nullable || *datum != Datum::Null)
+                    .ok_or_else(|| {
+                        match cell.as_ref().and_then(|bytes| column.kind.text(bytes)) {
+                            Some(text) => format!(
+                                "column {0} has the value {text:.40}, which its type in Kafka \
+                                 Connect cannot hold (--text-columns {1}.{0} captures it as text)",
+                                column.name, self.name
+                            ),
+                            None => format!(
+                                "column {} has bytes that are not valid in its character set",
+                                column.name
+                            ),
+                        }
+                    })?,
+            );
         }
         Ok(row)
     }

@@ -245,11 +245,14 @@ impl Tables {
     /// Adds the tables that may differ from their topics.
     pub(super) fn report(&self, outputs: &Outputs, status: &mut SourceStatus) {
         let mismatches = self.mismatches().map(|(name, cause)| {
-            let cause = format!("{cause} (as after writes with sql_log_bin=0, or DDL that recomputes values)");
+            let cause = format!(
+                "{cause} (as after writes with sql_log_bin=0, or DDL that recomputes values)"
+            );
             let warning = match self.check_truncate(name, outputs) {
                 Ok(()) => divergence_warning(&self.spec, name, &cause),
                 Err(reason) => format!(
-                    "in {name}, {cause}, and a new snapshot cannot repair its topic and lake tables, because {reason}"
+                    "in {name}, {cause}, and a new snapshot cannot repair its topic and lake \
+                     tables, because {reason}"
                 ),
             };
             (name, warning)
@@ -281,7 +284,8 @@ impl Tables {
             Err(reason) => format!("its topic needs a TRUNCATE, but {reason}"),
         };
         format!(
-            "the snapshot of {name} was interrupted and repeated, which needs no action unless rows were deleted with sql_log_bin=0 in between; in that case {remedy}"
+            "the snapshot of {name} was interrupted and repeated, which needs no action unless \
+             rows were deleted with sql_log_bin=0 in between; in that case {remedy}"
         )
     }
 
@@ -413,10 +417,12 @@ impl Tables {
             self.state(&name).alter_columns(effect, &columns);
             let cause = match columns.iter().find(|column| column.effect == effect) {
                 _ if is_unlogged => format!(
-                    "a session whose binlog_format is not ROW has run {verb}, which may have changed any table"
+                    "a session whose binlog_format is not ROW has run {verb}, which may have \
+                     changed any table"
                 ),
                 _ if statement.uses_temporary_table && verb == "TRUNCATE" => format!(
-                    "a session whose binlog_format is not ROW has run {verb} on it or on a temporary table of that name"
+                    "a session whose binlog_format is not ROW has run {verb} on it or on a \
+                     temporary table of that name"
                 ),
                 Some(column) => format!(
                     "ALTER TABLE may have changed the values of column {:.64}",

@@ -62,7 +62,8 @@ impl Verifier {
         tables.checksums.note_altered(name);
         if interval(&tables.spec).is_none() {
             tables.warning = Some(format!(
-                "DDL has altered {name}, and with --verify-interval 0 the job does not check whether that has changed generated columns or other values"
+                "DDL has altered {name}, and with --verify-interval 0 the job does not check \
+                 whether that has changed generated columns or other values"
             ));
         }
     }
@@ -103,7 +104,8 @@ impl Verifier {
         tables.checksums.note_compared(&name);
         if std::mem::take(&mut tables.state(&name).was_interrupted) {
             tables.warning = Some(format!(
-                "the snapshot of {name} was interrupted and repeated, and no comparison can notice rows that were deleted with sql_log_bin=0 in between"
+                "the snapshot of {name} was interrupted and repeated, and no comparison can \
+                 notice rows that were deleted with sql_log_bin=0 in between"
             ));
         }
     }
@@ -168,14 +170,16 @@ impl Verifier {
             match self.failures.get(name) {
                 _ if !tables.is_comparable(name) => {}
                 None if compared_ms(name).is_none() => status.warnings.push(format!(
-                    "the job has no checksum of {name}, so writes with sql_log_bin=0 are not noticed until you run {}",
+                    "the job has no checksum of {name}, so writes with sql_log_bin=0 are not \
+                     noticed until you run {}",
                     snapshot()
                 )),
                 None => {}
                 Some(failure) if failure.is_suspected => {
                     status.diverged_tables += 1;
                     status.warnings.push(format!(
-                        "{name} seems to have writes that are not in the log, which {} would repair; confirming that will be retried, because {}",
+                        "{name} seems to have writes that are not in the log, which {} would \
+                         repair; confirming that will be retried, because {}",
                         snapshot(),
                         failure.reason
                     ));

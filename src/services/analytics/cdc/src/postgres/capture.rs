@@ -155,7 +155,12 @@ impl Capture {
             risks.extend(table.generated.as_ref().map(|columns| {
                 format!("the generated columns of {name} are not captured: {columns}")
             }));
-            risks.extend(table.unprotected_arrays.as_ref().map(|columns| format!("unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an array exceeds 2 KB: {columns}")));
+            risks.extend(table.unprotected_arrays.as_ref().map(|columns| {
+                format!(
+                    "unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an \
+                     array exceeds 2 KB: {columns}"
+                )
+            }));
             self.tables.insert(table.oid, table);
         }
         self.status.warnings = risks;

@@ -72,7 +72,8 @@ pub(super) fn publication(spec: &JobSpec) -> String {
 pub(super) fn partition_tree(oid: &str) -> String {
     format!(
         "WITH RECURSIVE tree(id) AS (SELECT {oid}::oid UNION ALL
-           SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id JOIN pg_class x ON x.oid = inhrelid AND x.relispartition)
+           SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id JOIN pg_class x ON x.oid = \
+         inhrelid AND x.relispartition)
          SELECT id FROM tree"
     )
 }
@@ -81,8 +82,10 @@ pub(super) fn partition_tree(oid: &str) -> String {
 /// after every change.
 fn key_of(class: &str) -> String {
     format!(
-        "ARRAY(SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), pg_attribute
-           WHERE indrelid = {class}.oid AND indimmediate AND CASE {class}.relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END
+        "ARRAY(SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), \
+         pg_attribute
+           WHERE indrelid = {class}.oid AND indimmediate AND CASE {class}.relreplident WHEN 'i' \
+         THEN indisreplident ELSE indisprimary END
              AND place <= indnkeyatts AND attrelid = indrelid AND attnum = number ORDER BY place)"
     )
 }
@@ -98,10 +101,13 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
     let types = UserTypes::expression();
     let layout = Layout::expression();
     let found: Vec<TableInfo> = connection.query(&format!(
-        "SELECT c.oid::int8, nspname AS schema, c.relname AS table, c.oid::regclass::text AS quoted, c.relkind = 'p' AS is_partitioned,
-           {key} AS key, p.xmin || '/' || m.oid AS membership, {types} AS types, {layout} AS layout, parts.*, attributes.*,
+        "SELECT c.oid::int8, nspname AS schema, c.relname AS table, c.oid::regclass::text AS \
+         quoted, c.relkind = 'p' AS is_partitioned,
+           {key} AS key, p.xmin || '/' || m.oid AS membership, {types} AS types, {layout} AS \
+         layout, parts.*, attributes.*,
            coalesce(to_json(m)->>'prqual', to_json(m)->>'prattrs') IS NULL AND NOT EXISTS (
-             SELECT FROM pg_partition_ancestors(c.oid) a, pg_publication_rel WHERE prrelid = a.relid AND prrelid <> c.oid AND prpubid = m.prpubid
+             SELECT FROM pg_partition_ancestors(c.oid) a, pg_publication_rel WHERE prrelid = \
+         a.relid AND prrelid <> c.oid AND prpubid = m.prpubid
            ) AS is_fully_published
          FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
          LEFT JOIN pg_publication p ON pubname = {publication}
@@ -109,14 +115,20 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
          LATERAL (
            SELECT string_agg(attname, ', ') FILTER (WHERE attgenerated <> '') AS generated,
              string_agg(attname, ', ') FILTER (WHERE c.relreplident <> 'f' AND
-               atttypid = ANY('{{_bool,_int2,_float4,_float8,_numeric,_date,_timestamp}}'::regtype[])) AS unprotected_arrays
+               atttypid = \
+         ANY('{{_bool,_int2,_float4,_float8,_numeric,_date,_timestamp}}'::regtype[])) AS \
+         unprotected_arrays
            FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
          ) attributes,
          LATERAL (
-           SELECT array_agg(l.oid) AS tree, coalesce(sum(greatest(l.reltuples, pg_stat_get_live_tuples(l.oid))) FILTER (WHERE l.relkind = 'r'), 0)::int8 AS estimated_rows,
+           SELECT array_agg(l.oid) AS tree, coalesce(sum(greatest(l.reltuples, \
+         pg_stat_get_live_tuples(l.oid))) FILTER (WHERE l.relkind = 'r'), 0)::int8 AS \
+         estimated_rows,
              coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relreplident <> 'f' AND
-               (l.relreplident = 'n' OR {own_key} = '{{}}' OR {own_key} <> {key})), '{{}}') AS without_identity,
-             coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relpersistence <> 'p' OR l.relkind = 'f'), '{{}}') AS unlogged
+               (l.relreplident = 'n' OR {own_key} = '{{}}' OR {own_key} <> {key})), '{{}}') AS \
+         without_identity,
+             coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relpersistence <> 'p' OR \
+         l.relkind = 'f'), '{{}}') AS unlogged
            FROM pg_class l
            WHERE l.oid = ANY(ARRAY({tree}))
          ) parts
@@ -140,8 +152,10 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
 /// Returns a table's columns, without the generated ones, which are not replicated.
 pub(super) fn columns(connection: &mut Connection, oid: u32) -> Result<Vec<ColumnInfo>> {
     connection.query(&format!(
-        "SELECT attname AS name, atttypid::int8 AS type_oid, atttypmod AS type_modifier, attnotnull AS is_required FROM pg_attribute
-         WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum"
+        "SELECT attname AS name, atttypid::int8 AS type_oid, atttypmod AS type_modifier, \
+         attnotnull AS is_required FROM pg_attribute
+         WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY \
+         attnum"
     ))
 }
 
@@ -151,7 +165,8 @@ pub(super) fn has_publication_options(
     spec: &JobSpec,
 ) -> Result<Option<bool>> {
     connection.value(&format!(
-        "(SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate AND pubviaroot AND NOT puballtables FROM pg_publication WHERE pubname = {})",
+        "(SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate AND pubviaroot AND NOT \
+         puballtables FROM pg_publication WHERE pubname = {})",
         escape_literal(&publication(spec))
     ))
 }

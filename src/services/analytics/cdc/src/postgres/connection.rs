@@ -137,7 +137,8 @@ impl Connection {
                 (Message::ReadyForQuery(_), None) => return Ok(()),
                 _ => {
                     return Err(io::Error::other(
-                        "the authentication method must be scram-sha-256 or md5, or password with a verified certificate",
+                        "the authentication method must be scram-sha-256 or md5, or password with \
+                         a verified certificate",
                     ));
                 }
             }

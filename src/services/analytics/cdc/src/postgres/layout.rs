@@ -97,32 +97,43 @@ impl Layout {
     /// Only CREATE TABLE leaves earlier ones.
     pub(super) fn expression() -> String {
         let used = used_by("SELECT a.atttypid");
-        format!("json_strip_nulls(json_build_object(
+        format!(
+            "json_strip_nulls(json_build_object(
             'file', c.relfilenode::int8, 'xmin', c.xmin::text::int8, 'last_column', c.relnatts,
-            'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND attgenerated <> ''),
+            'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND NOT \
+             attisdropped AND attgenerated <> ''),
             'columns', (
                 SELECT coalesce(json_object_agg(attnum, json_build_object(
                     'name', attname, 'type_oid', atttypid::int8, 'xmin', a.xmin::text::int8,
                     'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END,
-                    'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = ANY(tree) AND atthasmissing)),
-                    'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_enum e WHERE enumtypid = ANY({used})),
+                    'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE \
+             attrelid = ANY(tree) AND atthasmissing)),
+                    'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_enum e \
+             WHERE enumtypid = ANY({used})),
                     'attributes', (
-                        SELECT coalesce(sum(hashtext(attrelid || ' ' || attnum)), 0) FROM pg_attribute
-                        WHERE attrelid = ANY(ARRAY(SELECT typrelid FROM pg_type WHERE oid = ANY({used}))) AND attnum > 0 AND NOT attisdropped
+                        SELECT coalesce(sum(hashtext(attrelid || ' ' || attnum)), 0) FROM \
+             pg_attribute
+                        WHERE attrelid = ANY(ARRAY(SELECT typrelid FROM pg_type WHERE oid = \
+             ANY({used}))) AND attnum > 0 AND NOT attisdropped
                     )
                 )), '{{}}')
-                FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+                FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND \
+             attgenerated = ''
             ),
             'partitions', (
                 SELECT coalesce(json_object_agg(l.oid, json_build_object(
-                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'xmin', l.xmin::text::int8, 'link', i.xmin::text::int8,
+                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'xmin', \
+             l.xmin::text::int8, 'link', i.xmin::text::int8,
                     'attached', NOT EXISTS (
-                        SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
+                        SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT \
+             attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
                     )
                 )), '{{}}')
-                FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND l.oid <> c.oid
+                FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND \
+             l.oid <> c.oid
             )
-        ))")
+        ))"
+        )
     }
 
     pub(super) fn has_column(&self, name: &str) -> bool {

@@ -59,7 +59,8 @@ pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
     }
     if !fixes.is_empty() {
         return Err(JobError::Invalid(format!(
-            "database {} is not ready: run these statements in it as an administrator, and try again\n{}",
+            "database {} is not ready: run these statements in it as an administrator, and try \
+             again\n{}",
             database.endpoint.database,
             fixes.join("\n")
         )));
@@ -69,12 +70,16 @@ pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
 
 fn server_fixes(connection: &mut Connection, spec: &JobSpec, user: &str) -> Result<Vec<String>> {
     let server: Server = connection.query_one(&format!(
-        "SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery() AS is_standby,
+        "SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery() AS \
+         is_standby,
            current_setting('wal_level') = 'logical' AS is_logical,
-           EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolreplication)
+           EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR \
+         rolreplication)
              OR rolname = 'rds_replication' AND pg_has_role(oid, 'member')) AS may_replicate,
-           current_setting('max_replication_slots')::int AS slots_max, current_setting('max_wal_senders')::int AS senders_max,
-           (SELECT count(*) FROM pg_replication_slots WHERE NOT starts_with(slot_name, {})) AS slots_used",
+           current_setting('max_replication_slots')::int AS slots_max, \
+         current_setting('max_wal_senders')::int AS senders_max,
+           (SELECT count(*) FROM pg_replication_slots WHERE NOT starts_with(slot_name, {})) AS \
+         slots_used",
         escape_literal(&super::slot::slot_prefix(spec))
     ))?;
     if server.version < VERSION_MIN || server.is_standby {
@@ -142,7 +147,8 @@ fn table_fixes(connection: &mut Connection, table: &TableInfo, user: &str) -> Re
     );
     fixes.extend(table.without_identity.iter().map(|relation| {
         format!(
-            "ALTER TABLE {relation} REPLICA IDENTITY FULL; -- or add a primary key, which merging needs"
+            "ALTER TABLE {relation} REPLICA IDENTITY FULL; -- or add a primary key, which merging \
+             needs"
         )
     }));
     Ok(fixes)
@@ -164,7 +170,12 @@ fn check_columns(connection: &mut Connection, spec: &JobSpec, tables: &[TableInf
             unknown.remove(&format!("{}.{}", table.name(), column.name));
         }
     }
-    unknown.first().map_or(Ok(()), |name| Err(JobError::Invalid(format!("invalid text column {name}: expected SCHEMA.TABLE.COLUMN, in a captured table and not in its key"))))
+    unknown.first().map_or(Ok(()), |name| {
+        Err(JobError::Invalid(format!(
+            "invalid text column {name}: expected SCHEMA.TABLE.COLUMN, in a captured table and \
+             not in its key"
+        )))
+    })
 }
 
 /// Returns the statement that publishes the tables, unless they are published.
@@ -189,7 +200,8 @@ fn publication_statement(
             Ok((!added.is_empty()).then(|| format!("ALTER PUBLICATION {name} ADD TABLE {added};")))
         }
         Some(_) => Err(JobError::Invalid(format!(
-            "publication {name} must name its tables, publish all their changes, and have publish_via_partition_root; drop it, or choose another name"
+            "publication {name} must name its tables, publish all their changes, and have \
+             publish_via_partition_root; drop it, or choose another name"
         ))),
     }
 }

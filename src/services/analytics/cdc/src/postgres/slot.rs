@@ -26,8 +26,9 @@ pub(crate) struct LogStatus {
 
 impl LogStatus {
     pub(crate) fn warning(&self) -> Option<String> {
-        const WARNING: &str = "the database's disk can fill up while this job is stopped, because max_slot_wal_keep_size is unlimited; \
-            for example, run ALTER SYSTEM SET max_slot_wal_keep_size = '10GB' and SELECT pg_reload_conf()";
+        const WARNING: &str = "the database's disk can fill up while this job is stopped, because \
+                               max_slot_wal_keep_size is unlimited; for example, run ALTER SYSTEM \
+                               SET max_slot_wal_keep_size = '10GB' and SELECT pg_reload_conf()";
         self.is_unlimited.then(|| WARNING.to_owned())
     }
 }
@@ -57,7 +58,12 @@ pub(crate) fn log_status(connection: &mut Connection, slot: &str) -> Result<LogS
 
 /// Ends the sessions of the job's earlier workers, which may be suspended or cut off.
 pub(super) fn disconnect_workers(connection: &mut Connection, slot: &str) -> Result<()> {
-    connection.execute(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = '{slot}' AND usename = current_user")).map(drop)
+    connection
+        .execute(&format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = \
+             '{slot}' AND usename = current_user"
+        ))
+        .map(drop)
 }
 
 pub(super) fn wait_until_inactive(connection: &mut Connection, slot: &str) -> Result<()> {
@@ -78,5 +84,10 @@ pub(super) fn wait_until_inactive(connection: &mut Connection, slot: &str) -> Re
 pub(crate) fn drop_slot(connection: &mut Connection, slot: &str) -> Result<()> {
     disconnect_workers(connection, slot)?;
     wait_until_inactive(connection, slot)?;
-    connection.execute(&format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}'")).map(drop)
+    connection
+        .execute(&format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name \
+             = '{slot}'"
+        ))
+        .map(drop)
 }

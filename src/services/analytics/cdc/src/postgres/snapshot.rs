@@ -96,7 +96,10 @@ impl Snapshot {
         if let Some(slot) = new_slot {
             // An earlier attempt may have left it.
             wait_until_inactive(control, slot)?;
-            control.execute(&format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}'"))?;
+            control.execute(&format!(
+                "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE \
+                 slot_name = '{slot}'"
+            ))?;
             control.execute(&format!(
                 "SELECT pg_copy_logical_replication_slot('{temporary}', '{slot}', false)"
             ))?;
@@ -127,7 +130,8 @@ impl Snapshot {
             })?;
             // The column is as of the snapshot, and the function is current.
             let is_rewritten = format!(
-                "EXISTS (SELECT FROM pg_class WHERE oid IN ({tree}) AND relfilenode <> coalesce(pg_relation_filenode(oid), 0))"
+                "EXISTS (SELECT FROM pg_class WHERE oid IN ({tree}) AND relfilenode <> \
+                 coalesce(pg_relation_filenode(oid), 0))"
             );
             if self.connection.value(&is_rewritten)? {
                 return Err(failed(format!(
@@ -154,7 +158,8 @@ impl Snapshot {
         if self.point.is_none() {
             let end_lsn = log_status(control, &self.temporary_slot)?.end_lsn;
             let is_blocked = format!(
-                "EXISTS (SELECT FROM pg_locks WHERE NOT granted AND locktype = 'transactionid' AND pid = {})",
+                "EXISTS (SELECT FROM pg_locks WHERE NOT granted AND locktype = 'transactionid' \
+                 AND pid = {})",
                 self.process_id
             );
             if control.value(&is_blocked)? {

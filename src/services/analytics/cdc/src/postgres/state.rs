@@ -121,7 +121,8 @@ impl TableState {
     /// partition again leaves no trace.
     pub(super) fn note_partition_change(&mut self, transaction: Option<u32>) {
         if self.is_truncated && transaction.is_some_and(|id| self.truncations.contains(&id)) {
-            let cause = "one transaction has truncated and filled it, which would hide the TRUNCATE of a partition";
+            let cause = "one transaction has truncated and filled it, which would hide the \
+                         TRUNCATE of a partition";
             self.diverge(Divergence {
                 removes_keys: true,
                 ..Divergence::routine(cause)

@@ -65,7 +65,12 @@ impl Stream {
         lsn: u64,
     ) -> Result<Self> {
         let publication = escape_literal(&escape_identifier(publication));
-        connection.start(&format!("START_REPLICATION SLOT {slot} LOGICAL {:X}/{:X} (proto_version '1', publication_names {publication})", lsn >> 32, lsn as u32))?;
+        connection.start(&format!(
+            "START_REPLICATION SLOT {slot} LOGICAL {:X}/{:X} (proto_version '1', \
+             publication_names {publication})",
+            lsn >> 32,
+            lsn as u32
+        ))?;
         let now = Instant::now();
         Ok(Self {
             connection,

@@ -61,9 +61,12 @@ pub(super) fn resolve(
     let mut delimiters = Vec::new();
     for _ in 0..NESTING_MAX {
         let info: Option<TypeInfo> = catalog.query_one(&format!(
-            "SELECT CASE typtype WHEN 'b' THEN typname END AS name, nullif(typbasetype, 0)::int8 AS base_oid, typtypmod AS base_modifier,
-               CASE typinput WHEN 'array_in'::regproc THEN typelem::int8 END AS item_oid, typdelim AS delimiter,
-               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = {oid}) AS labels
+            "SELECT CASE typtype WHEN 'b' THEN typname END AS name, nullif(typbasetype, 0)::int8 \
+             AS base_oid, typtypmod AS base_modifier,
+               CASE typinput WHEN 'array_in'::regproc THEN typelem::int8 END AS item_oid, typdelim \
+             AS delimiter,
+               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE \
+             enumtypid = {oid}) AS labels
              FROM pg_type WHERE oid = {oid}"
         ))?;
         let item = match info {

@@ -14,16 +14,19 @@ const FIRST_USER_OID: u32 = 16384;
 const PARTS: &str = "CASE t.typtype
     WHEN 'd' THEN ARRAY[t.typbasetype]
     WHEN 'b' THEN array_remove(ARRAY[t.typelem], 0::oid)
-    WHEN 'c' THEN ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped ORDER BY attnum)
+    WHEN 'c' THEN ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > \
+                     0 AND NOT attisdropped ORDER BY attnum)
     WHEN 'e' THEN '{}'
-    ELSE ARRAY(SELECT rngsubtype FROM pg_range r WHERE t.oid IN (rngtypid, (to_json(r)->>'rngmultitypid')::oid))
+    ELSE ARRAY(SELECT rngsubtype FROM pg_range r WHERE t.oid IN (rngtypid, \
+                     (to_json(r)->>'rngmultitypid')::oid))
 END";
 
 /// Returns an expression for an array of the user-defined types in and below those that the query
 /// `roots` selects.
 pub(super) fn used_by(roots: &str) -> String {
     format!(
-        "ARRAY(WITH RECURSIVE used(id) AS ({roots} UNION SELECT unnest((SELECT {PARTS} FROM pg_type t WHERE t.oid = id)) FROM used WHERE id >= {FIRST_USER_OID})
+        "ARRAY(WITH RECURSIVE used(id) AS ({roots} UNION SELECT unnest((SELECT {PARTS} FROM \
+         pg_type t WHERE t.oid = id)) FROM used WHERE id >= {FIRST_USER_OID})
          SELECT id FROM used WHERE id >= {FIRST_USER_OID})"
     )
 }
@@ -46,7 +49,8 @@ impl UserTypes {
         let used = used_by("SELECT atttypid FROM pg_attribute WHERE attrelid = c.oid");
         format!(
             "(SELECT coalesce(json_object_agg(t.oid, json_build_object(
-                'kind', typtype, 'parts', ({PARTS})::int8[], 'labels', ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid)
+                'kind', typtype, 'parts', ({PARTS})::int8[], 'labels', ARRAY(SELECT enumlabel FROM \
+             pg_enum WHERE enumtypid = t.oid)
              )), '{{}}') FROM pg_type t WHERE t.oid = ANY({used}))"
         )
     }

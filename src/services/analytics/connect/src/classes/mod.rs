@@ -80,7 +80,11 @@ impl Format {
                 let name = trimmed
                     .strip_prefix("${secret:")
                     .and_then(|rest| rest.strip_suffix('}'));
-                name.ok_or("expected ${secret:NAME}, where NAME is a file in --analytics-secrets-dir, because the properties are stored in a topic")?.into()
+                name.ok_or(
+                    "expected ${secret:NAME}, where NAME is a file in --analytics-secrets-dir, \
+                     because the properties are stored in a topic",
+                )?
+                .into()
             }
             // These three checks apply to all the formats below.
             _ if trimmed.is_empty() => return Err("it must not be empty".to_owned()),
@@ -166,16 +170,23 @@ pub(crate) fn is_built_in(class: &str) -> bool {
 }
 
 pub(crate) fn find(class: &str) -> Result<&'static Class> {
-    CLASSES.iter().find(|known| known.name == class).ok_or_else(|| {
-        let names = Vec::from_iter(CLASSES.iter().map(|known| known.name)).join(", ");
-        ConnectError::invalid(format!("class {class} is not one of {names}; other classes need a Kafka Connect cluster in --connect-url"))
-    })
+    CLASSES
+        .iter()
+        .find(|known| known.name == class)
+        .ok_or_else(|| {
+            let names = Vec::from_iter(CLASSES.iter().map(|known| known.name)).join(", ");
+            ConnectError::invalid(format!(
+                "class {class} is not one of {names}; other classes need a Kafka Connect cluster \
+                 in --connect-url"
+            ))
+        })
 }
 
 /// Returns the error for a request that would change a connector's class.
 pub(crate) fn changed(connector: &str) -> ConnectError {
     ConnectError::invalid(format!(
-        "connector {connector} exists with another class, whose offsets this one cannot use: delete it first, or use another name"
+        "connector {connector} exists with another class, whose offsets this one cannot use: \
+         delete it first, or use another name"
     ))
 }
 

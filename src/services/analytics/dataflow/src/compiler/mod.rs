@@ -549,13 +549,34 @@ impl Compiler<'_> {
         }
         let mut calls = Vec::new();
         for (name, call) in &functions {
-            calls.push(match Fold::ALL.into_iter().find(|fold| fold.name() == *name) {
-                None if *name == "row_number" => return unsupported("row_number() beside other window functions, or without a filter such as `<= 10`"),
-                None => return unsupported(&format!("{name}() OVER; use row_number, lag, locf, counter_rate, ewma_score or mad_score, or GROUP BY over hop()")),
-                Some(Fold::Lag) if call.args.len() > 1 || call.null_treatment.is_some() => return unsupported("lag() with an offset, a default or IGNORE NULLS"),
-                Some(_) if order.is_empty() || (&call.partition_by, &call.order_by) != (partitions, order) => return unsupported("OVER without ORDER BY, or these windows in one SELECT"),
-                Some(fold) => (fold, self.exprs(&call.args, schema)?),
-            });
+            calls.push(
+                match Fold::ALL.into_iter().find(|fold| fold.name() == *name) {
+                    None if *name == "row_number" => {
+                        return unsupported(
+                            "row_number() beside other window functions, or without a filter such \
+                             as `<= 10`",
+                        );
+                    }
+                    None => {
+                        return unsupported(&format!(
+                            "{name}() OVER; use row_number, lag, locf, counter_rate, ewma_score \
+                             or mad_score, or GROUP BY over hop()"
+                        ));
+                    }
+                    Some(Fold::Lag) if call.args.len() > 1 || call.null_treatment.is_some() => {
+                        return unsupported("lag() with an offset, a default or IGNORE NULLS");
+                    }
+                    Some(_)
+                        if order.is_empty()
+                            || (&call.partition_by, &call.order_by) != (partitions, order) =>
+                    {
+                        return unsupported(
+                            "OVER without ORDER BY, or these windows in one SELECT",
+                        );
+                    }
+                    Some(fold) => (fold, self.exprs(&call.args, schema)?),
+                },
+            );
         }
         let input = self.compile(&window.input)?;
         let topics = input

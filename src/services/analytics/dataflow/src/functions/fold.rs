@@ -202,7 +202,8 @@ impl WindowUDFImpl for Fold {
             (Self::MadScore, [_, _]) => vec![Float64, Int64],
             _ => {
                 return plan_err!(
-                    "expected locf(value), counter_rate(value, timestamp), ewma_score(value, alpha) or mad_score(value, count)"
+                    "expected locf(value), counter_rate(value, timestamp), ewma_score(value, \
+                     alpha) or mad_score(value, count)"
                 );
             }
         })

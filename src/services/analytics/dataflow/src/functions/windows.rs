@@ -61,7 +61,8 @@ pub(super) fn hopping_starts([time, slide, size]: [i64; 3]) -> Result<Vec<Option
     let last = floor(time, slide)?;
     if !(1..=WINDOWS_PER_ROW_MAX).contains(&(size / slide)) {
         return exec_err!(
-            "in hop(table, time, slide, size), the size must be 1 to {WINDOWS_PER_ROW_MAX} times the slide"
+            "in hop(table, time, slide, size), the size must be 1 to {WINDOWS_PER_ROW_MAX} times \
+             the slide"
         );
     }
     let starts = (0..=size / slide)

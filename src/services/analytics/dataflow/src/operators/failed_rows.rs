@@ -59,7 +59,8 @@ pub fn failed_rows(store: &StateStore) -> Result<Option<(u64, String)>> {
     Ok(Some((
         count,
         format!(
-            "{count} of the rows cannot be computed until their input changes: {reason}; guard the expression, as with nullif or TRY_CAST"
+            "{count} of the rows cannot be computed until their input changes: {reason}; guard \
+             the expression, as with nullif or TRY_CAST"
         ),
     )))
 }

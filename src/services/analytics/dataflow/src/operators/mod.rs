@@ -51,7 +51,8 @@ impl Step<'_> {
         let is_plausible = |time: &i64| *time <= (now + CLOCK_SKEW_MAX).as_micros() as i64;
         if !times.iter().flatten().all(is_plausible) {
             self.warning = Some(
-                "some event times were in the future: those records are in the view, but did not move its watermark",
+                "some event times were in the future: those records are in the view, but did not \
+                 move its watermark",
             );
         }
         let last = times

@@ -345,7 +345,8 @@ impl<'a> Driver<'a> {
         }
 
         let warning = format!(
-            "the job was stopped for longer than delete.retention.ms of {name}, so it may have missed deletions"
+            "the job was stopped for longer than delete.retention.ms of {name}, so it may have \
+             missed deletions"
         );
         // This loss concerns all partitions alike.
         let loss = Loss::StoppedPastTombstones {
@@ -631,7 +632,8 @@ impl<'a> Driver<'a> {
                 .is_some_and(|id| *id != previous_id)
             {
                 let loss = format!(
-                    "topic {name} was deleted and created again, so it lacks the job's earlier records"
+                    "topic {name} was deleted and created again, so it lacks the job's earlier \
+                     records"
                 );
                 report_loss(&mut checkpoint.status, &loss);
             }

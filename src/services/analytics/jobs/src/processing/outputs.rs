@@ -60,7 +60,8 @@ pub(super) fn check_truncate(
 ) -> Result<(), String> {
     if is_spread {
         Err(format!(
-            "topic {name} has several partitions, among which a TRUNCATE has no order (delete the topic and its lake tables, and then take a new snapshot)"
+            "topic {name} has several partitions, among which a TRUNCATE has no order (delete the \
+             topic and its lake tables, and then take a new snapshot)"
         ))
     } else if cleanup_policy.contains("compact") {
         Err(format!(
@@ -177,7 +178,8 @@ impl Outputs {
         for name in names.iter().map(String::as_str).chain([&*self.state_topic]) {
             let missing = || {
                 JobError::NotFound(format!(
-                    "topic {name} does not exist; if it was a view or its name starts with {STATE_TOPIC_PREFIX}, delete this job and create a new one"
+                    "topic {name} does not exist; if it was a view or its name starts with \
+                     {STATE_TOPIC_PREFIX}, delete this job and create a new one"
                 ))
             };
             let topic = find(client, name).await?.ok_or_else(missing)?;
@@ -236,7 +238,8 @@ impl Outputs {
             )))
         } else if is_buffer && !topic.keeps_records {
             Err(JobError::Fatal(format!(
-                "topic {name} would lose undelivered records: set cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1"
+                "topic {name} would lose undelivered records: set cleanup.policy=delete, \
+                 retention.ms=-1 and retention.bytes=-1"
             )))
         } else {
             Ok(())
@@ -263,12 +266,14 @@ impl Outputs {
 
         if record.timestamp > 0 && !allowed_skew_ms.contains(&(record.timestamp - now_ms())) {
             Err(format!(
-                "topic {name} does not accept the timestamp {} (message.timestamp.before.max.ms and .after.max.ms)",
+                "topic {name} does not accept the timestamp {} (message.timestamp.before.max.ms \
+                 and .after.max.ms)",
                 record.timestamp
             ))
         } else if bytes > topic.bytes_max {
             Err(format!(
-                "its result has {bytes} bytes, and the limit for topic {name} is {} (max.message.bytes)",
+                "its result has {bytes} bytes, and the limit for topic {name} is {} \
+                 (max.message.bytes)",
                 topic.bytes_max
             ))
         } else if record.key.is_none() && topic.cleanup_policy.contains("compact") {

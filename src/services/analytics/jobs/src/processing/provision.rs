@@ -53,7 +53,8 @@ pub(super) async fn check_encryption(
         require(client, topic, &[DescribeConfigs]).await?;
         if is_encrypted(client, topic).await? {
             return Err(JobError::Invalid(format!(
-                "topic {topic} is encrypted at rest, but a view's local state would not be; the operator can allow that with --analytics-index-encrypted"
+                "topic {topic} is encrypted at rest, but a view's local state would not be; the \
+                 operator can allow that with --analytics-index-encrypted"
             )));
         }
     }
@@ -193,7 +194,8 @@ pub(crate) async fn check_unused(
             && !is_unused(&topic)
         {
             return Err(JobError::Invalid(format!(
-                "topic {name} has been written to, so it may have rows that the table no longer has: {remedy}"
+                "topic {name} has been written to, so it may have rows that the table no longer \
+                 has: {remedy}"
             )));
         }
     }

@@ -312,7 +312,8 @@ impl Supervisor<'_> {
                 }
                 Some(used) if used > used_at_progress + limit => {
                     return JobError::Fatal(format!(
-                        "the job has computed for {limit:?} without finishing a record; it may be in an endless loop"
+                        "the job has computed for {limit:?} without finishing a record; it may be \
+                         in an endless loop"
                     ));
                 }
                 Some(_) => {}

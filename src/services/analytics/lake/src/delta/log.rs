@@ -376,7 +376,8 @@ impl LogState {
             Ok(())
         } else {
             Err(JobError::Fatal(format!(
-                "the table sets {PROPERTY}, which lets the sink's offsets expire and its rows repeat; unset it, or use a new table if the sink has not committed for that long"
+                "the table sets {PROPERTY}, which lets the sink's offsets expire and its rows \
+                 repeat; unset it, or use a new table if the sink has not committed for that long"
             )))
         }
     }

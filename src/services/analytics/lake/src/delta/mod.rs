@@ -338,7 +338,11 @@ impl Committer for DeltaCommitter {
                 self.found_rollback = self.found_rollback.max(latest.rollback());
                 self.state = latest.with_commit(bytes).await?;
                 if let Err(error) = self.maintain_log().await {
-                    tracing::warn!(source = self.options.source, %error, "Delta log maintenance failed");
+                    tracing::warn!(
+                        source = self.options.source,
+                        %error,
+                        "Delta log maintenance failed"
+                    );
                 }
                 return Ok(());
             }

@@ -51,7 +51,9 @@ impl RequestSigner {
         let region = region.filter(is_name);
         let (Some(service), Some(region)) = (service, region) else {
             return Err(JobError::Invalid(
-                "SigV4 needs rest.signing-name and rest.signing-region in the catalog secret, such as glue and eu-west-1".to_owned(),
+                "SigV4 needs rest.signing-name and rest.signing-region in the catalog secret, \
+                 such as glue and eu-west-1"
+                    .to_owned(),
             ));
         };
         Ok(Self {

@@ -69,7 +69,8 @@ pub(super) async fn live_files(
                 || file.file_format() != DataFileFormat::Parquet
             {
                 return Err(format!(
-                    "{} is a delete file or not Parquet; rewrite the table with the engine that wrote it, and use copy-on-write there",
+                    "{} is a delete file or not Parquet; rewrite the table with the engine that \
+                     wrote it, and use copy-on-write there",
                     file.file_path()
                 ))
                 .or_fatal("replace the table's files");

@@ -50,8 +50,11 @@ pub(super) fn warning(
             && is_value_column(column)
     });
     let names = Vec::from_iter(dropped.map(|column| column.name().as_str())).join(", ");
-    Ok((!names.is_empty()).then(|| format!(
-        "columns that the source has dropped are no longer maintained: {names:.500}. Rows keep their old values until they change; \
-         `tailwater cdc snapshot` clears them all, and a new table with --exclude omits the columns"
-    )))
+    Ok((!names.is_empty()).then(|| {
+        format!(
+            "columns that the source has dropped are no longer maintained: {names:.500}. Rows \
+             keep their old values until they change; `tailwater cdc snapshot` clears them all, \
+             and a new table with --exclude omits the columns"
+        )
+    }))
 }

@@ -130,7 +130,9 @@ impl DeleteHistory {
             }
             if start > 0 && log_starts.get(&partition) >= Some(&start) {
                 warning = Some(format!(
-                    "records have arrived that are older than all that {name}-{partition} retains, so if their keys were deleted there, the rows are back; delete them again, and raise retention.ms"
+                    "records have arrived that are older than all that {name}-{partition} \
+                     retains, so if their keys were deleted there, the rows are back; delete them \
+                     again, and raise retention.ms"
                 ));
             }
             let mut cache = self.caches.remove(&partition).unwrap_or_default();

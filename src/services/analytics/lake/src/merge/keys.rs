@@ -37,7 +37,9 @@ impl KeyState {
         match self.columns.get_or_insert_with(|| new.to_owned()).as_str() {
             old if old == new => Ok(()),
             old => Err(JobError::Fatal(format!(
-                "the primary key has changed from ({old:.200}) to ({new:.200}) without a TRUNCATE, so old rows would remain; create a sink with a new table and --start latest, and then take a new snapshot"
+                "the primary key has changed from ({old:.200}) to ({new:.200}) without a \
+                 TRUNCATE, so old rows would remain; create a sink with a new table and --start \
+                 latest, and then take a new snapshot"
             ))),
         }
     }
@@ -47,7 +49,8 @@ impl KeyState {
 /// later changes too.
 pub(super) fn moved(subject: &str) -> JobError {
     JobError::Fatal(format!(
-        "cannot merge {subject}: {}. If each key's timestamps ascend, set --order-by-timestamp; otherwise write the rows to a new topic and table",
+        "cannot merge {subject}: {}. If each key's timestamps ascend, set --order-by-timestamp; \
+         otherwise write the rows to a new topic and table",
         Partitioners::REASON
     ))
 }

@@ -101,9 +101,11 @@ impl Merger {
         let mut records = Vec::new();
         for (index, record) in chunk.records.iter().enumerate() {
             let mut change = match self.decoder.decode(record) {
-                Ok(Change::Truncate) if self.partitions > 1 => Err(
-                    "a TRUNCATE has no order among the records of other partitions; use a topic with one partition".to_owned(),
-                ),
+                Ok(Change::Truncate) if self.partitions > 1 => Err("a TRUNCATE has no order \
+                                                                    among the records of other \
+                                                                    partitions; use a topic with \
+                                                                    one partition"
+                    .to_owned()),
                 Err(SourceError::Undecodable(reason)) => Err(reason),
                 other => Ok(other?),
             };
@@ -166,9 +168,13 @@ impl Merger {
     /// Returns a warning if the table may have decimals in Base64.
     pub(crate) fn check_decimals(&self) -> Option<String> {
         let field = self.decoder.suspected_decimal()?;
-        (!self.options.rules.excludes(field)).then(|| format!(
-            "field {field:.100} has no schema and looks like Base64; if it is a decimal, capture with schemas or with `--decimals string` (Debezium's decimal.handling.mode), into a new table"
-        ))
+        (!self.options.rules.excludes(field)).then(|| {
+            format!(
+                "field {field:.100} has no schema and looks like Base64; if it is a decimal, \
+                 capture with schemas or with `--decimals string` (Debezium's \
+                 decimal.handling.mode), into a new table"
+            )
+        })
     }
 
     /// Keeps rows. `indices` has each one's position in the result of [`Self::classify`].
@@ -184,7 +190,11 @@ impl Merger {
         pending.batches.push(rows.batch);
         match pending.size_bytes {
             ..PENDING_BYTES_MAX => Ok(()),
-            _ => Err(format!("the rows of one fetch exceed {PENDING_BYTES_MAX} bytes; use a table with fewer columns")).or_fatal("merge"),
+            _ => Err(format!(
+                "the rows of one fetch exceed {PENDING_BYTES_MAX} bytes; use a table with fewer \
+                 columns"
+            ))
+            .or_fatal("merge"),
         }
     }
 
@@ -300,24 +310,33 @@ fn check_rewrite(merger: &Merger, rewrite: &mut Rewrite) -> Result<Option<String
         return Err(keys::moved(&format!("a change of {key:.100}")));
     }
     let missing = rewrite.missing.take().map(|(key, field)| {
-        format!("a change of key {key:.100} omits the unchanged field {field:.100}, and its previous value is unknown")
+        format!(
+            "a change of key {key:.100} omits the unchanged field {field:.100}, and its previous \
+             value is unknown"
+        )
     });
     if let Some(missing) = missing
         .as_ref()
         .filter(|_| merger.options.stops_at_rejection)
     {
         return Err(JobError::Fatal(format!(
-            "{missing}; to store null instead, set --on-error to skip, and then take a new snapshot of the table. REPLICA IDENTITY FULL prevents this"
+            "{missing}; to store null instead, set --on-error to skip, and then take a new \
+             snapshot of the table. REPLICA IDENTITY FULL prevents this"
         )));
     }
     let unordered = rewrite.pending.unordered.take().map(|key| {
-        format!("key {key:.100} has a row and a delete in different partitions, and their order is unknown")
+        format!(
+            "key {key:.100} has a row and a delete in different partitions, and their order is \
+             unknown"
+        )
     });
     if let Some(unordered) = &unordered
         && merger.options.stops_at_rejection
     {
         return Err(JobError::Fatal(format!(
-            "{unordered}; set --on-error to skip, and then write or delete the moved keys again with a later timestamp. message.timestamp.type=LogAppendTime avoids the producers' clocks"
+            "{unordered}; set --on-error to skip, and then write or delete the moved keys again \
+             with a later timestamp. message.timestamp.type=LogAppendTime avoids the producers' \
+             clocks"
         )));
     }
     Ok(join_warnings([unordered, missing]))

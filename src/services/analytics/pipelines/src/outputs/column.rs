@@ -104,9 +104,12 @@ impl Column {
                 }
             }
             (_, Some(text)) => text,
-            _ if self.is_time => return self.unfit(
-                "is a time without a known unit: make it text, in a step or with `text_columns`",
-            ),
+            _ if self.is_time => {
+                return self.unfit(
+                    "is a time without a known unit: make it text, in a step or with \
+                     `text_columns`",
+                );
+            }
             _ => json.to_owned(),
         };
         Ok(text)

@@ -57,7 +57,8 @@ impl SchemaIds {
                 match value_id.or(key_id) {
                     None => Ok(record),
                     Some(id) => Err(SourceError::Undecodable(format!(
-                        "schema ID {id} can mean another schema in that cluster: set the output's `registry`, or `keep_schema_ids` if both clusters have the same IDs"
+                        "schema ID {id} can mean another schema in that cluster: set the output's \
+                         `registry`, or `keep_schema_ids` if both clusters have the same IDs"
                     ))),
                 }
             }
@@ -150,7 +151,8 @@ impl RemoteTopic {
         // Do not show the parser's error, which may quote the file.
         let Ok(config) = Target::named(&spec.bootstrap, file.as_deref(), &[]).config() else {
             return invalid(
-                "`bootstrap` must be HOST:PORT,..., and `config_secret` a valid client properties file",
+                "`bootstrap` must be HOST:PORT,..., and `config_secret` a valid client properties \
+                 file",
             );
         };
 

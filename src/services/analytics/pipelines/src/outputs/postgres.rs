@@ -92,7 +92,8 @@ impl PostgresTable {
             .value(&format!("to_regclass({}) IS NULL", escape_literal(offsets)))?;
         if is_missing {
             let create = format!(
-                "CREATE TABLE IF NOT EXISTS {offsets} (pipeline uuid PRIMARY KEY, next_offset bigint NOT NULL)"
+                "CREATE TABLE IF NOT EXISTS {offsets} (pipeline uuid PRIMARY KEY, next_offset \
+                 bigint NOT NULL)"
             );
             self.connection.execute(&create).map_err(|error| {
                 JobError::Unavailable(format!(
@@ -113,13 +114,18 @@ impl PostgresTable {
         } = &mut self.statements;
         // A domain has the output function and the category of its base type.
         *columns = self.connection.query(&format!(
-            "SELECT attname AS name, attgenerated <> '' AS is_generated, attidentity = 'a' AS is_identity, own.typcategory = 'A' AS is_array,
-                    item.typoutput::text AS output_function, item.typcategory IN ('D', 'T') AS is_time,
-                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key,
-                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND condeferrable) AS is_key_deferrable
+            "SELECT attname AS name, attgenerated <> '' AS is_generated, attidentity = 'a' AS \
+             is_identity, own.typcategory = 'A' AS is_array,
+                    item.typoutput::text AS output_function, item.typcategory IN ('D', 'T') AS \
+             is_time,
+                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' \
+             AND attnum = ANY (conkey)) AS is_key,
+                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' \
+             AND condeferrable) AS is_key_deferrable
              FROM pg_attribute JOIN pg_type own ON own.oid = atttypid
                   JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
-                  JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND base.typelem <> 0 THEN base.typelem ELSE base.oid END
+                  JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND \
+             base.typelem <> 0 THEN base.typelem ELSE base.oid END
              WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
             escape_literal(table)
         ))?;
@@ -132,7 +138,8 @@ impl PostgresTable {
             ))
         } else if *mode == PostgresMode::Upsert && columns[0].is_key_deferrable {
             invalid(format!(
-                "table {table} has a deferrable primary key: the mode upsert needs one that is NOT DEFERRABLE"
+                "table {table} has a deferrable primary key: the mode upsert needs one that is \
+                 NOT DEFERRABLE"
             ))
         } else {
             Ok(())
@@ -180,7 +187,8 @@ pub(crate) fn check_empty(spec: &PostgresOutput, secrets: &Secrets) -> Result<()
         .value(&format!("EXISTS (SELECT FROM {table})"))?
     {
         return invalid(format!(
-            "table {table} has rows, and those that the source lacks would stay: use a new table, or first run `TRUNCATE {table}`"
+            "table {table} has rows, and those that the source lacks would stay: use a new table, \
+             or first run `TRUNCATE {table}`"
         ));
     }
     Ok(())
@@ -191,7 +199,8 @@ impl Output for PostgresTable {
         self.id = id;
         // End the connections of earlier instances, because a suspended one may hold the lock.
         self.connection.execute(&format!(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'tailwater-{id}' AND usename = current_user;
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = \
+             'tailwater-{id}' AND usename = current_user;
              SET application_name = 'tailwater-{id}';
              INSERT INTO {} VALUES ('{id}', 0) ON CONFLICT DO NOTHING",
             self.offsets
@@ -227,11 +236,13 @@ impl Output for PostgresTable {
             .iter()
             .any(|column| column.output_function.starts_with("reg"));
         let block = format!(
-            "#variable_conflict use_column\nBEGIN {statements} PERFORM set_config('tailwater.rejection', '', true);
+            "#variable_conflict use_column\nBEGIN {statements} PERFORM \
+             set_config('tailwater.rejection', '', true);
              EXCEPTION WHEN OTHERS OR assert_failure THEN
                  IF SQLSTATE ~ '{SERVER_ERRORS}' AND SQLERRM !~ 'violates row-level security'
                     OR SQLSTATE ~ '{DEFINITION_ERRORS}' AND NOT {names_objects} THEN RAISE; END IF;
-                 PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), true); END"
+                 PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), \
+             true); END"
         );
         self.connection
             .execute(&format!("DO {}", escape_literal(&block)))?;

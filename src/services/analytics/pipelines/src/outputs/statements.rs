@@ -171,7 +171,9 @@ impl StatementBuilder {
 
         match unchanged.next() {
             Some(name) => rejected(format!(
-                "field {name:.100} has Debezium's placeholder for an unchanged value: remove the field in a step, or add the header __tailwater.unchanged with the value [] to store that text"
+                "field {name:.100} has Debezium's placeholder for an unchanged value: remove the \
+                 field in a step, or add the header __tailwater.unchanged with the value [] to \
+                 store that text"
             )),
             None => Ok(()),
         }
@@ -184,7 +186,8 @@ impl StatementBuilder {
         let has_text = json.contains('"');
         if has_text && row.bits.contains(name) && column.output_function != "byteaout" {
             return rejected(format!(
-                "field {name} is a bit string in Base64: list it in `text_columns`, or use the type bytea"
+                "field {name} is a bit string in Base64: list it in `text_columns`, or use the \
+                 type bytea"
             ));
         }
         if has_text
@@ -195,7 +198,8 @@ impl StatementBuilder {
                 .is_some_and(|capture| capture.decimals == DecimalMode::Precise)
         {
             return rejected(format!(
-                "field {name} has no schema after the steps, so it could be a decimal in Base64: keep its schema, or set `decimals: string`"
+                "field {name} has no schema after the steps, so it could be a decimal in Base64: \
+                 keep its schema, or set `decimals: string`"
             ));
         }
 
@@ -210,7 +214,8 @@ impl StatementBuilder {
             let names =
                 Vec::from_iter(primary.iter().map(|column| column.name.as_str())).join(", ");
             format!(
-                "its key does not consist of the table's primary key ({names}), so outdated rows would stay: give the source and the table the same key"
+                "its key does not consist of the table's primary key ({names}), so outdated rows \
+                 would stay: give the source and the table the same key"
             )
         };
 
@@ -234,7 +239,8 @@ impl StatementBuilder {
         for (name, json) in &row.fields {
             let Some(column) = self.columns.iter().find(|column| column.name == *name) else {
                 return rejected(format!(
-                    "table {table} has no column {name:.100}: add it, or remove the field in a step"
+                    "table {table} has no column {name:.100}: add it, or remove the field in a \
+                     step"
                 ));
             };
             if let Some(json) = json
@@ -256,7 +262,9 @@ impl StatementBuilder {
                 Some(own) if own.literal == cell.literal => {}
                 Some(own) => {
                     return rejected(format!(
-                        "field {} is {:.100}, but {:.100} in its key, so a tombstone would miss the row: correct the key in a step, or remove it and set `allow_stale_rows`",
+                        "field {} is {:.100}, but {:.100} in its key, so a tombstone would miss \
+                         the row: correct the key in a step, or remove it and set \
+                         `allow_stale_rows`",
                         cell.column.name, own.literal, cell.literal
                     ));
                 }
@@ -326,7 +334,9 @@ impl StatementBuilder {
             Some(_) => format!("UPDATE {table} SET {}", join(updated(), ",", equation)),
         };
         let otherwise = if row.fields.values().any(Option::is_none) {
-            "RAISE 'the change omits a large value, and no row has it; the source table needs REPLICA IDENTITY FULL'".to_owned()
+            "RAISE 'the change omits a large value, and no row has it; the source table needs \
+             REPLICA IDENTITY FULL'"
+                .to_owned()
         } else {
             [insert.head, insert.row, insert.tail].concat()
         };

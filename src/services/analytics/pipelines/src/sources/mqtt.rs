@@ -323,7 +323,8 @@ impl Source for MqttSubscriber {
     }
 
     fn warning(&self) -> Option<String> {
-        let warning = "a reconnection was interrupted, so it is unknown whether the MQTT server had kept the session and its messages";
+        let warning = "a reconnection was interrupted, so it is unknown whether the MQTT server \
+                       had kept the session and its messages";
         self.position.is_uncertain.then(|| warning.to_owned())
     }
 }

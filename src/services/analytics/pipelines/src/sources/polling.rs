@@ -54,7 +54,8 @@ impl HttpPoller {
                 .is_some_and(|pointer| !pointer.starts_with('/'))
         {
             return invalid(format!(
-                "a cursor needs both a JSON pointer in `cursor`, such as /next, and {PLACEHOLDER} in the URL's query"
+                "a cursor needs both a JSON pointer in `cursor`, such as /next, and {PLACEHOLDER} \
+                 in the URL's query"
             ));
         } else if spec
             .interval_ms

@@ -229,7 +229,8 @@ impl Directory {
         let path = path.canonicalize()?;
         if path.starts_with("/proc") || !self.secrets.allows_source(&path) {
             Err(io::Error::other(
-                "a pipeline may not read secrets, /proc, or anything outside the service's --analytics-source-dirs",
+                "a pipeline may not read secrets, /proc, or anything outside the service's \
+                 --analytics-source-dirs",
             ))
         } else {
             Ok(path)

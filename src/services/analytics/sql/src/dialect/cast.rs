@@ -110,7 +110,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
                 && rounded != *number
             {
                 return exec_err!(
-                    "a numeric has {FREE_SCALE} decimal places, which is too few for this value; use double precision"
+                    "a numeric has {FREE_SCALE} decimal places, which is too few for this value; \
+                     use double precision"
                 );
             }
 
@@ -160,7 +161,8 @@ pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
                     convert(content, to)
                 }
                 _ => exec_err!(
-                    "the JSON value {:.80} is not {}; use #>> '{{}}' for the text of any value, or TRY_CAST",
+                    "the JSON value {:.80} is not {}; use #>> '{{}}' for the text of any value, \
+                     or TRY_CAST",
                     json.0,
                     type_name(&to.data_type())
                 ),

@@ -189,7 +189,8 @@ fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
             && places(&from) > places(cast.field.data_type())
         {
             return plan_err!(
-                "a column of the recursive term has more decimal places than in the first term; cast it there to numeric or double precision"
+                "a column of the recursive term has more decimal places than in the first term; \
+                 cast it there to numeric or double precision"
             );
         }
     }

@@ -85,8 +85,8 @@ pub(super) fn holds_json(data_type: &DataType) -> bool {
 
 pub(super) fn unordered_json<T>() -> Result<T> {
     plan_err!(
-        "JSON values have no order, and a field whose values differ in type is JSON: cast it, as in x::numeric or \
-         TRY_CAST(x AS numeric), or use x #>> '{{}}' for its text"
+        "JSON values have no order, and a field whose values differ in type is JSON: cast it, as \
+         in x::numeric or TRY_CAST(x AS numeric), or use x #>> '{{}}' for its text"
     )
 }
 
@@ -108,7 +108,8 @@ impl ScalarUDFImpl for Conversion {
         Ok(match (self.0, types) {
             (CAST, [from, DataType::Timestamp(..)]) if from.is_numeric() => {
                 return plan_err!(
-                    "a number is not a timestamp; for a Unix time, use to_timestamp(x) or to_timestamp_millis(x)"
+                    "a number is not a timestamp; for a Unix time, use to_timestamp(x) or \
+                     to_timestamp_millis(x)"
                 );
             }
             (CAST | TRY_CAST | COERCE, [_, to]) | (OPAQUE, [to, ..]) => to.clone(),

@@ -83,7 +83,8 @@ fn field(json: Json, name: Text) -> Result<Option<Json>> {
         && let Some((other, _)) = all.iter().find(|(other, _)| other.to_lowercase() == *name)
     {
         return exec_err!(
-            "a value has the field \"{other}\" but not {name}: put a name with capitals in double quotes, or use ->'{name}'"
+            "a value has the field \"{other}\" but not {name}: put a name with capitals in double \
+             quotes, or use ->'{name}'"
         );
     }
     Ok(as_json(found))
@@ -345,7 +346,8 @@ fn elements(json: &Json, text: fn(&str) -> Option<Text>) -> Result<Rc<[Value]>> 
 fn reject_string(json: Json) -> Result<Json> {
     if is_string(&json.0) {
         return exec_err!(
-            "{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes",
+            "{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' \
+             for its content, or x::json::text to keep its quotes",
             json.0
         );
     }

@@ -221,7 +221,8 @@ fn resolve_select(
     }
     if needs_restoring && has_wildcard {
         return not_impl_err!(
-            "a subquery with * whose ORDER BY has a column's name within an expression; rename that column"
+            "a subquery with * whose ORDER BY has a column's name within an expression; rename \
+             that column"
         );
     }
 

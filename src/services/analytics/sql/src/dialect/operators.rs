@@ -52,7 +52,8 @@ impl ExprPlanner for OperatorPlanner {
             }
             ("?" | "?|" | "?&", [DataType::Struct(_), _]) => {
                 return not_impl_err!(
-                    "{name} on a struct, which always has all its fields; use IS NOT NULL, or _value->'column' {name} ..."
+                    "{name} on a struct, which always has all its fields; use IS NOT NULL, or \
+                     _value->'column' {name} ..."
                 );
             }
             ("->" | "#>", [DataType::Struct(_), _]) => {

@@ -81,7 +81,8 @@ fn tokenize(mut pattern: &str) -> Result<Vec<Token<'_>>> {
             pattern = after;
         } else if first.is_ascii_alphabetic() || "%\\".contains(first) {
             return exec_err!(
-                "unsupported pattern at \"{pattern:.20}\": use fields such as YYYY-MM-DD HH24:MI:SS, and put other letters in double quotes"
+                "unsupported pattern at \"{pattern:.20}\": use fields such as YYYY-MM-DD \
+                 HH24:MI:SS, and put other letters in double quotes"
             );
         } else {
             let (literal, after) = pattern.split_at(first.len_utf8());

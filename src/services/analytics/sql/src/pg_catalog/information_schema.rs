@@ -35,8 +35,9 @@ pub(crate) fn view(name: &str, listing: &TableListing) -> Result<Option<Arc<dyn 
         ),
         "columns" => (
             format!(
-                "{TABLE} column_name ordinal_position:int column_default is_nullable data_type character_maximum_length:int \
-                 numeric_precision:int numeric_scale:int udt_catalog udt_schema udt_name is_identity is_generated is_updatable"
+                "{TABLE} column_name ordinal_position:int column_default is_nullable data_type \
+                 character_maximum_length:int numeric_precision:int numeric_scale:int udt_catalog \
+                 udt_schema udt_name is_identity is_generated is_updatable"
             ),
             listing
                 .iter()

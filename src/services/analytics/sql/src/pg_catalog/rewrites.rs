@@ -32,10 +32,12 @@ const BUILT_IN_OIDS_END: u32 = 10_000;
 /// The replacement of asyncpg's recursive query for types. All types here are scalars or arrays of
 /// scalars.
 const TYPE_QUERY: &str = "\
-    SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, t.typtype::bytea AS kind, NULL::int AS basetype, t.typelem AS elemtype, \
-    t.typdelim::bytea AS elemdelim, NULL::int AS range_subtype, NULL AS attrtypoids, NULL AS attrnames, 0 AS depth, \
-    NULL AS basetype_name, format_type(t.typelem, -1) AS elemtype_name, NULL AS range_subtype_name \
-    FROM pg_catalog.pg_type t WHERE t.oid = ANY($1::oid[])";
+    SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, t.typtype::bytea AS kind, NULL::int AS \
+                          basetype, t.typelem AS elemtype, t.typdelim::bytea AS elemdelim, \
+                          NULL::int AS range_subtype, NULL AS attrtypoids, NULL AS attrnames, 0 \
+                          AS depth, NULL AS basetype_name, format_type(t.typelem, -1) AS \
+                          elemtype_name, NULL AS range_subtype_name FROM pg_catalog.pg_type t \
+                          WHERE t.oid = ANY($1::oid[])";
 
 /// Returns the text to plan for a client's statement.
 pub(crate) fn substitute(sql: &str) -> &str {

@@ -288,7 +288,8 @@ impl<'a> Session<'a> {
             || name.len() > NAME_BYTES_MAX
         {
             return Err(ErrorKind::Busy.error(format!(
-                "a session can have {STATEMENTS_MAX} prepared statements of {STATEMENTS_BYTES_MAX} bytes in total, with names of up to {NAME_BYTES_MAX} bytes"
+                "a session can have {STATEMENTS_MAX} prepared statements of \
+                 {STATEMENTS_BYTES_MAX} bytes in total, with names of up to {NAME_BYTES_MAX} bytes"
             )));
         }
 
@@ -310,7 +311,10 @@ impl<'a> Session<'a> {
         let statement_name = bind.statement_name.take().unwrap_or_default();
         self.portals.remove(&name);
         if self.portals.len() >= PORTALS_MAX || name.len() > NAME_BYTES_MAX {
-            return Err(ErrorKind::Busy.error(format!("a session can have {PORTALS_MAX} open portals, with names of up to {NAME_BYTES_MAX} bytes")));
+            return Err(ErrorKind::Busy.error(format!(
+                "a session can have {PORTALS_MAX} open portals, with names of up to \
+                 {NAME_BYTES_MAX} bytes"
+            )));
         }
 
         let portal = self.open(self.statement(&statement_name)?, bind).await?;
@@ -482,7 +486,10 @@ impl<'a> Session<'a> {
             }
             Command::WithoutEffect(tag) => tag,
             Command::ChangeView(_) if self.transaction != TransactionStatus::Idle => {
-                return Err(ErrorKind::Unsupported.error("a view cannot be created or dropped inside a transaction block; use autocommit"));
+                return Err(ErrorKind::Unsupported.error(
+                    "a view cannot be created or dropped inside a transaction block; use \
+                     autocommit",
+                ));
             }
             Command::ChangeView(statement) => {
                 Box::pin(statement.execute(&self.engine.config.jobs, self.caller)).await?

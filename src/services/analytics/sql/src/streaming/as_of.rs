@@ -30,7 +30,8 @@ use tailwater_dataflow::functions::last_flagged;
 use crate::dialect::template;
 use crate::error::{ErrorKind, QueryResult};
 
-const USAGE: &str = "expected a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key, with only equalities after ON";
+const USAGE: &str = "expected a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key, \
+                     with only equalities after ON";
 const IS_RIGHT: &str = "#is_right";
 
 /// A side of the join. Its number is the value of the column [`IS_RIGHT`].

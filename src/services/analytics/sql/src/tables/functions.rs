@@ -33,7 +33,8 @@ impl TableFunctionImpl for SearchFunction {
     fn call_with_args(&self, call: TableFunctionArgs) -> Result<Arc<dyn TableProvider>> {
         let usage = || {
             plan_datafusion_err!(
-                "expected search('topic', 'query' [, limit [, 'text' | 'any-word' | 'semantic' | 'hybrid']])"
+                "expected search('topic', 'query' [, limit [, 'text' | 'any-word' | 'semantic' | \
+                 'hybrid']])"
             )
         };
         let arguments = constants(call.exprs())

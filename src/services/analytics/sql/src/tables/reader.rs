@@ -271,7 +271,11 @@ impl<'a> RangeFetcher<'a> {
                 .extract_if(.., |record| !is_written_by(view, record))
             {
                 if !self.query.skips_invalid {
-                    return Err(ErrorKind::InvalidRecord.error(format!("invalid record in topic {view}, offset {}: {FOREIGN_RECORD}, or use --skip-invalid", foreign.offset)));
+                    return Err(ErrorKind::InvalidRecord.error(format!(
+                        "invalid record in topic {view}, offset {}: {FOREIGN_RECORD}, or use \
+                         --skip-invalid",
+                        foreign.offset
+                    )));
                 }
                 lock(&self.query.statistics).records_skipped += 1;
             }
@@ -366,8 +370,9 @@ impl<'a> RowWriter<'a> {
                 let table = self.spec.table.clone();
                 let record = record.clone();
                 let error = ErrorKind::TopicChanged.error(format!(
-                    "the record in topic {}, partition {partition}, offset {} needs other columns than the rows that were \
-                     already sent ({reason}). Run the query again: it will have those columns",
+                    "the record in topic {}, partition {partition}, offset {} needs other columns \
+                     than the rows that were already sent ({reason}). Run the query again: it \
+                     will have those columns",
                     topic.name, record.offset
                 ));
                 lock(&query.misfit).get_or_insert(Misfit {
@@ -386,8 +391,9 @@ impl<'a> RowWriter<'a> {
             Err(_) if query.skips_invalid => lock(&query.statistics).records_skipped += 1,
             Err(reason) => {
                 return Err(ErrorKind::InvalidRecord.error(format!(
-                    "invalid record in topic {}, partition {partition}, offset {}: {reason}. To skip such records, use \
-                     --skip-invalid, \"skip_invalid\": true, or SET skip_invalid = on",
+                    "invalid record in topic {}, partition {partition}, offset {}: {reason}. To \
+                     skip such records, use --skip-invalid, \"skip_invalid\": true, or SET \
+                     skip_invalid = on",
                     topic.name, record.offset
                 )));
             }

@@ -109,7 +109,8 @@ fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
     let check = |expr: &Expr| match expr {
         Expr::ScalarFunction(call) if call.func.signature().volatility != Volatility::Immutable => {
             plan_err!(
-                "a continuous query cannot have {}(), whose result changes; use a window, or call it when reading the view",
+                "a continuous query cannot have {}(), whose result changes; use a window, or call \
+                 it when reading the view",
                 call.name()
             )
         }
@@ -239,7 +240,8 @@ impl ContinuousQuery {
                 Err(_) if !builder.is_empty() => break,
                 Err(AppendError::Mismatch(reason)) => {
                     return Ok(Decoded::Rejected(format!(
-                        "{reason}. The types were fixed at the start: to widen them, create the view or query again"
+                        "{reason}. The types were fixed at the start: to widen them, create the \
+                         view or query again"
                     )));
                 }
                 Err(reason) => return Ok(Decoded::Rejected(reason.to_string())),
@@ -295,7 +297,8 @@ impl ContinuousQuery {
                 let offset = records[0].offset;
                 let reason = QueryError::from(error);
                 return Err(ErrorKind::InvalidValue.error(format!(
-                    "cannot apply the deletion in {topic}-{partition_number} at offset {offset}, which must not be skipped: {reason}"
+                    "cannot apply the deletion in {topic}-{partition_number} at offset {offset}, \
+                     which must not be skipped: {reason}"
                 )));
             }
             Err(DataflowError::Late) => Processed::Late,
@@ -334,7 +337,8 @@ impl ContinuousQuery {
                 let (topic, partition_number) = input;
                 let reason = QueryError::from(error);
                 return Err(ErrorKind::InvalidValue.error(format!(
-                    "cannot apply the TRUNCATE in {topic}-{partition_number} at offset {offset}, which must not be skipped: {reason}"
+                    "cannot apply the TRUNCATE in {topic}-{partition_number} at offset {offset}, \
+                     which must not be skipped: {reason}"
                 )));
             }
         }

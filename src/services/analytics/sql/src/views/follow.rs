@@ -157,7 +157,8 @@ fn process_records(
         if !query.skips_invalid {
             let (topic, partition) = input;
             return Err(ErrorKind::InvalidRecord.error(format!(
-                "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, use --skip-invalid",
+                "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, \
+                 use --skip-invalid",
                 first.offset
             )));
         }

@@ -125,7 +125,8 @@ impl Lookup {
         {
             [only] => Ok(only.name()),
             _ => Err(invalid(
-                "a maximum age needs a timestamp column in the view, such as max(_timestamp); if there are several, name one as the time column",
+                "a maximum age needs a timestamp column in the view, such as max(_timestamp); if \
+                 there are several, name one as the time column",
             )),
         }
     }
@@ -136,7 +137,8 @@ impl Lookup {
             .map_err(|error| invalid(format!("invalid lookup: {error}")))?;
         let KeyColumns { columns, codec } = self.key.as_ref().ok_or_else(|| {
             invalid(
-                "the view has no key: select all columns of its GROUP BY, or _key from latest() of a topic without a key schema",
+                "the view has no key: select all columns of its GROUP BY, or _key from latest() \
+                 of a topic without a key schema",
             )
         })?;
         if request.keys.len() > KEYS_MAX {

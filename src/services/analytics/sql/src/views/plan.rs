@@ -81,7 +81,8 @@ impl StoredTable {
                 .any(|part| part.data_type().is_binary());
             if has_binary || TableSchema::stored(Arc::clone(&single), true).is_err() {
                 return Err(ErrorKind::Unsupported.error(format!(
-                    "a view cannot store column {} of type {}; convert it to text or a number, as with extract(epoch FROM ..) or encode(.., 'hex')",
+                    "a view cannot store column {} of type {}; convert it to text or a number, as \
+                     with extract(epoch FROM ..) or encode(.., 'hex')",
                     column.name,
                     type_name(field.data_type())
                 )));
@@ -165,7 +166,8 @@ impl ViewPlan {
                     .find(|table| table.columns.value_column_count() == 0)
             {
                 error.message += &format!(
-                    " Topic {} has no columns yet: produce a record or register a schema first, or use _value->>'field'.",
+                    " Topic {} has no columns yet: produce a record or register a schema first, \
+                     or use _value->>'field'.",
                     empty.topic.name
                 );
             }

@@ -166,7 +166,8 @@ impl Processor for View {
             }
             Some(stored) if stored == layout.as_ref() => {}
             Some(_) => {
-                let reason = "this version plans the query differently, and cannot use the view's state; delete the view and create it again";
+                let reason = "this version plans the query differently, and cannot use the view's \
+                              state; delete the view and create it again";
                 return Err(JobError::Fatal(reason.to_owned()));
             }
         }

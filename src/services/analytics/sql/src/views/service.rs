@@ -84,7 +84,8 @@ fn check_valid(view: &PlacedJob) -> Result<(), String> {
     let name = &view.job.spec.name;
     if view.is_invalid {
         Err(format!(
-            "view {name} or its input has failed, so its rows are incomplete: see `tailwater views status {name}`"
+            "view {name} or its input has failed, so its rows are incomplete: see `tailwater \
+             views status {name}`"
         ))
     } else {
         Ok(())
@@ -172,7 +173,8 @@ async fn lookup_one(
             ("time_column", _) => request[name] = json!(value),
             _ => {
                 return Err(JobError::Invalid(format!(
-                    "invalid parameter {name}: expected key for each key column, a number in max_age_ms, or time_column"
+                    "invalid parameter {name}: expected key for each key column, a number in \
+                     max_age_ms, or time_column"
                 )));
             }
         }

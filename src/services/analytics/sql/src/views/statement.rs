@@ -33,7 +33,10 @@ pub(crate) struct ViewStatement {
 }
 
 fn usage() -> QueryError {
-    ErrorKind::Syntax.error("expected CREATE MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = 'value', ...)] AS SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name")
+    ErrorKind::Syntax.error(
+        "expected CREATE MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = 'value', ...)] AS \
+         SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name",
+    )
 }
 
 /// Converts the options within `WITH (...)` to the settings of a job.
@@ -51,8 +54,8 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
             [name, "=", value] if TEXT_OPTIONS.contains(&name) => (name.to_owned(), json!(value)),
             _ => {
                 return Err(ErrorKind::Syntax.error(
-                    "expected option = 'value', with lateness, idle_timeout, late_topic, start, start_over, on_error, \
-                    dead_letter_topic or credentials_secret",
+                    "expected option = 'value', with lateness, idle_timeout, late_topic, start, \
+                     start_over, on_error, dead_letter_topic or credentials_secret",
                 ));
             }
         };
@@ -102,7 +105,10 @@ impl ViewStatement {
         if let ["create", "or", "replace", "materialized", ..]
         | ["alter" | "refresh" | "show", "materialized", ..] = words[..]
         {
-            return Err(ErrorKind::Unsupported.error("a view refreshes itself, and `tailwater views` lists and alters views; to change its query, drop it and create it again"));
+            return Err(ErrorKind::Unsupported.error(
+                "a view refreshes itself, and `tailwater views` lists and alters views; to change \
+                 its query, drop it and create it again",
+            ));
         }
         let [
             verb @ ("create" | "drop"),

@@ -148,7 +148,8 @@ pub(super) fn define(linker: &mut Linker<Host>, import: &ImportType<'_>) -> Resu
     let name = import.name();
     let unknown = || {
         format!(
-            "invalid module: transforms have no function {module:.100}.{name:.100} of the type that it imports"
+            "invalid module: transforms have no function {module:.100}.{name:.100} of the type \
+             that it imports"
         )
     };
     let signature = import

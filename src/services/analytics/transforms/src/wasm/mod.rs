@@ -67,7 +67,11 @@ impl WasmProgram {
                 .imports()
                 .any(|import| import.name() == "read_batch_header")
         {
-            return Err("invalid module: a transform exports `_start` and `memory`, and reads records through redpanda_transform; see `tailwater transforms init`".to_owned());
+            return Err(
+                "invalid module: a transform exports `_start` and `memory`, and reads records \
+                 through redpanda_transform; see `tailwater transforms init`"
+                    .to_owned(),
+            );
         }
         if module
             .get_export("memory")

@@ -198,7 +198,8 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
         _ => Err(Failure::new(
             AmqpError::ResourceLocked,
             format!(
-                "share group {group} has members and would skip the topic's records; set its share.auto.offset.reset to earliest"
+                "share group {group} has members and would skip the topic's records; set its \
+                 share.auto.offset.reset to earliest"
             ),
         )),
     }

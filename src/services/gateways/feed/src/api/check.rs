@@ -26,7 +26,8 @@ pub fn check_topic_name(name: &str) -> Result<(), ApiError> {
         || !name.bytes().all(is_legal)
     {
         return Err(ApiError::bad_request(
-            "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'",
+            "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or \
+             '..'",
         ));
     }
     Ok(())

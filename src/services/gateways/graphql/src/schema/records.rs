@@ -179,7 +179,8 @@ impl Record {
             return Err(ResolverError(ApiError::new(
                 TOO_LARGE,
                 format!(
-                    "the record at offset {offset} of partition {partition} is too large: select `omitted` to get it without its contents"
+                    "the record at offset {offset} of partition {partition} is too large: select \
+                     `omitted` to get it without its contents"
                 ),
             )));
         }

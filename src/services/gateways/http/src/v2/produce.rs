@@ -324,7 +324,8 @@ async fn produce(
     partition: Option<i32>,
     body: RequestBody,
 ) -> Result<Response, ProxyError> {
-    let expected = "application/vnd.kafka.FORMAT.v2+json, where FORMAT is binary, json, avro, protobuf or jsonschema";
+    let expected = "application/vnd.kafka.FORMAT.v2+json, where FORMAT is binary, json, avro, \
+                    protobuf or jsonschema";
     let format = Format::from_media_type(&body.media_type);
     let format = format.ok_or(ProxyError::UnsupportedMediaType(expected))?;
     check_topic_name(name)?;

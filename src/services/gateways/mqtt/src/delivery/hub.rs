@@ -190,7 +190,11 @@ impl Hub {
         };
 
         // Empty the slot before closing the connections, so that they reconnect to a new hub.
-        tracing::warn!(topic = &*self.topic, %error, "cannot read a topic; closing its MQTT subscribers");
+        tracing::warn!(
+            topic = &*self.topic,
+            %error,
+            "cannot read a topic; closing its MQTT subscribers"
+        );
         *slot.lock().await = None;
         let mut state = lock(&self.state);
         state.matcher.close_all(&error);

@@ -339,7 +339,11 @@ impl Worker {
 
     async fn run(mut self) {
         while let Err(error) = Box::pin(self.consume()).await {
-            tracing::warn!(group = &*self.share.group, %error, "cannot read an MQTT shared subscription");
+            tracing::warn!(
+                group = &*self.share.group,
+                %error,
+                "cannot read an MQTT shared subscription"
+            );
 
             // Disconnect the members, and start again with a new consumer.
             let Some(members) = self.members.upgrade() else {

@@ -66,7 +66,11 @@ impl RetainedCleaner {
                 };
 
                 if let Err(error) = Box::pin(self.delete(&topic, expiring_by_ms)).await {
-                    tracing::warn!(topic = &*topic.name, %error, "cannot delete retained MQTT messages");
+                    tracing::warn!(
+                        topic = &*topic.name,
+                        %error,
+                        "cannot delete retained MQTT messages"
+                    );
                     self.producer.abandon();
                 }
             }

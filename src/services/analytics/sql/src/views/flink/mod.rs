@@ -244,7 +244,8 @@ impl Source<'_> {
         let raw_name = format!("raw({topic})");
         let columns = comma_separated(self.fields.iter().map(|field| quoted(field.name())));
         let union = format!(
-            "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} WHERE `_value` IS NULL",
+            "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} \
+             WHERE `_value` IS NULL",
             quoted(name),
             quoted(&json_name),
             quoted(&raw_name)
@@ -266,7 +267,8 @@ impl Source<'_> {
             // misplacing the row.
             let value = if self.time == Some(name) {
                 format!(
-                    "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', ''), 'a record has no event time')",
+                    "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', \
+                     ''), 'a record has no event time')",
                     name.replace('\'', "''")
                 )
             } else {

@@ -399,11 +399,15 @@ impl Translation {
         // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate
         // sorts them first.
         let sorted = format!(
-            "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
+            "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 \
+             PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
             quoted(&table)
         );
 
-        self.views.push(format!("CREATE VIEW {view} AS\nSELECT * FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY {keys} ORDER BY {version} DESC) AS `_rank` FROM {sorted}) WHERE `_rank` = 1"));
+        self.views.push(format!(
+            "CREATE VIEW {view} AS\nSELECT * FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY \
+             {keys} ORDER BY {version} DESC) AS `_rank` FROM {sorted}) WHERE `_rank` = 1"
+        ));
 
         // Join with that view as of the left row's time.
         if let TableFactor::Table { name, alias, .. } = &mut join.relation {

@@ -210,7 +210,8 @@ impl Instance {
             |partition| assigned.is_some_and(|positions| positions.contains_key(partition));
         if let Some((topic, index)) = targets.keys().find(|partition| !is_assigned(*partition)) {
             return Err(ProxyError::IllegalState(format!(
-                "{topic}-{index} is not assigned to this instance; a subscription gets its partitions during a read"
+                "{topic}-{index} is not assigned to this instance; a subscription gets its \
+                 partitions during a read"
             )));
         }
 
