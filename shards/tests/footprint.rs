@@ -65,8 +65,8 @@ fn packed(len: usize) -> (usize, usize) {
         }
         let open = chunks.back_mut().unwrap();
         open.push((part.bytes, vec![1; INTERLEAVED_BYTES]));
-        parts = parts + 1;
-        kept = kept + 1;
+        parts += 1;
+        kept += 1;
     }
     let used = resident() - before;
     // Add each entry's `Bytes` owner and its slot in the vector, which may be half empty.

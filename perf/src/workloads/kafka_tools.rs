@@ -124,11 +124,10 @@ mod tests {
 
     #[test]
     fn parses_steady_state_of_producer_and_rejects_lost_records() {
-        let output = "400 records sent, 10.0 records/sec (0.01 MB/sec), 9.00 ms avg latency, \
-                      99.00 ms max latency, 5 ms 50th, 70 ms 95th, 80 ms 99th, 90 ms 99.9th.\n300 \
-                      steady state records sent, 20.5 records/sec (0.02 MB/sec), 4.00 ms avg \
-                      latency, 9.00 ms max latency, 3 ms 50th, 6 ms 95th, 7 ms 99th, 8 ms \
-                      99.9th.\n";
+        let output = "400 records sent, 10.0 records/sec (0.01 MB/sec), 9.00 ms avg latency, 99.00 ms max latency, \
+                      5 ms 50th, 70 ms 95th, 80 ms 99th, 90 ms 99.9th.\n\
+                      300 steady state records sent, 20.5 records/sec (0.02 MB/sec), 4.00 ms avg latency, \
+                      9.00 ms max latency, 3 ms 50th, 6 ms 95th, 7 ms 99th, 8 ms 99.9th.\n";
         assert_eq!(parse_producer(output, 300).unwrap(), (20.5, 7.0));
         assert!(parse_producer(output, 301).is_err());
         assert!(parse_producer("", 0).is_err());
@@ -136,10 +135,9 @@ mod tests {
 
     #[test]
     fn parses_fetch_rate_of_consumer_and_rejects_missing_records() {
-        let output = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, \
-                      nMsg.sec, rebalance.time.ms, fetch.time.ms, fetch.MB.sec, \
-                      fetch.nMsg.sec\n2026-01-01 10:00:00:000, 2026-01-01 10:00:02:000, 0.39, \
-                      0.19, 400, 200.0, 1000, 1000, 0.39, 400.5\n";
+        let output = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, \
+                      rebalance.time.ms, fetch.time.ms, fetch.MB.sec, fetch.nMsg.sec\n\
+                      2026-01-01 10:00:00:000, 2026-01-01 10:00:02:000, 0.39, 0.19, 400, 200.0, 1000, 1000, 0.39, 400.5\n";
         assert_eq!(parse_consumer(output, 400).unwrap(), 400.5);
         assert!(parse_consumer(output, 401).is_err());
     }

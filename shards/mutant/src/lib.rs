@@ -460,7 +460,7 @@ mod switch {
     }
 
     /// Returns whether this mutant is active on this thread.
-    pub fn is(mutant: Mutant) -> bool {
+    pub fn is_injected(mutant: Mutant) -> bool {
         CURRENT.get() == Some(mutant)
     }
 }
@@ -483,17 +483,21 @@ mod switch {
 
     /// Always returns false, because no mutants are compiled in.
     #[inline(always)]
-    pub const fn is(_mutant: Mutant) -> bool {
+    pub const fn is_injected(_mutant: Mutant) -> bool {
         false
     }
 }
 
-pub use switch::{is, set};
+pub use switch::{is_injected, set};
 
 /// Returns `wrong(value)` if the mutant (an injected bug) is active, and `value` otherwise.
 #[inline]
 pub fn mutate<T>(mutant: Mutant, value: T, wrong: impl FnOnce(T) -> T) -> T {
-    if is(mutant) { wrong(value) } else { value }
+    if is_injected(mutant) {
+        wrong(value)
+    } else {
+        value
+    }
 }
 
 #[cfg(test)]
@@ -504,7 +508,7 @@ mod tests {
     fn mutants_round_trip_by_name_and_are_off_by_default() {
         for mutant in Mutant::ALL {
             assert_eq!(Mutant::from_name(&mutant.name()), Some(mutant));
-            assert!(!is(mutant));
+            assert!(!is_injected(mutant));
         }
         assert_eq!(Mutant::from_name("Nothing"), None);
     }
@@ -514,10 +518,10 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the switch is per thread")]
     fn active_mutant_is_thread_local() {
         set(Some(Mutant::AckBeforeSync));
-        assert!(is(Mutant::AckBeforeSync) && !is(Mutant::RelocationLost));
-        let elsewhere = std::thread::spawn(|| is(Mutant::AckBeforeSync)).join();
+        assert!(is_injected(Mutant::AckBeforeSync) && !is_injected(Mutant::RelocationLost));
+        let elsewhere = std::thread::spawn(|| is_injected(Mutant::AckBeforeSync)).join();
         assert!(!elsewhere.unwrap());
         set(None);
-        assert!(!is(Mutant::AckBeforeSync));
+        assert!(!is_injected(Mutant::AckBeforeSync));
     }
 }

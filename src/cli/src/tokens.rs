@@ -83,9 +83,9 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
         .map(|setting| properties::escape(setting) + "\n")
         .collect();
     Ok(format!(
-        "bootstrap.servers={bootstrap}\n{others}sasl.mechanism=SCRAM-SHA-256\nsasl.jaas.\
-         config=org.apache.kafka.common.security.scram.ScramLoginModule required username=\"{}\" \
-         password=\"{}\" tokenauth=\"true\";\n",
+        "bootstrap.servers={bootstrap}\n{others}sasl.mechanism=SCRAM-SHA-256\n\
+         sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
+         username=\"{}\" password=\"{}\" tokenauth=\"true\";\n",
         token.id, token.hmac.0
     ))
 }

@@ -152,7 +152,7 @@ impl MetadataPublisher {
                     .await;
                 stored.map_err(|error| ClusterError::io(&self.data_dir, error))?;
             }
-            if !mutant::is(Mutant::WriteCachingNotMarked) {
+            if !mutant::is_injected(Mutant::WriteCachingNotMarked) {
                 let cached = &self.cached_topics;
                 cached
                     .add_assigned(&image, changes.as_deref(), identity.id)

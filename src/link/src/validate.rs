@@ -77,7 +77,7 @@ pub(crate) fn are_compacted(batches: &[BatchRange], from: i64) -> bool {
 
 /// Rejects a batch with an invalid CRC. Yields while it checks a large batch.
 pub(crate) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), LinkError> {
-    if mutant::is(Mutant::CorruptBatchCopied) {
+    if mutant::is_injected(Mutant::CorruptBatchCopied) {
         return Ok(());
     }
     if crc_is_valid_in_steps(batch, yield_now).await {

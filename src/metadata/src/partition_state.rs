@@ -196,7 +196,7 @@ fn leader_epoch(topic: &Topic, partition: i32, generation: u64) -> i32 {
     if let Some(origin) = &topic.origin {
         return origin.leader_epoch(partition, generation);
     }
-    if mutant::is(Mutant::EpochNotRaised) {
+    if mutant::is_injected(Mutant::EpochNotRaised) {
         return 0;
     }
     let restarts = generation.saturating_sub(topic.created_generation);

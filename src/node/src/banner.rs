@@ -115,8 +115,9 @@ fn cluster(info: &ClusterInfo) -> String {
         .collect();
 
     format!(
-        "  node      {}{rack}; accepts clients once it has joined the cluster\n  cluster   on \
-         {addr} (advertised as {}; {})\n  voters    {}\n",
+        "  node      {}{rack}; accepts clients once it has joined the cluster\n  \
+         cluster   on {addr} (advertised as {}; {})\n  \
+         voters    {}\n",
         info.node_id,
         advertised.as_deref().unwrap_or_default(),
         protocol.name(),

@@ -254,7 +254,7 @@ impl Partition {
     /// Rejects a guard that was taken before this replica, as a follower, copied its last marker.
     fn check_copied_markers(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
         if guard.taken_ns < self.guards_valid_from_ns.get()
-            && !mutant::is(Mutant::VerificationGuardIgnored)
+            && !mutant::is_injected(Mutant::VerificationGuardIgnored)
         {
             return Err(ProducerError::VerificationExpired);
         }

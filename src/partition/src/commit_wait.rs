@@ -48,7 +48,9 @@ impl Partition {
         });
         let acks = match acks {
             // The local log of a diskless partition does not survive a restart.
-            Acks::Leader if self.is_diskless() && !mutant::is(Mutant::AckOneBeforeJournal) => {
+            Acks::Leader
+                if self.is_diskless() && !mutant::is_injected(Mutant::AckOneBeforeJournal) =>
+            {
                 Acks::All
             }
             other => other,

@@ -87,7 +87,7 @@ impl Diskless {
     /// and wakes the tasks that wait for it.
     pub(crate) fn advance(&self, local_end: i64) -> i64 {
         let end = self.stream().map_or(0, |stream| {
-            let journal_end = if mutant::is(Mutant::JournalMarkNotAwaited) {
+            let journal_end = if mutant::is_injected(Mutant::JournalMarkNotAwaited) {
                 stream.committed_end()
             } else {
                 self.marked_end.get()
@@ -252,7 +252,7 @@ impl Partition {
     ) -> Result<(), PartitionError> {
         while let Some(diskless) = &self.diskless
             && diskless.manifest_log_start.get() < offset
-            && !mutant::is(Mutant::LogStartAckedBeforeManifest)
+            && !mutant::is_injected(Mutant::LogStartAckedBeforeManifest)
         {
             self.check_available()?;
             if self.leadership() != leadership {

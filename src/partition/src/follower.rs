@@ -72,8 +72,8 @@ impl Partition {
 
         // Append the batch. Transactional batches are fsynced even with `write.caching`.
         let summary = BatchSummary::of(header, &batch);
-        let is_transactional =
-            header.attributes.is_transactional() && !mutant::is(Mutant::FollowerCachesTransactions);
+        let is_transactional = header.attributes.is_transactional()
+            && !mutant::is_injected(Mutant::FollowerCachesTransactions);
         let durability = if self.write_caching() && !is_transactional {
             Durability::Cached
         } else {
@@ -221,7 +221,7 @@ impl Partition {
     /// open at that offset.
     async fn producers_below(&self, offset: i64) -> Result<ProducerStates, PartitionError> {
         let mut producers = ProducerStates::default();
-        if mutant::is(Mutant::ProducerStateNotTruncated) {
+        if mutant::is_injected(Mutant::ProducerStateNotTruncated) {
             return Ok(producers);
         }
 

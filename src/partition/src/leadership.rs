@@ -82,7 +82,7 @@ impl Partition {
         replica.leader_high_watermark = 0;
         replica.schedule_check(self, None);
         drop(replica);
-        if !mutant::is(Mutant::WaitOutlivesLeaderEpoch) {
+        if !mutant::is_injected(Mutant::WaitOutlivesLeaderEpoch) {
             self.fail_commit_waits();
         }
 

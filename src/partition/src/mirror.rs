@@ -109,7 +109,7 @@ impl Partition {
         // Abort the open transactions. Their coordinator is in the source cluster, and will never
         // write markers here.
         let aborts = self.producers().aborts_below(offset);
-        if !mutant::is(Mutant::SourceTransactionsKept) {
+        if !mutant::is_injected(Mutant::SourceTransactionsKept) {
             for abort in &aborts {
                 self.write_marker(abort, wall_clock_ms())?;
             }
@@ -118,7 +118,7 @@ impl Partition {
         // Until the handover is recorded, only abort markers follow `offset`.
         let markers = i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX);
         let aborted = recorded.map_or(markers, |handover| handover.aborted);
-        if !mutant::is(Mutant::SourceProducersKept) {
+        if !mutant::is_injected(Mutant::SourceProducersKept) {
             self.producers().forget_mirrored(offset, aborted);
         }
         Ok(Handover { offset, aborted })
@@ -144,7 +144,7 @@ impl Partition {
     pub(crate) fn check_frozen_append(&self, header: &BatchHeader) -> Result<(), PartitionError> {
         let topic = self.topic();
         if self.has_open_transaction(header.producer_id, header.producer_epoch)
-            || mutant::is(Mutant::FrozenTopicWritable)
+            || mutant::is_injected(Mutant::FrozenTopicWritable)
         {
             Ok(())
         } else {

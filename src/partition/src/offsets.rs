@@ -89,7 +89,7 @@ impl Partition {
         let may_be_stale = is_survivor
             || self.replica().is_some()
                 && !self.has_committed_epoch_start()
-                && !mutant::is(Mutant::StaleHighWatermarkListed);
+                && !mutant::is_injected(Mutant::StaleHighWatermarkListed);
         let found = self.find_offset(spec, self.visible_end(isolation)).await?;
 
         // Fail only the lookups whose result a higher high watermark could change.
@@ -274,7 +274,7 @@ impl Partition {
         let leadership = self.leadership();
 
         Ok(async move {
-            if !mutant::is(Mutant::LogStartAckedEarly) {
+            if !mutant::is_injected(Mutant::LogStartAckedEarly) {
                 durable.await?;
             }
             partition

@@ -137,7 +137,7 @@ impl Partition {
     ) -> Result<Rc<Self>, PartitionError> {
         // Rebuild the producer state from its snapshot and the batches that follow the snapshot.
         let mut recovered = log.recovered_producers();
-        if mutant::is(Mutant::ProducersForgotten) {
+        if mutant::is_injected(Mutant::ProducersForgotten) {
             recovered = RecoveredProducers::default();
         }
         let snapshot = recovered.snapshot.as_ref().map(|(_, bytes)| &bytes[..]);
@@ -149,7 +149,7 @@ impl Partition {
             now_ms,
             log.is_replicated(),
         )?;
-        if !mutant::is(Mutant::AbortedForgotten) {
+        if !mutant::is_injected(Mutant::AbortedForgotten) {
             for transaction in aborted {
                 log.record_aborted(transaction);
             }
@@ -378,12 +378,12 @@ impl Partition {
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
-        let is_in_wal =
-            !self.log().is_bypassing_wal() || mutant::is(Mutant::WalOrderTrustedWithBypass);
+        let is_in_wal = !self.log().is_bypassing_wal()
+            || mutant::is_injected(Mutant::WalOrderTrustedWithBypass);
         let is_local = !self.is_diskless() && !later.is_diskless()
-            || mutant::is(Mutant::WalOrderTrustedWithJournal);
+            || mutant::is_injected(Mutant::WalOrderTrustedWithJournal);
         is_sole_leader(self) && is_sole_leader(later) && is_in_wal && is_local
-            || mutant::is(Mutant::WalOrderTrustedWithReplicas)
+            || mutant::is_injected(Mutant::WalOrderTrustedWithReplicas)
     }
 
     /// Returns whether the log is being truncated.
@@ -591,7 +591,7 @@ impl Partition {
     /// commits nothing.
     #[inline]
     pub(crate) fn leadership(&self) -> Option<u32> {
-        let commits = !self.is_follower() || mutant::is(Mutant::WaitOutlivesLeaderEpoch);
+        let commits = !self.is_follower() || mutant::is_injected(Mutant::WaitOutlivesLeaderEpoch);
         commits.then(|| self.ended_epochs.get())
     }
 
@@ -607,7 +607,7 @@ impl Partition {
             DurabilityLevel::Written
         });
         let mut end = level.end_offset(&self.log);
-        if level == DurabilityLevel::Durable && mutant::is(Mutant::HighWatermarkTooFar) {
+        if level == DurabilityLevel::Durable && mutant::is_injected(Mutant::HighWatermarkTooFar) {
             end = self.log_end().min(end + 1);
         }
 
@@ -655,7 +655,7 @@ impl Partition {
         // published before consumers wake.
         (self.watchers.borrow_mut()).notify_followers(|| self.replicated_offsets());
 
-        if mutant::is(Mutant::FetchNotWoken) && bytes > 0 {
+        if mutant::is_injected(Mutant::FetchNotWoken) && bytes > 0 {
             return;
         }
         if high_watermark > before || log_start_moved {

@@ -244,7 +244,7 @@ impl Partition {
     /// Returns the end offset that is visible at an isolation level.
     pub(crate) fn visible_end(&self, isolation: Isolation) -> i64 {
         match isolation {
-            Isolation::ReadUncommitted if mutant::is(Mutant::FetchPassesHighWatermark) => {
+            Isolation::ReadUncommitted if mutant::is_injected(Mutant::FetchPassesHighWatermark) => {
                 self.log_end()
             }
             Isolation::ReadUncommitted => self.high_watermark().0,

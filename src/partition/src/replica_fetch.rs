@@ -48,12 +48,13 @@ impl Partition {
 
         // The fetch offset acknowledges the records below it, but only if they are the same records
         // as here.
-        let is_prefix = divergence.is_none() || mutant::is(Mutant::DivergingFetchAcknowledged);
+        let is_prefix =
+            divergence.is_none() || mutant::is_injected(Mutant::DivergingFetchAcknowledged);
         if is_prefix && let Some(acknowledgement) = acknowledgement {
             self.record_follower_fetch(acknowledgement)?;
         }
         if let Some(end) = divergence
-            && !mutant::is(Mutant::FollowerDoesNotTruncate)
+            && !mutant::is_injected(Mutant::FollowerDoesNotTruncate)
         {
             return Ok(FetchStart::Diverging(end));
         }
@@ -162,7 +163,7 @@ impl Partition {
     /// durable end, or its written end with `write.caching` unless a transactional batch is
     /// unsynced.
     pub fn stored_end(&self) -> i64 {
-        if mutant::is(Mutant::FollowerAcksBeforeSync) {
+        if mutant::is_injected(Mutant::FollowerAcksBeforeSync) {
             self.log_end()
         } else {
             self.stored_level().end_offset(self.log())

@@ -128,7 +128,7 @@ impl Inbound {
         drop(bytes);
 
         let id = self.log.id();
-        if target != id && !mutant::is(Mutant::RaftTargetNotChecked) {
+        if target != id && !mutant::is_injected(Mutant::RaftTargetNotChecked) {
             return Err(invalid(format!("it is for member {target}, not {id}")));
         }
         if vote.leader_id.voted_for == id {

@@ -12,10 +12,9 @@ pub fn example<'a>(
     broker: impl Iterator<Item = (&'a str, Option<&'a str>, &'a str)>,
 ) -> String {
     let mut text = String::from(
-        "# Tailwater's configuration. Every key is also a flag (--data-dir) or, for Kafka's \
-         names,\n# --set NAME=VALUE, and an environment variable (TAILWATER_DATA_DIR, \
-         TAILWATER_NUM_PARTITIONS).\n# Flags override environment variables, which override this \
-         file.\n\n",
+        "# Tailwater's configuration. Every key is also a flag (--data-dir) or, for Kafka's names,\n\
+         # --set NAME=VALUE, and an environment variable (TAILWATER_DATA_DIR, TAILWATER_NUM_PARTITIONS).\n\
+         # Flags override environment variables, which override this file.\n\n",
     );
 
     for key in keys(service_keys) {

@@ -151,7 +151,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "encryption-previous-key",
         shape: "SOURCE",
         default: None,
-        doc: "The old master key, which is still accepted during a rotation. A broker rewraps its \
+        doc: "A second master key that is accepted during a rotation. A broker rewraps its \
               data directory's keys with encryption-key at startup.",
     },
     Key {

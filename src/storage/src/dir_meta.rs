@@ -213,7 +213,7 @@ impl DataDirMeta {
             .map_err(StorageError::io("cannot rename", &new))?;
 
         // The rename is durable only once the directory is fsynced.
-        if mutant::is(Mutant::GenerationNotDurable) {
+        if mutant::is_injected(Mutant::GenerationNotDurable) {
             return Ok(());
         }
         dir::sync(data_dir)

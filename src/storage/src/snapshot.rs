@@ -255,7 +255,7 @@ impl Log {
 
     /// Checks that the log still matches the snapshot's range.
     fn check(&self, range: SnapshotRange) -> Result<(), &'static str> {
-        if mutant::is(Mutant::SnapshotAheadOfLog) {
+        if mutant::is_injected(Mutant::SnapshotAheadOfLog) {
             return Ok(());
         }
         if range.upto > self.durable_offset().0 || range.from > range.upto {
@@ -377,10 +377,10 @@ impl SnapshotWriter {
         Box::pin(async move {
             // The snapshot may reflect any record appended so far, so those must be durable first.
             let upto = self.log.log_end_offset().0;
-            if mutant::is(Mutant::SnapshotSkipsRecords) {
+            if mutant::is_injected(Mutant::SnapshotSkipsRecords) {
                 self.from = upto;
             }
-            if !mutant::is(Mutant::SnapshotAheadOfLog) {
+            if !mutant::is_injected(Mutant::SnapshotAheadOfLog) {
                 self.log.wait_durable(upto).await?;
             }
 
@@ -520,7 +520,7 @@ impl SnapshotReader {
         }
 
         let piece = whole.slice(PIECE_HEADER_BYTES..end);
-        let trusts = mutant::is(Mutant::CorruptSnapshotTrusted);
+        let trusts = mutant::is_injected(Mutant::CorruptSnapshotTrusted);
         if piece_crc(number, &piece) != sum && !trusts {
             return Err(self.corrupted("snapshot piece checksum mismatch"));
         }

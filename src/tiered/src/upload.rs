@@ -178,7 +178,7 @@ impl SegmentUpload {
         };
         try_join(put(&index_name, &index), put(&producers_name, &producers)).await?;
 
-        if mutant::is(Mutant::ManifestBeforeObjects) {
+        if mutant::is_injected(Mutant::ManifestBeforeObjects) {
             self.puts.drain(..).for_each(Task::detach);
         }
         self.wait_for_puts(0).await?;

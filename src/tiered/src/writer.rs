@@ -165,7 +165,7 @@ impl ManifestWriter {
         // have been written.
         self.is_usable = false;
         let (next, dropped) = Box::pin(self.prepare(edit)).await?;
-        if mutant::is(Mutant::ObjectsDeletedBeforeManifest) {
+        if mutant::is_injected(Mutant::ObjectsDeletedBeforeManifest) {
             Box::pin(self.delete(&dropped)).await?;
         }
         Box::pin(publish(&self.bucket, self.tp, &next, self.key.as_ref())).await?;

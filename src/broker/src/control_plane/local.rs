@@ -144,7 +144,7 @@ fn affects_shards(change: &MetadataRecord) -> bool {
 /// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of
 /// change before it is durable.
 fn responds_early(change: &MetadataRecord) -> bool {
-    mutant::is(match change {
+    mutant::is_injected(match change {
         MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateMirror { .. } => {
             Mutant::CreateAckedEarly
         }

@@ -72,7 +72,7 @@ async fn read<M: CoordinatorKind>(
 
     // Wait until the whole log is committed, including the appends of the previous state machine or
     // leader, so that the new state machine acts on nothing that could still be lost.
-    if !mutant::is(Mutant::CoordinatorServesUncommittedTail) {
+    if !mutant::is_injected(Mutant::CoordinatorServesUncommittedTail) {
         runtime
             .wait_committed_indefinitely(partition.log_end())
             .await?;

@@ -192,7 +192,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// epoch has ended.
     pub(crate) fn is_closed(&self) -> bool {
         let has_new_epoch = self.partition.leader_epoch() != self.leader_epoch
-            && !mutant::is(Mutant::CoordinatorNotReloaded);
+            && !mutant::is_injected(Mutant::CoordinatorNotReloaded);
         has_new_epoch
             || !self.partition.is_leader()
             || matches!(&*self.state.borrow(), Phase::Closed)
@@ -245,7 +245,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         *self.state.borrow_mut() = Phase::Serving(Box::new(machine));
 
         let step_ok = self.step(|machine, context| machine.loaded(context, topics));
-        if mutant::is(Mutant::DecisionForgotten) {
+        if mutant::is_injected(Mutant::DecisionForgotten) {
             self.take_work();
         }
         step_ok
@@ -428,7 +428,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
         // Queue the follow-up work and complete the requests. Both take effect only once the log is
         // committed up to the offset that they carry.
-        let is_acked_early = mutant::is(Mutant::GroupAckedEarly);
+        let is_acked_early = mutant::is_injected(Mutant::GroupAckedEarly);
         let end = self.partition.log_end();
         let work = outcome.work.into_iter().map(|work| (work, end));
         self.work.borrow_mut().extend(work);

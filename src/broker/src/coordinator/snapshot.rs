@@ -67,7 +67,7 @@ async fn write<M: CoordinatorKind>(
 
     // Wait for the commit before finishing. The snapshot may reflect any record appended so far,
     // and a later leader may lack the records that are not committed.
-    if runtime.is_in_cluster() && !mutant::is(Mutant::SnapshotAboveHighWatermark) {
+    if runtime.is_in_cluster() && !mutant::is_injected(Mutant::SnapshotAboveHighWatermark) {
         let end_offset = runtime.partition().log_end();
         if runtime.wait_committed(end_offset).await.is_err() {
             return Ok(None);

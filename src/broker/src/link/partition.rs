@@ -209,8 +209,8 @@ impl MirrorPartition {
         // After removing the records, the partition runs `announce` to record the new epochs.
         let local_epoch = self.leader_epoch();
         let announce = async {
-            let is_shorter =
-                self.log_end() < at.offset && !mutant::is(Mutant::MirrorTruncatesInSameEpoch);
+            let is_shorter = self.log_end() < at.offset
+                && !mutant::is_injected(Mutant::MirrorTruncatesInSameEpoch);
             self.announce(SourceEpoch {
                 truncated_in: is_shorter.then_some(local_epoch),
                 ..self.epoch_change(epoch)

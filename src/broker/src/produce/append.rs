@@ -196,7 +196,8 @@ impl ShardAppend {
                 start_now |= appended.is_duplicate || partition.write_caching();
 
                 // A duplicate is acknowledged only once the original batch satisfies `acks`.
-                let skips_wait = appended.is_duplicate && mutant::is(Mutant::DuplicateAckedEarly);
+                let skips_wait =
+                    appended.is_duplicate && mutant::is_injected(Mutant::DuplicateAckedEarly);
                 if acks != Acks::None && !skips_wait {
                     let wait = partition.wait_committed(appended.end_offset, acks);
                     delayed.push(index, wait.with_deadline(deadline));
@@ -221,7 +222,7 @@ impl ShardAppend {
     fn effective_acks(&self) -> Acks {
         let is_transactional = self.open().any(|part| part.transaction.is_some());
         match self.acks {
-            acks if mutant::is(Mutant::CachedNotFlushedBeforeCommit) => acks,
+            acks if mutant::is_injected(Mutant::CachedNotFlushedBeforeCommit) => acks,
             Acks::Leader | Acks::All if is_transactional => Acks::Durable,
             acks => acks,
         }

@@ -451,7 +451,7 @@ fn update_replica(
     }
 
     // A deliberate bug for mutation tests: truncate to the high watermark when the leader changes.
-    if mutant::is(Mutant::FollowerTruncatesToHighWatermark)
+    if mutant::is_injected(Mutant::FollowerTruncatesToHighWatermark)
         && partition
             .followed_leader()
             .is_some_and(|leader| Some(leader.leader_epoch) != epoch_before)

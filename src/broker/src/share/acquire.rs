@@ -163,7 +163,7 @@ pub(super) async fn acquire(
     if !share.attach(broker, holder, request.marker, request.is_added)? {
         return Ok(result.with(Readiness::AwaitingWrite));
     }
-    if mutant::is(Mutant::ShareLockIgnored) {
+    if mutant::is_injected(Mutant::ShareLockIgnored) {
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
     }
 

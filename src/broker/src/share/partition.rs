@@ -246,7 +246,7 @@ impl SharePartition {
     pub(super) fn check_lease(&self, broker: &BrokerShard, id: HolderId, at: Instant) -> bool {
         if !broker.is_cluster_node
             || at < self.lease_end.get()
-            || mutant::is(Mutant::ShareLeaseIgnored)
+            || mutant::is_injected(Mutant::ShareLeaseIgnored)
         {
             return true;
         }
@@ -496,7 +496,9 @@ impl SharePartition {
 
         // Wait until the lease of an earlier leader has expired.
         let has_earlier_writer = (0..self.leader_epoch).contains(&state.log_epoch);
-        if broker.is_cluster_node && has_earlier_writer && !mutant::is(Mutant::ShareLeaseNotAwaited)
+        if broker.is_cluster_node
+            && has_earlier_writer
+            && !mutant::is_injected(Mutant::ShareLeaseNotAwaited)
         {
             sleep(LEASE + LEASE_MARGIN).await;
         }

@@ -352,7 +352,9 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         )),
         WRITE_STATE => access(StateOperation::Write(call.state)),
         LIST_TOPICS => Request::ShareOffsets(call.group.clone()),
-        APPEND if mutant::is(Mutant::DeadLetterNotWritten) => return Ok(PeerResult::default()),
+        APPEND if mutant::is_injected(Mutant::DeadLetterNotWritten) => {
+            return Ok(PeerResult::default());
+        }
         APPEND => {
             let batch = call.batch.0.pop().unwrap_or_default();
             append(&broker, tp, batch).await?;

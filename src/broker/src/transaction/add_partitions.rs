@@ -188,7 +188,7 @@ async fn call_coordinator(
         let partitions = broker.partitions.borrow();
         tps.iter()
             .all(|tp| commits_after(&partitions, coordinator, *tp))
-            || mutant::is(Mutant::AppendedBeforeAddPartitions)
+            || mutant::is_injected(Mutant::AppendedBeforeAddPartitions)
     };
     let reply =
         call_local::<TransactionCoordinatorShard>(broker, partition, request, skips_wait).await?;

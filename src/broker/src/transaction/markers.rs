@@ -93,7 +93,7 @@ pub(super) fn write_markers(
             || runtime.load_count() != load_count || runtime.is_closed() || broker.is_stopping();
 
         // The other markers must wait until the decision is committed.
-        if !mutant::is(Mutant::MarkersBeforeDecision)
+        if !mutant::is_injected(Mutant::MarkersBeforeDecision)
             && runtime
                 .wait_committed_indefinitely(decision_end)
                 .await

@@ -106,7 +106,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         match reply {
             // The reply needs only the record that added the partitions.
             Reply::Added(Ok(added)) if added.missing.is_empty() => added.recorded,
-            Reply::Ended(_) if mutant::is(Mutant::EndTxnAckedEarly) => 0,
+            Reply::Ended(_) if mutant::is_injected(Mutant::EndTxnAckedEarly) => 0,
             _ => end,
         }
     }
@@ -158,7 +158,7 @@ impl Broker {
         timeout_ms: i32,
         expected: Option<(i64, i16)>,
     ) -> Result<(i64, i16), TransactionError> {
-        if mutant::is(Mutant::ZombieNotFenced)
+        if mutant::is_injected(Mutant::ZombieNotFenced)
             && let Ok(known) = self.describe_transaction(id.clone()).await
             && known.state == State::Ongoing
         {

@@ -113,7 +113,9 @@ fn overview_shows_totals_charts_and_shards() {
 fn table_scrolls_and_sorts() {
     let mut app = app(Some(View::Partition));
     let mut after = |codes: &[KeyCode]| {
-        codes.iter().for_each(|code| press(&mut app, *code));
+        for code in codes {
+            press(&mut app, *code);
+        }
         let screen = screen(&mut app, (120, 17), NOW);
         let first = screen
             .split_whitespace()

@@ -112,7 +112,7 @@ impl ActiveController {
         let is_urgent = matches!(response, ControllerResponse::BrokerHeartbeat(Ok(_)));
         while !is_urgent
             && self.committed_version.get() < version
-            && !mutant::is(Mutant::ControllerRespondsBeforeCommit)
+            && !mutant::is_injected(Mutant::ControllerRespondsBeforeCommit)
         {
             if self.is_deposed.get() {
                 return ControllerOutcome::Unknown;

@@ -138,7 +138,8 @@ impl CommittedMetadata {
 
         // Skip an entry that was decided on an outdated state.
         let is_current = |state: &MetadataState| {
-            state.image().version() == base_version || mutant::is(Mutant::StaleDecisionApplied)
+            state.image().version() == base_version
+                || mutant::is_injected(Mutant::StaleDecisionApplied)
         };
         let Some(mut state) = self.state().filter(is_current) else {
             return Ok(());

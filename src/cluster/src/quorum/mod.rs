@@ -595,7 +595,7 @@ async fn discard_restored_log(
     .await;
     let peer = peer.ok_or(ClusterError::RestoredWithoutQuorum)?;
 
-    if !mutant::is(Mutant::RestoredNodeKeepsRaftIdentity) {
+    if !mutant::is_injected(Mutant::RestoredNodeKeepsRaftIdentity) {
         RaftNode::discard(log_dir).await?;
     }
 

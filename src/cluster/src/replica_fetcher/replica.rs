@@ -62,7 +62,7 @@ impl Replica {
         let leader = self.partition.followed_leader();
         let is_current = self.state.get() != ReplicaState::Removed
             && leader.is_some_and(|leader| leader.leader_epoch == self.leader_epoch);
-        if is_current || mutant::is(Mutant::StaleFetchResponseApplied) {
+        if is_current || mutant::is_injected(Mutant::StaleFetchResponseApplied) {
             Ok(())
         } else {
             Err(FetchError::Stale)

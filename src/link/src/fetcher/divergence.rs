@@ -133,7 +133,8 @@ pub(super) fn check_loss(
     | Truncation::RestartAt(offset)) = truncation;
     let replica = &fetch.fetch_state.replica;
     let is_allowed = (follows_loss || replica.is_empty()) && !replica.uses_tiering();
-    if offset >= replica.log_end() || is_allowed || mutant::is(Mutant::SourceLossFollowed) {
+    if offset >= replica.log_end() || is_allowed || mutant::is_injected(Mutant::SourceLossFollowed)
+    {
         Ok(())
     } else {
         Err(LinkError::SourceLoss(replica.log_end()))

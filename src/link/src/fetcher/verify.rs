@@ -55,7 +55,8 @@ impl Fetcher {
                 && let Some(truncation) = divergence::compare(connection, fetch).await?.transpose()
             {
                 self.truncate(fetch, truncation).await;
-            } else if fetch.fetch_state.replica.is_empty() || mutant::is(Mutant::SourceForkIgnored)
+            } else if fetch.fetch_state.replica.is_empty()
+                || mutant::is_injected(Mutant::SourceForkIgnored)
             {
                 fetch.fetch_state.set_verified(Some(fetch.position.leader));
             } else {

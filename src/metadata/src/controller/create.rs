@@ -104,7 +104,7 @@ impl Controller {
                 "The topic ID {id} is reserved or in use."
             )));
         }
-        if mutant::is(Mutant::TopicIdReused) {
+        if mutant::is_injected(Mutant::TopicIdReused) {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);
         }

@@ -363,7 +363,7 @@ impl Controller {
     fn begin_promotion(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
         let epochs = self.leader_epochs(topic);
         let generation = self.generation;
-        if !mutant::is(Mutant::PromotionKeepsEpoch) {
+        if !mutant::is_injected(Mutant::PromotionKeepsEpoch) {
             let next = (0..).zip(epochs.iter().map(|epoch| epoch.saturating_add(1)));
             self.raise_leader_epochs(topic, next, records);
         }

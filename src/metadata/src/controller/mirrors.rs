@@ -349,7 +349,7 @@ impl Controller {
                 .truncated_in
                 .map_or(0, |epoch| epoch.min(SOURCE_EPOCH_MAX) + 1)
         };
-        if !mutant::is(Mutant::MirrorEpochNotRaised) {
+        if !mutant::is_injected(Mutant::MirrorEpochNotRaised) {
             let local = epochs.iter().map(|source| {
                 (
                     source.partition,

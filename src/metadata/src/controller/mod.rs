@@ -233,7 +233,7 @@ impl Controller {
     /// keep their source cluster's producer IDs, and can outlive the record of their origin, as in
     /// a restore from a bucket.
     fn first_producer_id(&self) -> i64 {
-        if mutant::is(Mutant::ProducerIdsReused) {
+        if mutant::is_injected(Mutant::ProducerIdsReused) {
             return 0;
         }
 

@@ -188,13 +188,11 @@ impl Plan {
             let first_voter = membership.first_voter;
             text += &if membership.node_id == first_voter {
                 format!(
-                    "Start this node first, then copy {secure_dir} into the other nodes' data \
-                     directories.\n\n"
+                    "Start this node first, then copy {secure_dir} into the other nodes' data directories.\n\n"
                 )
             } else {
                 format!(
-                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data \
-                     directory to {secure_dir}.\n\n"
+                    "First start node {first_voter}, and copy `{SECURE_DIR_NAME}` from its data directory to {secure_dir}.\n\n"
                 )
             };
         }
@@ -203,8 +201,7 @@ impl Plan {
         let file = quoted(&file.to_string_lossy());
         let _ = writeln!(
             text,
-            "Start the broker (add `--services console` for the web console):\n  tailwater serve \
-             --config {file}{secure}\n"
+            "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}{secure}\n"
         );
         if let Some(Membership { voters, .. }) = &self.membership {
             let voters = quoted(voters);
@@ -222,8 +219,10 @@ impl Plan {
         }
         let _ = writeln!(
             text,
-            "  tailwater produce greetings hello {connect}\n  tailwater consume greetings \
-             {connect}\n  tailwater bench latency {connect}\n  tailwater top {connect}"
+            "  tailwater produce greetings hello {connect}\n  \
+             tailwater consume greetings {connect}\n  \
+             tailwater bench latency {connect}\n  \
+             tailwater top {connect}"
         );
         text
     }

@@ -345,9 +345,12 @@ impl Secure {
         let java_ca = properties::escape(&ca);
         let java_password = properties::escape(&jaas::quote(password));
         let java_properties = format!(
-            "bootstrap.servers={address}\nsecurity.protocol=SASL_SSL\nssl.truststore.type=PEM\\
-             nssl.truststore.location={java_ca}\nsasl.mechanism=SCRAM-SHA-512\nsasl.jaas.\
-             config=org.apache.kafka.common.security.scram.ScramLoginModule required \
+            "bootstrap.servers={address}\n\
+             security.protocol=SASL_SSL\n\
+             ssl.truststore.type=PEM\n\
+             ssl.truststore.location={java_ca}\n\
+             sasl.mechanism=SCRAM-SHA-512\n\
+             sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
              username=\"{ADMIN}\" password={java_password};\n"
         );
 
@@ -379,14 +382,13 @@ impl Secure {
         let dir = self.dir.display();
         let address = &self.address;
         format!(
-            "\nKafka clients now need TLS and SASL. The admin password is in \
-             {dir}/admin.password;\nclient configuration files, readable only by their owner, are \
-             in the same directory:\n  tailwater info -F {dir}/client.properties\n  tailwater \
-             users add alice -F {dir}/client.properties\n  kcat -F {dir}/kcat.conf -L\n  \
-             kafka-topics.sh --bootstrap-server {address} --command-config \
-             {dir}/client.properties --list\n  python3 -c 'import json, confluent_kafka as k; \
-             print(k.Consumer({{**json.load(open(\"{dir}/client.json\")), \"group.id\": \
-             \"g\"}}).list_topics().topics)'\n"
+            "\nKafka clients now need TLS and SASL. The admin password is in {dir}/admin.password;\n\
+             client configuration files, readable only by their owner, are in the same directory:\n  \
+             tailwater info -F {dir}/client.properties\n  \
+             tailwater users add alice -F {dir}/client.properties\n  \
+             kcat -F {dir}/kcat.conf -L\n  \
+             kafka-topics.sh --bootstrap-server {address} --command-config {dir}/client.properties --list\n  \
+             python3 -c 'import json, confluent_kafka as k; print(k.Consumer({{**json.load(open(\"{dir}/client.json\")), \"group.id\": \"g\"}}).list_topics().topics)'\n"
         )
     }
 }

@@ -104,8 +104,7 @@ pub(super) fn prepare(
     let file = dir.join("services.properties");
     let password = derive(USER);
     let properties = format!(
-        "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.\
-         password={password}\n"
+        "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );
     super::write(&file, &properties, true)?;
     for service in &services {

@@ -330,15 +330,15 @@ impl Isr {
     fn high_watermark(&self, inputs: &IsrInputs<'_>) -> i64 {
         // Hold the high watermark while the ISR is too small. The eligible leader replicas have
         // only the records that were committed when it became too small.
-        if self.is_below_min() && !mutant::is(Mutant::HighWatermarkAdvancesBelowMinIsr) {
+        if self.is_below_min() && !mutant::is_injected(Mutant::HighWatermarkAdvancesBelowMinIsr) {
             return inputs.high_watermark;
         }
 
         let is_awaited = |follower: &&FollowerProgress| match follower.membership {
             Membership::OutOfSync => false,
             Membership::Joining(_) => true,
-            Membership::Proposed => !mutant::is(Mutant::ProposedIsrMemberIgnored),
-            Membership::InSync if mutant::is(Mutant::IsrRemovalCountedEarly) => self
+            Membership::Proposed => !mutant::is_injected(Mutant::ProposedIsrMemberIgnored),
+            Membership::InSync if mutant::is_injected(Mutant::IsrRemovalCountedEarly) => self
                 .proposal()
                 .is_none_or(|members| members.iter().any(|(id, _)| *id == follower.id)),
             Membership::InSync => true,
@@ -357,7 +357,7 @@ impl Isr {
         let is_below_min = self.is_below_min();
         // A new member must have all committed records. A new leader's high watermark may be stale,
         // but all records that earlier leaders committed are below the start of its epoch.
-        let required_end = if mutant::is(Mutant::IsrJoinedBeforeEpochStart) {
+        let required_end = if mutant::is_injected(Mutant::IsrJoinedBeforeEpochStart) {
             inputs.high_watermark
         } else {
             inputs.high_watermark.max(self.epoch_start)

@@ -82,7 +82,7 @@ impl LastMarker {
     fn check_guard(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
         let is_invalid = self.same_epoch_ns >= Some(guard.taken_ns)
             || self.coordinator_epoch > guard.coordinator_epoch;
-        if is_invalid && !mutant::is(Mutant::LateRecordAccepted) {
+        if is_invalid && !mutant::is_injected(Mutant::LateRecordAccepted) {
             return Err(ProducerError::VerificationExpired);
         }
         Ok(())
@@ -226,7 +226,7 @@ impl ProducerStates {
             });
         }
 
-        if mutant::is(Mutant::DelayedMarkerAccepted) {
+        if mutant::is_injected(Mutant::DelayedMarkerAccepted) {
             return Ok(None);
         }
         let last = producer.last_marker;
@@ -321,7 +321,7 @@ impl ProducerStates {
                 .ending
                 .retain(|_, marker| *marker >= high_watermark);
         }
-        if mutant::is(Mutant::OpenTransactionRead) {
+        if mutant::is_injected(Mutant::OpenTransactionRead) {
             return high_watermark;
         }
 

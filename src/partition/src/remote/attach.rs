@@ -73,7 +73,7 @@ impl Partition {
         };
 
         let aborts = self.producers().aborts_below(end);
-        if mutant::is(Mutant::UploadAboveStableOffset) {
+        if mutant::is_injected(Mutant::UploadAboveStableOffset) {
             return Ok(());
         }
         for marker in &aborts {

@@ -46,7 +46,7 @@ impl Partition {
         if state.leader_epoch <= replica.bucket_checked_epoch
             || self.is_diskless()
             || conflict == BucketConflict::Detached
-            || mutant::is(Mutant::EmptyLeaderIgnoresBucket)
+            || mutant::is_injected(Mutant::EmptyLeaderIgnoresBucket)
         {
             return None;
         }

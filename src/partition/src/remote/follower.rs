@@ -74,7 +74,7 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
     let log = partition.log();
     let version = partition.version();
     let recorded = partition.remote_summary().unwrap_or_default();
-    if mutant::is(Mutant::FollowerDeletesWithoutManifest) {
+    if mutant::is_injected(Mutant::FollowerDeletesWithoutManifest) {
         log.set_remote(RemoteSummary {
             end_offset: partition.high_watermark().0,
             ..recorded

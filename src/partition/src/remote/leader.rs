@@ -143,7 +143,7 @@ impl LeaderTiering {
 
         let segment =
             Box::pin(partition.upload_segment(writer, from, upto, producer_expiration_ms)).await?;
-        if mutant::is(Mutant::LocalDeletionBeforeManifest) {
+        if mutant::is_injected(Mutant::LocalDeletionBeforeManifest) {
             let recorded = partition.remote_summary().unwrap_or_default();
             partition.log().set_remote(RemoteSummary {
                 end_offset: upto,

@@ -93,7 +93,7 @@ impl Partition {
         let log = self.log();
         let log_start = self.log_start();
         let epochs = self.leader_epochs();
-        if !mutant::is(Mutant::ManifestTrimmedBeforeLogStartDurable) {
+        if !mutant::is_injected(Mutant::ManifestTrimmedBeforeLogStartDurable) {
             log.wait_log_start_durable(log_start).await?;
         }
 
@@ -176,7 +176,7 @@ impl Reconciliation<'_> {
         *self.session = writer.manifest().session;
         partition.check_version(version)?;
 
-        if mutant::is(Mutant::DivergedManifestNotCut) {
+        if mutant::is_injected(Mutant::DivergedManifestNotCut) {
             kept_end = Some(writer.manifest().end_offset());
         }
         self.repair(

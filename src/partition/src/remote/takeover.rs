@@ -227,7 +227,7 @@ impl<'a> Takeover<'a> {
         if !is_new {
             partition.attach_remote(bucket, writer.manifest()).await?;
         }
-        if mutant::is(Mutant::TransactionsAbortedBeforeReplay) {
+        if mutant::is_injected(Mutant::TransactionsAbortedBeforeReplay) {
             partition.abort_lost_transactions()?;
         }
         Ok(Self {
@@ -316,7 +316,7 @@ impl<'a> Takeover<'a> {
 
         // Replayed records beyond the mark are about to become visible, and a producer's retry of
         // them will be acknowledged. A new mark must cover them first.
-        if found_end == self.mark.end_offset || mutant::is(Mutant::ReplayNotMarked) {
+        if found_end == self.mark.end_offset || mutant::is_injected(Mutant::ReplayNotMarked) {
             return self.serve(stream).map(|()| None);
         }
 

@@ -186,7 +186,7 @@ impl LogFile {
 
         self.header.vote = vote;
         self.write_header().await?;
-        if records.is_empty() && mutant::is(Mutant::RaftVoteNotSynced) {
+        if records.is_empty() && mutant::is_injected(Mutant::RaftVoteNotSynced) {
             return Ok(());
         }
         self.file.sync(IoClass::Wal).await

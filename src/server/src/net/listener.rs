@@ -39,6 +39,8 @@ pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, Sock
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use std::cell::Cell;
     use std::rc::Rc;
 

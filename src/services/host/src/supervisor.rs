@@ -110,10 +110,7 @@ impl Shared {
                 return;
             }
 
-            if began.elapsed() > BACKOFF_MAX {
-                backoff.reset();
-            }
-            let delay = backoff.next_delay();
+            let delay = restart_delay(&mut backoff, began.elapsed());
             let restart_in_ms = delay.as_millis() as u64;
             match ended {
                 Ok(status) => tracing::warn!(%status, restart_in_ms, "services process exited"),
@@ -210,7 +207,24 @@ fn lower_priority(shard_cpus: &[usize]) {
     }
 }
 
+/// Returns the delay before the next start, after a process that has run for `uptime`.
+fn restart_delay(backoff: &mut Backoff, uptime: Duration) -> Duration {
+    if uptime > BACKOFF_MAX {
+        backoff.reset();
+    }
+    backoff.next_delay()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restart_delay_grows_until_a_process_has_run_for_long() {
+        let backoff = &mut Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let quick = Duration::from_secs(1);
+        assert_eq!(restart_delay(backoff, quick), BACKOFF_MIN);
+        assert_eq!(restart_delay(backoff, quick), 2 * BACKOFF_MIN);
+        assert_eq!(restart_delay(backoff, BACKOFF_MAX + quick), BACKOFF_MIN);
+    }
 }

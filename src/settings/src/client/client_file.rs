@@ -84,8 +84,7 @@ mod tests {
 
     #[test]
     fn supported_keys_get_the_values_that_their_own_tools_read() {
-        let text = "client.id=a\nacks=${x:y}\nsasl.jaas.config=ä\nsasl.password=ä \nclient.id=b \
-                    \nssl.other=c";
+        let text = "client.id=a\nacks=${x:y}\nsasl.jaas.config=ä\nsasl.password=ä \nclient.id=b \nssl.other=c";
         let file = parse(text.as_bytes(), |key, _| {
             !["acks", "ssl.other"].contains(&key)
         })

@@ -175,7 +175,7 @@ impl Writer<'_> {
         // Write the backlog first, so that the file has no hole before the round.
         let first_block = span.position / BLOCK * BLOCK;
         if from < first_block
-            && !mutant::is(Mutant::BypassSkipsBacklog)
+            && !mutant::is_injected(Mutant::BypassSkipsBacklog)
             && !Box::pin(self.write_backlog(&segment, name, from, first_block)).await?
         {
             return Ok(());
@@ -191,7 +191,7 @@ impl Writer<'_> {
         let class = IoClass::Bypass;
         let written = file.write(class, first_block, &buf).await;
         written.map_err(StorageError::io("cannot write", &segment.path))?;
-        if !mutant::is(Mutant::BypassNotSynced) {
+        if !mutant::is_injected(Mutant::BypassNotSynced) {
             let synced = file.sync(class).await;
             synced.map_err(StorageError::unsynced(&segment.path))?;
         }

@@ -259,7 +259,7 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
         };
         let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
 
-        let drained = if mutant::is(Mutant::CheckpointOvertakesBypass) {
+        let drained = if mutant::is_injected(Mutant::CheckpointOvertakesBypass) {
             Ok(Drained::Completely)
         } else {
             shared.bypass.drain().await

@@ -185,7 +185,7 @@ impl CheckpointWriter {
 
 /// Writes an encoded checkpoint and fsyncs it.
 async fn write(file: &File, at: u64, buf: &SharedBuf) -> std::io::Result<()> {
-    if mutant::is(Mutant::CheckpointNotSynced) {
+    if mutant::is_injected(Mutant::CheckpointNotSynced) {
         return file.write(IoClass::Maintenance, at, buf).await;
     }
     file.write_durable(IoClass::Maintenance, at, buf).await

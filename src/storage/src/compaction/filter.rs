@@ -296,7 +296,7 @@ impl Filter {
     /// Returns whether the batch is its producer's last, whose header preserves the producer's
     /// epoch and sequence number.
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
-        if mutant::is(Mutant::LastSequenceCleaned) {
+        if mutant::is_injected(Mutant::LastSequenceCleaned) {
             return false;
         }
         if !header.has_producer_id() {

@@ -352,7 +352,7 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
         return;
     }
 
-    if !mutant::is(Mutant::OldSegmentUnlinkedFirst) {
+    if !mutant::is_injected(Mutant::OldSegmentUnlinkedFirst) {
         match Box::pin(crate::checkpoint::checkpointer::checkpoint(
             shared, None, false,
         ))

@@ -146,7 +146,7 @@ impl<'a> NewSegment<'a> {
         file.truncate(self.len)
             .await
             .map_err(StorageError::io("cannot truncate", &self.path))?;
-        if !mutant::is(Mutant::OldSegmentUnlinkedFirst) {
+        if !mutant::is_injected(Mutant::OldSegmentUnlinkedFirst) {
             file.sync(IoClass::Maintenance)
                 .await
                 .map_err(StorageError::unsynced(&self.path))?;

@@ -109,7 +109,7 @@ impl KeyFile {
         // Use the WAL's I/O class, which is not throttled, because an append that bypasses the WAL
         // may be waiting.
         file.write(IoClass::Wal, 0, &copies).await?;
-        if !mutant::is(Mutant::TopicKeyNotSynced) {
+        if !mutant::is_injected(Mutant::TopicKeyNotSynced) {
             file.sync(IoClass::Wal).await?;
         }
         file.close().await;

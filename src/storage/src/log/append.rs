@@ -191,7 +191,8 @@ impl Log {
 
         // A large batch bypasses the WAL. So does any batch behind one that is still queued for the
         // bypass, to keep the log's order.
-        let must_queue = self.is_bypassing_wal() && !mutant::is(Mutant::AppendOvertakesBypass);
+        let must_queue =
+            self.is_bypassing_wal() && !mutant::is_injected(Mutant::AppendOvertakesBypass);
         if queued.body.len() >= shared.bypass.bytes_min
             || must_queue
             || self.is_part_of_run(&shared, &queued)

@@ -117,7 +117,7 @@ impl Log {
         let is_independent = matches!(mark, Mark::LogStart) && offset <= self.written_offset().0;
         let item = Queued::Mark(mark, offset);
         match self.open_queue() {
-            Some(queue) if !is_independent && !mutant::is(Mutant::MarkOvertakesBypass) => {
+            Some(queue) if !is_independent && !mutant::is_injected(Mutant::MarkOvertakesBypass) => {
                 queue.push(item);
                 None
             }
@@ -371,7 +371,7 @@ impl LogInner {
         let unflushed_bytes = self.flush.unflushed_bytes();
         self.release_flushed();
         if self.flush.unflushed_bytes() < unflushed_bytes
-            && !mutant::is(Mutant::BypassReleaseNotCheckpointed)
+            && !mutant::is_injected(Mutant::BypassReleaseNotCheckpointed)
         {
             self.mark_changed();
         }

@@ -224,7 +224,7 @@ impl CleanerState {
             .map(|(segment, end)| CleanSource::new(segment, end))
             .collect();
 
-        if mutant::is(Mutant::ActiveSegmentCleaned)
+        if mutant::is_injected(Mutant::ActiveSegmentCleaned)
             && let Some(active) = segments.active()
             && sources.len() + 1 == segments.len()
         {

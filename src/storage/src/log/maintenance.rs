@@ -392,7 +392,7 @@ impl Log {
         // Drop the cached batches of the replaced segments, because their byte positions differ in
         // the new segment.
         let unflushed = inner.tail.borrow_mut().drop_below(replaced.end);
-        if !mutant::is(Mutant::ActiveSegmentCleaned) {
+        if !mutant::is_injected(Mutant::ActiveSegmentCleaned) {
             assert_eq!(unflushed, 0, "only fully flushed segments are compacted");
         }
         inner.txn_index.remove_compacted(replaced);
@@ -435,7 +435,7 @@ impl Log {
             .unflushed()
             .next()
             .map(|extent| extent.span.base);
-        if mutant::is(Mutant::CheckpointPassesTail) {
+        if mutant::is_injected(Mutant::CheckpointPassesTail) {
             first_unflushed = None;
         }
         let tail_offset = first_unflushed.unwrap_or(offsets.durable());

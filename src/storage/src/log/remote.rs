@@ -288,7 +288,7 @@ impl Log {
             local_start,
         });
         self.mark_changed();
-        if !mutant::is(Mutant::LocalDeletionBeforeCheckpoint) {
+        if !mutant::is_injected(Mutant::LocalDeletionBeforeCheckpoint) {
             checkpoint_with_retry(&shared).await?;
         }
 

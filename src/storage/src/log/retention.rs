@@ -12,7 +12,7 @@ use crate::segment::Segment;
 /// future.
 fn age(now_ms: i64, newest_ms: i64) -> i64 {
     let age = now_ms.saturating_sub(newest_ms);
-    if mutant::is(Mutant::RetentionByClockJump) {
+    if mutant::is_injected(Mutant::RetentionByClockJump) {
         return age.saturating_abs();
     }
     age

@@ -115,7 +115,7 @@ impl Tail {
 
     /// Returns whether any unflushed extent is in a WAL file that matches `is_old`.
     pub(crate) fn has_unflushed_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
-        if mutant::is(Mutant::RelocationLost) {
+        if mutant::is_injected(Mutant::RelocationLost) {
             let last = self.unflushed().next_back();
             return last.is_some_and(|extent| is_old(&extent.location.file));
         }

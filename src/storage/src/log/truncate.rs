@@ -154,7 +154,7 @@ impl Log {
     /// # Errors
     /// Returns [`ReadError::Truncated`] otherwise.
     pub fn check_timeline(&self, timeline: Timeline) -> Result<(), ReadError> {
-        if mutant::is(Mutant::ReadCrossesTruncation) {
+        if mutant::is_injected(Mutant::ReadCrossesTruncation) {
             return Ok(());
         }
         if self.timeline() == timeline {
@@ -198,7 +198,7 @@ impl Log {
         on_truncated(offset);
 
         // Make the truncation durable with a checkpoint.
-        if !mutant::is(Mutant::TruncationNotCheckpointed) {
+        if !mutant::is_injected(Mutant::TruncationNotCheckpointed) {
             checkpoint_with_retry(&shared).await?;
         }
 
@@ -256,7 +256,7 @@ impl Log {
 
     /// Waits until none of the log's changes is queued or in flight.
     pub(super) async fn sync_all(&self, shared: &StorageShard) -> Result<(), StorageError> {
-        if !mutant::is(Mutant::TruncationOvertakesBypass) {
+        if !mutant::is_injected(Mutant::TruncationOvertakesBypass) {
             self.drain_bypass().await?;
         }
         shared.wal.durable(shared.wal.last_wal_seq()).await

@@ -238,7 +238,7 @@ async fn recover_all(
     // removed before that file is durable.
     let found_loss = report.unknown_losses || !report.offline_partitions.is_empty();
     if let Mode::ClusterNode { has_loss_mark } = &mut dir_meta.mode {
-        *has_loss_mark |= found_loss && !mutant::is(Mutant::LossMarkNotSet);
+        *has_loss_mark |= found_loss && !mutant::is_injected(Mutant::LossMarkNotSet);
     }
     let shards_before = begin_generation(config, &mut dir_meta, shards).await?;
 
@@ -333,7 +333,7 @@ async fn select_logs(
     let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
     let metadata = MetadataReplay { snapshot, entries };
     let topics = known_topics(&metadata).map_err(StorageError::MetadataUnreadable)?;
-    if mutant::is(Mutant::DeletedTopicReplayed) {
+    if mutant::is_injected(Mutant::DeletedTopicReplayed) {
         reassign_deleted_log(&mut replay.partitions, &topics);
     }
     let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
@@ -424,7 +424,7 @@ where
     I: IntoIterator<Item = (TopicPartition, RecoveredLog)>,
 {
     let mut shards = u16::try_from(shard_states.len()).expect("shard count fits in u16");
-    if mutant::is(Mutant::WrongOwnerAfterReshard) {
+    if mutant::is_injected(Mutant::WrongOwnerAfterReshard) {
         shards = shards_before.clamp(1, shards);
     }
     for (tp, log) in logs {

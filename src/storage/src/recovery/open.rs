@@ -32,7 +32,7 @@ pub(super) async fn open_wals(
     retired_below: Generation,
     held: Option<&mut DirLock>,
 ) -> Result<(Vec<OldWal>, Vec<HeaderlessFile>), StorageError> {
-    let must_sync = held.is_some() && !mutant::is(Mutant::TailServedBeforeSync);
+    let must_sync = held.is_some() && !mutant::is_injected(Mutant::TailServedBeforeSync);
     let found = find_files(config, dir_meta, retired_below, held).await?;
 
     // Readable data is not necessarily durable, so fsync before reading.

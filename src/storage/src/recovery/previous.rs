@@ -163,7 +163,7 @@ pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal)
 impl Checkpoints {
     /// Returns the end LSN that a later broker run recorded for this WAL in a seal, if any.
     pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
-        if mutant::is(Mutant::StaleBatchPastSeal) {
+        if mutant::is_injected(Mutant::StaleBatchPastSeal) {
             return None;
         }
         self.seals.get(wal).copied()

@@ -84,7 +84,7 @@ pub(super) async fn rewrite_tail(
     logs: &mut [(TopicPartition, RecoveredLog)],
     held: &mut DirLock,
 ) -> Result<(), StorageError> {
-    if mutant::is(Mutant::TailServedBeforeSync) {
+    if mutant::is_injected(Mutant::TailServedBeforeSync) {
         return Ok(());
     }
     let removed = remove_unsealed(config, checkpoints).await?;

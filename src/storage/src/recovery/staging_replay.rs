@@ -64,7 +64,7 @@ async fn read_staged(
     location: &StagingLocation,
     wal: &OldWal,
 ) -> Result<Vec<Staged>, StorageError> {
-    if mutant::is(Mutant::StagingNotReplayed) {
+    if mutant::is_injected(Mutant::StagingNotReplayed) {
         return Ok(Vec::new());
     }
     let path = location.path(wal.shard);

@@ -123,7 +123,7 @@ pub(crate) async fn write_range(
     // Cut off the padding of the last block, and any preallocated space.
     if next.completes {
         let mut exact = next.upto;
-        if mutant::is(Mutant::RecordLostAtRoll) {
+        if mutant::is_injected(Mutant::RecordLostAtRoll) {
             exact -= exact % BLOCK;
         }
         file.truncate(exact)
@@ -202,7 +202,7 @@ async fn write_steps(
 }
 
 async fn sync(file: &File, path: &Path) -> Result<(), StorageError> {
-    if mutant::is(Mutant::SegmentNotSynced) {
+    if mutant::is_injected(Mutant::SegmentNotSynced) {
         return Ok(());
     }
     let synced = file.sync(IoClass::SegmentFlush).await;
@@ -372,7 +372,7 @@ pub(crate) async fn open(
     fresh: bool,
 ) -> Result<File, StorageError> {
     let file = open_unsynced(shared, path, fresh).await?;
-    if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
+    if fresh && !mutant::is_injected(Mutant::SegmentDirectoryNotSynced) {
         // Sync the directories even if the file already existed, because the process that created
         // it may have been killed before syncing them.
         let parent = path.parent().expect("file is in a partition directory");

@@ -89,7 +89,7 @@ async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, Stor
     }
 
     // Sync all files at once.
-    if !mutant::is(Mutant::GroupFlushNotSynced) {
+    if !mutant::is_injected(Mutant::GroupFlushNotSynced) {
         sync_segments(&shared.config.data_dir, &written).await?;
     }
 

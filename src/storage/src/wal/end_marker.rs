@@ -451,7 +451,7 @@ impl EndMarkerFile {
         let _writing = self.writing.acquire(1).await;
         self.now.set(false);
         let is_new = self.since.take().is_some() || (durably && self.unsynced.get());
-        if !is_new || mutant::is(Mutant::EndMarkerNotWritten) {
+        if !is_new || mutant::is_injected(Mutant::EndMarkerNotWritten) {
             return;
         }
 

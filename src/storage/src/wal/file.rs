@@ -221,7 +221,7 @@ impl WalFile {
             wal_file.remove_incomplete(dir_path).await?;
             return Err(error);
         }
-        if mutant::is(Mutant::WalDirectoryNotSynced) {
+        if mutant::is_injected(Mutant::WalDirectoryNotSynced) {
             return Ok(wal_file);
         }
         dir::sync(dir_path)
@@ -232,7 +232,7 @@ impl WalFile {
 
     /// Returns whether the file is zero-filled, and so writable, up to `position`.
     pub(crate) fn is_filled_upto(&self, position: u64) -> bool {
-        if mutant::is(Mutant::WalFilledOver) {
+        if mutant::is_injected(Mutant::WalFilledOver) {
             return true;
         }
         position <= self.filled.get()
@@ -302,7 +302,7 @@ impl WalFile {
         };
         let block = header.encode(cluster_id, self.name.generation).freeze();
         let file = self.handle();
-        let written = if mutant::is(Mutant::WalHeaderNotSynced) {
+        let written = if mutant::is_injected(Mutant::WalHeaderNotSynced) {
             file.write(IoClass::Maintenance, 0, &block).await
         } else {
             file.write_durable(IoClass::Maintenance, 0, &block).await

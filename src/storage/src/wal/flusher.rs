@@ -600,7 +600,7 @@ impl Wal {
             durable: false,
             io_began: built_at,
         };
-        if mutant::is(Mutant::EndMarkerAhead) {
+        if mutant::is_injected(Mutant::EndMarkerAhead) {
             self.end_marker.note(&batch);
         }
         progress.push(batch);

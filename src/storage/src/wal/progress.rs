@@ -399,7 +399,7 @@ impl Progress {
 
     /// Records that the fsync for these batches has completed.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
-        if mutant::is(Mutant::SyncCoversLaterWrites) {
+        if mutant::is_injected(Mutant::SyncCoversLaterWrites) {
             for batch in &mut self.batches {
                 batch.durable |= batch.written;
             }

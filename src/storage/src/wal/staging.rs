@@ -141,7 +141,7 @@ impl Staging {
 
     /// Returns whether this many bytes of unwritten batches fit in the ring at once.
     pub(crate) fn holds(&self, unwritten_bytes: u64) -> bool {
-        if mutant::is(Mutant::StagingOverwritten) {
+        if mutant::is_injected(Mutant::StagingOverwritten) {
             return true;
         }
         unwritten_bytes <= self.ring_bytes as u64

@@ -191,7 +191,9 @@ fn conversion_survives_crash_at_every_io() {
 /// ran to completion.
 fn convert(sim: &mut Simulation) -> bool {
     let mut topics = both();
-    topics.values_mut().for_each(|topic| topic.partitions = 1);
+    for topic in topics.values_mut() {
+        topic.partitions = 1;
+    }
     let (process, _) = boot(sim, &small(), topics, |started| async move {
         started.storage.convert_to_cluster_node().await.unwrap();
     });

@@ -153,7 +153,7 @@ pub fn tails_history(seed: u64) {
         let (process, _) = boot(&mut sim, &config, both(), move |started| async move {
             let logs = open_logs(&started, partitions);
             for _ in 0..100 {
-                close_tails(&started, &logs, || acknowledged.update(|it| it + 1)).await;
+                close_tails(&started, &logs, || acknowledged.update(|count| count + 1)).await;
             }
         });
         let exit = sim.run_until_ended(process);

@@ -90,7 +90,7 @@ fn window_grows_only_for_a_reader_that_waits() {
                 for _ in 0..20 {
                     let read = log.read(next, 300, READ_BYTES, usize::MAX).await.unwrap();
                     next = read.next;
-                    served = served + read.bytes as u64;
+                    served += read.bytes as u64;
                     sleep(pause).await;
                 }
                 sleep(PAUSE).await;

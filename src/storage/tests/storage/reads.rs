@@ -192,7 +192,7 @@ fn sequential_cold_read_reads_each_chunk_once() {
         while came < 4 << 20 {
             let read = log.read(next, i64::MAX, 1 << 20, usize::MAX).await.unwrap();
             next = read.next;
-            came = came + read.bytes as u64;
+            came += read.bytes as u64;
         }
         let read = io_stats().class(IoClass::ColdRead).bytes_read - before;
         assert!(read > 3 << 20, "data must be read from disk");

@@ -106,7 +106,8 @@ impl Cursor {
         self.entries.front().is_some_and(|entry| {
             entry.session == section.session
                 && section.offsets.end > self.offset
-                && (entry.reaches(section.offsets.start) || mutant::is(Mutant::JournalEndIgnored))
+                && (entry.reaches(section.offsets.start)
+                    || mutant::is_injected(Mutant::JournalEndIgnored))
         })
     }
 }
@@ -456,7 +457,7 @@ async fn fence_and_list(
     id: Uuid,
     sessions: &[(TopicPartition, u64)],
 ) -> Result<JournalListing, RemoteError> {
-    if mutant::is(Mutant::JournalListedBeforeFence) {
+    if mutant::is_injected(Mutant::JournalListedBeforeFence) {
         let listing = JournalListing::load(bucket, id).await;
         return fence::store(bucket, id, sessions).await.and(listing);
     }

@@ -101,7 +101,7 @@ impl Bucket {
                     .sections
                     .iter()
                     .map(|section| references[&section.tp].needs(section));
-                let is_needed = if mutant::is(Mutant::JournalSweptForOnePartition) {
+                let is_needed = if mutant::is_injected(Mutant::JournalSweptForOnePartition) {
                     needs.all(|is_needed| is_needed)
                 } else {
                     needs.any(|is_needed| is_needed)

@@ -233,7 +233,7 @@ impl Journal {
         }
         drop(storing);
 
-        if mutant::is(Mutant::JournalCommittedOutOfOrder) {
+        if mutant::is_injected(Mutant::JournalCommittedOutOfOrder) {
             self.commit(&object);
         }
         object
@@ -256,7 +256,7 @@ impl Journal {
 
         // The fences must be read after the put has completed. See the parent module for why.
         let read_fences = || until_ok(|| self.fences.refresh(bucket, self.id));
-        if mutant::is(Mutant::FencesReadBeforePut) {
+        if mutant::is_injected(Mutant::FencesReadBeforePut) {
             read_fences().await;
         }
         // Overwriting is safe, because every attempt has the same bytes and no other process uses
@@ -265,7 +265,7 @@ impl Journal {
         until_ok(|| retry(&name, put)).await;
         count(Counter::DisklessJournalPuts);
         count_many(Counter::DisklessJournalBytes, object.bytes as u64);
-        if !mutant::is(Mutant::FencesReadBeforePut) {
+        if !mutant::is_injected(Mutant::FencesReadBeforePut) {
             read_fences().await;
         }
     }

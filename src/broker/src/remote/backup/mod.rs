@@ -53,7 +53,7 @@ const STARTUP_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
 pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
-    if mutant::is(Mutant::ManifestBeforeBackup) {
+    if mutant::is_injected(Mutant::ManifestBeforeBackup) {
         return true;
     }
 
@@ -76,7 +76,7 @@ pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoc
 
 /// Returns whether the objects of a deleted topic may be deleted.
 pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
-    if mutant::is(Mutant::TopicEmptiedBeforeBackup) {
+    if mutant::is_injected(Mutant::TopicEmptiedBeforeBackup) {
         return true;
     }
     let backup = broker.backup.borrow();

@@ -79,7 +79,7 @@ impl Controller {
             let is_member = state.isr.contains(&id);
             let is_current = self.broker(id).is_some_and(|broker| broker.epoch == epoch)
                 || (is_member && epoch == -1)
-                || mutant::is(Mutant::StaleBrokerEpochJoinsIsr);
+                || mutant::is_injected(Mutant::StaleBrokerEpochJoinsIsr);
             let may_join = |health| health != Health::Degraded || is_member || is_below_min;
             is_current && brokers.health(id).is_some_and(may_join)
         })

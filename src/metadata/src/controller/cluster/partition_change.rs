@@ -322,7 +322,7 @@ impl<'a> PartitionChange<'a> {
     fn unclean_leader(&self) -> Option<i32> {
         let is_allowed = self.election == Election::Unclean
             || self.config.unclean_leader_election
-            || mutant::is(Mutant::ElectedOutsideIsrAndElr);
+            || mutant::is_injected(Mutant::ElectedOutsideIsrAndElr);
         if !is_allowed {
             return None;
         }

@@ -109,7 +109,7 @@ impl Controller {
 
         // Take away the old incarnation's leaderships, so that the new incarnation never continues
         // its leader epochs.
-        if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
+        if !mutant::is_injected(Mutant::NewIncarnationKeepsLeaderEpoch) {
             self.remove_from_isrs(id, records);
         }
         Ok(epoch)
@@ -127,7 +127,7 @@ impl Controller {
     ) {
         let is_incomplete = |topic: &Topic| {
             (is_unclean || cached_topics.contains(&topic.id))
-                && !mutant::is(Mutant::ElrKeptAfterUncleanRegistration)
+                && !mutant::is_injected(Mutant::ElrKeptAfterUncleanRegistration)
         };
         self.change_partitions(
             |topic, state| {

@@ -25,7 +25,9 @@ fn agrees_with_java_avro() {
         match compare(&serde_json::from_str(line).unwrap()) {
             Ok(outcomes) => {
                 pairs += usize::from(outcomes != ["invalid"]);
-                (outcomes.iter()).for_each(|outcome| *counts.entry(outcome).or_default() += 1);
+                for outcome in outcomes.iter() {
+                    *counts.entry(outcome).or_default() += 1;
+                }
             }
             Err(difference) => disagreements.push(format!("{difference}\n{line}")),
         }

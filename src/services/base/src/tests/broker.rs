@@ -107,12 +107,13 @@ impl Broker {
                 let topics = topics.into_iter().map(|topic| {
                     let is_open = topic.name.as_ref().unwrap().starts_with("open");
                     let topic = MetadataResponseTopic::default().with_name(topic.name);
-                    match is_open {
+                    if is_open {
                         // Bit 3 is Read.
-                        true => topic
+                        topic
                             .with_error_code(ErrorCode::UnknownTopicOrPartition.code())
-                            .with_topic_authorized_operations(1 << 3),
-                        false => topic.with_error_code(ErrorCode::TopicAuthorizationFailed.code()),
+                            .with_topic_authorized_operations(1 << 3)
+                    } else {
+                        topic.with_error_code(ErrorCode::TopicAuthorizationFailed.code())
                     }
                 });
                 MetadataResponse::default()

@@ -110,6 +110,6 @@ impl Replay {
             self.partitions.entry(tp).or_default().lacks_truncation = true;
             self.new_log_timeline = self.new_log_timeline.max(timeline.next());
         }
-        timeline == known || mutant::is(Mutant::OldTimelineReplayed)
+        timeline == known || mutant::is_injected(Mutant::OldTimelineReplayed)
     }
 }

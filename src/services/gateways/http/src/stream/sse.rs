@@ -111,8 +111,7 @@ mod tests {
             record: record.map(Bytes::from),
         });
         let expected = format!(
-            "id: p\nevent: position\ndata: {{\"position\":\"p\"}}\n\nid: p\ndata: {large}\n\nid: \
-             p\ndata: {{}}\n\n"
+            "id: p\nevent: position\ndata: {{\"position\":\"p\"}}\n\nid: p\ndata: {large}\n\nid: p\ndata: {{}}\n\n"
         );
         assert_eq!(encode(events.into()).concat(), expected.as_bytes());
     }

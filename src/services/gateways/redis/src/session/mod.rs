@@ -338,9 +338,8 @@ impl Session {
 /// Returns the fields of `INFO` that clients check before they use a connection.
 fn info() -> Reply {
     Reply::bulk(format!(
-        "# Server\r\nredis_version:{REDIS_VERSION}\r\ntailwater_version:{}\r\nredis_mode:\
-         standalone\r\n\r\n# Persistence\r\nloading:0\r\n\r\n# \
-         Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\ntailwater_version:{}\r\nredis_mode:standalone\r\n\r\n\
+         # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
         env!("CARGO_PKG_VERSION")
     ))
 }

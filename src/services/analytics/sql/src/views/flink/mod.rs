@@ -244,8 +244,7 @@ impl Source<'_> {
         let raw_name = format!("raw({topic})");
         let columns = comma_separated(self.fields.iter().map(|field| quoted(field.name())));
         let union = format!(
-            "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} \
-             WHERE `_value` IS NULL",
+            "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} WHERE `_value` IS NULL",
             quoted(name),
             quoted(&json_name),
             quoted(&raw_name)
