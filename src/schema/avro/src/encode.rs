@@ -256,7 +256,7 @@ impl<'a> Encoder<'a> {
         branches: &[TypeId],
         value: &'a Json,
         source: Source,
-    ) -> Vec<Candidate<'a>> {
+    ) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
         // Rate the branches for the bare value. In the tagged style, only null may be bare.
         let mut fits = Vec::new();
         if source != Source::Input(UnionStyle::Tagged) || matches!(value, Json::Null) {
@@ -272,24 +272,22 @@ impl<'a> Encoder<'a> {
         if is_input {
             fits.sort_unstable();
         }
-        let mut candidates: Vec<_> = fits
-            .into_iter()
-            .map(|(_, index)| Candidate {
-                index,
-                value,
-                is_tagged: false,
-            })
-            .collect();
+        let bare = fits.into_iter().map(move |(_, index)| Candidate {
+            index,
+            value,
+            is_tagged: false,
+        });
 
         // Try the tagged form last.
+        let mut tagged = None;
         if is_input && let Some((index, inner)) = self.tagged_branch(branches, value) {
-            candidates.push(Candidate {
+            tagged = Some(Candidate {
                 index,
                 value: inner,
                 is_tagged: true,
             });
         }
-        candidates
+        bare.chain(tagged)
     }
 
     /// Returns the index of the branch that the only member of an object names, and the member's
