@@ -1,5 +1,7 @@
-//! The top-level help, which lists the commands by purpose. clap has only one heading for all
-//! subcommands.
+//! The top-level help, which lists the commands by purpose.
+//!
+//! clap has only one heading for all subcommands, so [`with_groups`] writes the grouped list into
+//! the help template itself.
 
 use clap::Command;
 
@@ -65,22 +67,38 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Command line", &["profile", "shell", "completions"]),
 ];
 
-/// Returns each heading with its commands, as far as this edition has them.
-pub(super) fn groups(root: &Command) -> impl Iterator<Item = (&'static str, Vec<&Command>)> {
-    GROUPS.into_iter().filter_map(move |(heading, names)| {
-        let commands = Vec::from_iter(names.iter().filter_map(|name| root.find_subcommand(name)));
-        (!commands.is_empty()).then_some((heading, commands))
-    })
+/// A heading of the help and the commands under it.
+pub(super) struct CommandGroup<'a> {
+    pub(super) heading: &'static str,
+    pub(super) commands: Vec<&'a Command>,
+}
+
+/// Groups the subcommands of `root`. Omits the groups for which this edition has no command.
+pub(super) fn groups(root: &Command) -> Vec<CommandGroup<'_>> {
+    let mut groups = Vec::new();
+    for (heading, names) in GROUPS {
+        let commands: Vec<_> = names
+            .iter()
+            .filter_map(|name| root.find_subcommand(name))
+            .collect();
+        if !commands.is_empty() {
+            groups.push(CommandGroup { heading, commands });
+        }
+    }
+    groups
 }
 
 /// Replaces the list of commands in the help of `root`.
 pub(super) fn with_groups(root: Command) -> Command {
+    // A style prints its escape sequence as `{style}`, and the reset sequence as `{style:#}`.
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
     let names = root.get_subcommands().map(Command::get_name);
     let width = names.map(str::len).max().unwrap_or(0);
+
+    // clap fills in the placeholders that remain in the template, such as `{usage}`.
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (heading, commands) in groups(&root) {
+    for CommandGroup { heading, commands } in groups(&root) {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for command in commands {
             let name = command.get_name();
@@ -88,6 +106,7 @@ pub(super) fn with_groups(root: Command) -> Command {
             template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
         }
     }
+
     template += &format!("\n{header}Options:{header:#}\n{{options}}\n\n");
     root.help_template(template + "Run `tailwater COMMAND --help` for a command's flags.")
 }

@@ -1,4 +1,9 @@
-//! Parses the arguments and passes them to the crate that has the command.
+//! The command line of the `tailwater` binary.
+//!
+//! The entry point, [`run`], parses the arguments and passes them to the crate that implements the
+//! command. `tailwater_node` runs the commands that are the same in every build. The remaining
+//! commands belong to the *edition*: the module `tools` or `no_tools`, depending on the `tools`
+//! feature. Both modules provide the functions `augment`, `parse` and `run`.
 
 mod help;
 #[cfg(not(feature = "tools"))]
@@ -31,24 +36,28 @@ use tools as edition;
 
 /// Runs the command given by the process arguments and returns its exit code.
 pub(crate) fn run() -> ExitCode {
-    // This precedes parsing, because it also applies to the help and to usage errors.
+    // Look for `--no-color` before parsing, because it also applies to the help and to usage
+    // errors.
     let mut flags = std::env::args_os().take_while(|word| word != "--");
     if flags.any(|word| word == "--no-color") {
         disable_color();
     }
+
+    // Offer the command to the node first. It returns `None` for a command of the edition.
     let matches = edition::parse();
-    let (name, own) = matches.subcommand().expect("clap requires a subcommand");
-    match arguments::run(name, own, service_keys()) {
-        Some(done) => finish(done),
+    let (name, sub_matches) = matches.subcommand().expect("clap requires a subcommand");
+    match arguments::run(name, sub_matches, service_keys()) {
+        Some(result) => finish(result),
         None => edition::run(&matches).unwrap_or_else(|error| error.exit()),
     }
 }
 
-/// Returns the keys of all services, in the order of the help.
+/// Returns the configuration keys of all services, in the order in which the help lists them.
 pub(crate) fn service_keys() -> &'static [Key] {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let mut services = crate::KEYS_BY_SERVICE.to_vec();
-        // The services that share `services-tls-cert` come first, next to that key.
+        // Put the services without a certificate key of their own first. They share
+        // `services-tls-cert`, so the help lists them next to that key.
         services.sort_by_key(|keys| keys.iter().any(|key| key.name.ends_with("-tls-cert")));
         services.concat()
     });
@@ -63,24 +72,29 @@ fn command() -> Command {
         .action(ArgAction::SetTrue)
         .display_order(900)
         .help("Print without colours, as the NO_COLOR variable does");
+    let color = if is_color_allowed() {
+        ColorChoice::Auto
+    } else {
+        ColorChoice::Never
+    };
     let root = Command::new("tailwater")
         .about("A Kafka-compatible broker with predictable tail latency")
         .version(version())
         .arg(no_color)
-        .color(if is_color_allowed() {
-            ColorChoice::Auto
-        } else {
-            ColorChoice::Never
-        })
+        .color(color)
         .subcommand_required(true)
         .arg_required_else_help(true);
-    help::with_groups(edition::augment(arguments::augment(root, service_keys())))
+
+    // Add the subcommands before building the help, which lists them.
+    let root = arguments::augment(root, service_keys());
+    let root = edition::augment(root);
+    help::with_groups(root)
 }
 
-/// Prints the error, if any. Its exit status 1 means that the configuration, data directory or host
-/// is unusable.
-fn finish(done: Result<(), String>) -> ExitCode {
-    match done {
+/// Prints the error of a command, if any, and returns the exit code. Exit code 1 means that the
+/// configuration, data directory or host is unusable.
+fn finish(result: Result<(), String>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
             notice!("tailwater: {message}");

@@ -20,21 +20,24 @@ pub(super) fn parse() -> ArgMatches {
 
 /// Runs `serve`.
 pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
-    let own = matches.subcommand_matches("serve");
-    Ok(finish(serve(
-        own.expect("the node runs every other command"),
-    )))
+    let serve_matches = matches
+        .subcommand_matches("serve")
+        .expect("the node runs every other command");
+    Ok(finish(serve(serve_matches)))
 }
 
+/// Runs the broker until it is stopped. The error is a message for the user.
 fn serve(matches: &ArgMatches) -> Result<(), String> {
     let line = CommandLine::of(matches, service_keys());
     let node = Node::configure(&line, matches.get_flag("secure"))?;
-    if !matches!(
-        node.settings.value("services"),
-        None | Some(("" | "none", _))
-    ) {
+
+    // This edition knows the keys of the services, but cannot run any service.
+    if let Some((services, _)) = node.settings.value("services")
+        && !matches!(services, "" | "none")
+    {
         return Err("this binary has no services: build it with `--features tools`".to_owned());
     }
+
     let running = node.start()?;
     running.print_banner();
     running.join(|| ())

@@ -1,5 +1,9 @@
 //! `serve --playground`: a broker with generated demo data in a temporary directory.
+//!
+//! A [`Playground`] owns the directory. Once the broker runs, [`Playground::start_demo`] fills it
+//! from background threads that act as ordinary clients.
 
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -9,7 +13,9 @@ use tailwater_terminal::{notice, print_banner};
 
 /// A temporary data directory, deleted on drop.
 #[derive(Debug)]
-pub(crate) struct Playground(PathBuf);
+pub(crate) struct Playground {
+    dir: PathBuf,
+}
 
 /// Suggested commands, printed after startup.
 const NEXT_STEPS: &str = "
@@ -19,6 +25,8 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
   tailwater consume orders --tail 5 --jq .value.item
   tailwater top
 ";
+
+/// Further suggestions, printed if the analytics service runs.
 const ANALYTICS_STEPS: &str = "  tailwater query 'SELECT item, count(*) FROM orders GROUP BY item'
   tailwater search orders 'customer:alice AND status:failed'
   tailwater query 'SELECT * FROM sales'
@@ -29,15 +37,25 @@ const PREFIX: &str = "tailwater-playground-";
 
 /// Deletes the directories left behind by playgrounds that were killed.
 fn remove_stale_directories(parent: &Path) {
-    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let process = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
-        let process = process.and_then(|number| number.parse::<u32>().ok());
-        if process.is_some_and(|number| !Path::new(&format!("/proc/{number}")).exists()) {
+    let Ok(entries) = std::fs::read_dir(parent) else {
+        return;
+    };
+
+    for entry in entries.flatten() {
+        let Some(pid) = owner_pid(&entry.file_name()) else {
+            continue;
+        };
+        let is_running = Path::new(&format!("/proc/{pid}")).exists();
+        if !is_running {
             // Deleting another user's directory fails, which is fine.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
+}
+
+/// Returns the process ID in the name of a playground's directory, or `None` for any other name.
+fn owner_pid(dir_name: &OsStr) -> Option<u32> {
+    dir_name.to_str()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
 impl Playground {
@@ -51,24 +69,27 @@ impl Playground {
             std::env::temp_dir()
         };
         remove_stale_directories(&parent);
-        Self(parent.join(format!("{PREFIX}{}", std::process::id())))
+
+        let dir = parent.join(format!("{PREFIX}{}", std::process::id()));
+        Self { dir }
     }
 
     /// Returns the directory's path.
     pub(crate) fn dir(&self) -> &Path {
-        &self.0
+        &self.dir
     }
 
     /// Sets the data directory, and enables the admin API unless `--admin` was given.
     pub(crate) fn add_flags(&self, line: &mut CommandLine) {
-        line.flags.push(("data-dir", self.0.display().to_string()));
+        line.flags
+            .push(("data-dir", self.dir.display().to_string()));
         if !line.flags.iter().any(|(name, _)| *name == "admin") {
             line.flags.push(("admin", ADMIN_DEFAULT.to_owned()));
         }
     }
 
     /// Starts producing demo data and prints the suggested commands.
-    pub(crate) fn begin(
+    pub(crate) fn start_demo(
         addr: SocketAddr,
         service_urls: &[(String, String)],
     ) -> std::io::Result<()> {
@@ -80,6 +101,7 @@ impl Playground {
         std::thread::Builder::new()
             .name("orders".to_owned())
             .spawn(orders)?;
+
         print_banner(NEXT_STEPS);
         if Self::start_index(service_urls)? {
             print_banner(ANALYTICS_STEPS);
@@ -90,13 +112,11 @@ impl Playground {
     /// Starts creating a search index and a view of the demo data. Returns false if there is no
     /// analytics service.
     pub(crate) fn start_index(service_urls: &[(String, String)]) -> std::io::Result<bool> {
-        let Some((_, url)) = service_urls
-            .iter()
-            .find(|(name, _)| name == "analytics")
-            .cloned()
-        else {
+        let analytics = service_urls.iter().find(|(name, _)| name == "analytics");
+        let Some((_, url)) = analytics.cloned() else {
             return Ok(false);
         };
+
         let create = move || {
             if let Err(error) = tailwater_cli::create_demo_jobs(&url) {
                 tracing::warn!(%error, "cannot create the demo index and view");
@@ -111,8 +131,8 @@ impl Playground {
 
 impl Drop for Playground {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            notice!("cannot delete {}: {error}", self.0.display());
+        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+            notice!("cannot delete {}: {error}", self.dir.display());
         }
     }
 }

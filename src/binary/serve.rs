@@ -1,4 +1,7 @@
-//! `serve`: a broker with its services.
+//! `tailwater serve`: a broker with its services.
+//!
+//! [`serve`] plans the services from the broker's configuration, starts the broker, and then starts
+//! the services with the addresses that the broker has bound.
 
 use tailwater_node::{Node, RunningNode, key_variables};
 use tailwater_service_host::{BrokerListener, ParentBroker, ServicesPlan, Supervisor};
@@ -15,11 +18,15 @@ pub(super) fn serve(
     is_playground: bool,
     secure: bool,
 ) -> Result<(), String> {
+    // The playground deletes the data directory when it is dropped, at the end of this function.
     let playground = is_playground.then(Playground::new);
     if let Some(playground) = &playground {
         playground.add_flags(&mut line);
     }
     playground_cluster::exit_with_parent();
+
+    // Plan the services before starting the broker, which needs their URLs and admin token. The
+    // services do not inherit the environment variables that hold the broker's keys.
     let mut node = Node::configure(&line, secure)?;
     let services =
         ServicesPlan::for_broker(catalog(), &node.settings, &as_parent(&node), is_playground)?;
@@ -28,21 +35,29 @@ pub(super) fn serve(
     node.admin_auth.services_token = services.as_ref().and_then(ServicesPlan::admin_token);
     node.service_urls.clone_from(&service_urls);
     node.stops_on_hangup = is_playground;
+
+    // Start the broker first, because the services are its clients.
     let running = node.start()?;
-    let supervisor = services
-        .map(|plan| start_services(plan, &running))
-        .transpose()?;
+    let supervisor = match services {
+        Some(plan) => Some(start_services(plan, &running)?),
+        None => None,
+    };
     running.print_banner();
     if is_playground {
-        Playground::begin(running.server().addr(), &service_urls).map_err(to_message)?;
+        Playground::start_demo(running.server().addr(), &service_urls).map_err(to_message)?;
     }
+
+    // Dropping the supervisor stops the services.
     running.join(|| drop(supervisor))
 }
 
+/// Returns the parts of the node's configuration that its services need in order to connect.
 fn as_parent(node: &Node) -> ParentBroker<'_> {
     let listeners = node.config.listeners.iter().map(|listener| {
-        let direct = || listener.shard_direct.as_ref()?.advertise.as_ref();
-        let advertised = listener.advertise.as_ref().or_else(direct);
+        // Without an advertised address of its own, a listener uses that of its per-shard ports.
+        let shard_direct = listener.shard_direct.as_ref();
+        let shard_advertised = shard_direct.and_then(|direct| direct.advertise.as_ref());
+        let advertised = listener.advertise.as_ref().or(shard_advertised);
         BrokerListener {
             name: &listener.name,
             listen: listener.listen,
@@ -51,6 +66,7 @@ fn as_parent(node: &Node) -> ParentBroker<'_> {
             sasl: listener.sasl.as_ref().map(|sasl| &*sasl.mechanisms),
         }
     });
+
     ParentBroker {
         listeners: listeners.collect(),
         data_dir: &node.config.data_dir,
@@ -61,19 +77,24 @@ fn as_parent(node: &Node) -> ParentBroker<'_> {
     }
 }
 
+/// Starts the planned services as clients of the running broker.
 fn start_services(plan: ServicesPlan, running: &RunningNode) -> Result<Supervisor, String> {
     let info = running.server().info();
-    let listeners = info
-        .listeners
-        .iter()
-        .filter(|one| one.name == plan.listener_name());
-    // The advertised address is the one for which the certificate is valid, and clients continue
-    // there anyway.
-    let bootstrap = listeners.filter_map(|one| {
-        let shard = || one.shards.first().map(|shard| shard.advertised.clone());
-        one.advertised.clone().or_else(shard)
-    });
-    let bootstrap = bootstrap.collect();
+
+    // Bootstrap the services from the advertised address of their listener, or else of its first
+    // shard. The certificate is valid for that address, and metadata sends clients there anyway.
+    let mut bootstrap = Vec::new();
+    for listener in &info.listeners {
+        if listener.name != plan.listener_name() {
+            continue;
+        }
+        if let Some(address) = &listener.advertised {
+            bootstrap.push(address.clone());
+        } else if let Some(shard) = listener.shards.first() {
+            bootstrap.push(shard.advertised.clone());
+        }
+    }
+
     let shard_cpus = if info.is_pinned {
         info.cpus.clone()
     } else {

@@ -24,7 +24,10 @@ fn key_table_generates_valid_clap_command() {
 #[test]
 fn help_lists_every_command_in_one_group() {
     let help = command().render_help().to_string();
-    for command in command().get_subcommands().filter(|it| !it.is_hide_set()) {
+    for command in command()
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let name = command.get_name();
         let count = help.matches(&format!("\n  {name} ")).count();
         assert_eq!(count, 1, "list `{name}` in one group in help.rs");

@@ -1,5 +1,8 @@
 //! The editions with the `tools` feature, which adds the client commands, the playground and the
 //! services.
+//!
+//! [`augment`] defines the additional commands, [`parse`] also accepts the spellings of Kafka's
+//! tools and of `rpk`, and [`run`] passes each command to its implementation.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,12 +17,15 @@ use super::serve::serve;
 use super::{command, finish, playground_cluster, reference, service_keys};
 use crate::catalog;
 
-/// The services' memory limit counts resident memory, so freed buffers must not stay in glibc's
-/// heap. Smaller ones, such as those of most record batches, are too frequent to map each.
+/// The size from which glibc maps an allocation of the services process separately, so that freeing
+/// it returns the memory to the kernel. The services' memory limit counts resident memory, so freed
+/// buffers must not stay in the heap. Smaller buffers, such as most record batches, are allocated
+/// too often for a mapping each.
 const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
-/// How often the pages of those smaller buffers are returned.
+/// How often the services process returns the free pages of its heap to the kernel.
 const SERVICES_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The function with which client commands load a transform. Only `analytics` provides one.
 #[cfg(feature = "analytics")]
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
 #[cfg(not(feature = "analytics"))]
@@ -27,12 +33,13 @@ const LOAD_TRANSFORM: Option<cli::TransformLoader> = None;
 
 /// Adds this edition's commands and flags to those of the node.
 pub(super) fn augment(root: Command) -> Command {
-    let root = with_shell_commands(root).subcommand(services::definition(catalog()));
-    root.subcommand(reference::definition())
+    with_shell_commands(root)
+        .subcommand(services::definition(catalog()))
+        .subcommand(reference::definition())
         .mut_subcommand("serve", with_playground_flags)
 }
 
-/// Adds the commands that `shell` completes.
+/// Adds the commands for which `tailwater shell` offers completion.
 fn with_shell_commands(root: Command) -> Command {
     let restore = Restore::augment_args(Command::new("restore"))
         .about("Restore a broker, a cluster or one topic from a bucket");
@@ -40,17 +47,22 @@ fn with_shell_commands(root: Command) -> Command {
         "Set up a first broker: answer a few questions, check the host and write a configuration \
          file",
     );
+
+    // `cluster` is a client command, but `cluster recover` works on a stopped node and is
+    // implemented by `tailwater_node`, so it is attached here.
     let recover = Confirmation::augment_args(Recover::augment_args(Command::new("recover")))
         .about("Form a new quorum from one stopped node, after most voters have lost their disks");
     let add_recover = |command: Command| match command.get_name() {
         "cluster" => command.subcommand(recover.clone()),
         _ => command,
     };
+
     cli::augment(root)
         .mut_subcommands(add_recover)
         .subcommands([restore, quickstart])
 }
 
+/// Adds `--playground` and `--nodes` to the `serve` command.
 fn with_playground_flags(command: Command) -> Command {
     let command = command.arg(
         Arg::new("playground")
@@ -59,6 +71,7 @@ fn with_playground_flags(command: Command) -> Command {
             .conflicts_with_all(["data-dir", "in-memory", "secure"])
             .help("Run with generated demo data in a temporary directory that is deleted on exit"),
     );
+
     command.arg(
         Arg::new("nodes")
             .long("nodes")
@@ -86,12 +99,17 @@ fn with_playground_flags(command: Command) -> Command {
 /// error.
 pub(super) fn parse() -> ArgMatches {
     cli::complete(command);
+
+    // Rewrite the spellings of other tools, such as `topics --create --topic t`, to `topics create
+    // t`.
     let command = command();
     let arguments = canonical_arguments(&command, std::env::args_os().collect());
+
     let is_check = arguments.get(1).is_some_and(|name| name == "check");
     match command.try_get_matches_from(arguments) {
         Ok(matches) => matches,
-        // Monitoring systems would read clap's exit status 2 as CRITICAL.
+        // Report a usage error of `check` as UNKNOWN. Monitoring systems would read clap's exit
+        // status 2 as CRITICAL.
         Err(error) if error.use_stderr() && is_check => {
             let _ = error.print();
             std::process::exit(cli::UNKNOWN.into())
@@ -102,29 +120,55 @@ pub(super) fn parse() -> ArgMatches {
 
 /// Runs `serve`, or a command that [`augment`] added.
 pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
-    let (name, own) = matches.subcommand().expect("clap requires a subcommand");
-    if let ("cluster", Some(("recover", own))) = (name, own.subcommand()) {
-        let recover = Recover::from_arg_matches(own)?;
-        let confirmation = Confirmation::from_arg_matches(own)?;
-        return Ok(cli::finish(recover.run(|steps| confirmation.confirm(steps))).into());
+    let (name, sub_matches) = matches.subcommand().expect("clap requires a subcommand");
+
+    // The other subcommands of `cluster` are client commands, which the last arm below runs.
+    if name == "cluster"
+        && let Some(recover_matches) = sub_matches.subcommand_matches("recover")
+    {
+        let recover = Recover::from_arg_matches(recover_matches)?;
+        let confirmation = Confirmation::from_arg_matches(recover_matches)?;
+        let result = recover.run(|steps| confirmation.confirm(steps));
+        return Ok(cli::finish(result).into());
     }
-    let line = || CommandLine::of(own, service_keys());
-    Ok(match name {
-        "serve" => finish(match own.get_one::<u16>("nodes") {
-            Some(&nodes @ 2..) => playground_cluster::run(line(), nodes),
-            _ => serve(line(), own.get_flag("playground"), own.get_flag("secure")),
-        }),
+
+    let exit_code = match name {
+        "serve" => finish(run_serve(sub_matches)),
         "services" => {
-            if !own.contains_id("worker") {
+            if !sub_matches.contains_id("worker") {
                 keep_returning_freed_memory();
             }
-            finish(services::run(catalog(), own, tailwater_node::settings))
+            finish(services::run(
+                catalog(),
+                sub_matches,
+                tailwater_node::settings,
+            ))
         }
-        "reference" => finish(reference::write(own)),
-        "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
-        "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
+        "reference" => finish(reference::write(sub_matches)),
+        "restore" => {
+            let restore = Restore::from_arg_matches(sub_matches)?;
+            cli::finish(restore.run()).into()
+        }
+        "quickstart" => {
+            let quickstart = Quickstart::from_arg_matches(sub_matches)?;
+            cli::finish(quickstart.run(service_keys())).into()
+        }
         _ => cli::run(matches, with_shell_commands, LOAD_TRANSFORM)?.into(),
-    })
+    };
+    Ok(exit_code)
+}
+
+/// Runs a playground cluster if `--nodes` asks for several nodes, and a single broker otherwise.
+fn run_serve(matches: &ArgMatches) -> Result<(), String> {
+    let line = CommandLine::of(matches, service_keys());
+    match matches.get_one::<u16>("nodes") {
+        Some(&node_count) if node_count > 1 => playground_cluster::run(line, node_count),
+        _ => serve(
+            line,
+            matches.get_flag("playground"),
+            matches.get_flag("secure"),
+        ),
+    }
 }
 
 /// Keeps the resident memory of the services process close to what it has allocated.

@@ -1,4 +1,8 @@
 //! The handle to an embedded broker.
+//!
+//! A monitor thread owns the running server and waits for its shards to exit. The [`Broker`] keeps
+//! only the handles with which it observes the server and requests a shutdown, and it joins the
+//! monitor thread to wait for that shutdown.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,13 +20,17 @@ use super::{Builder, Error};
 #[derive(Debug)]
 #[must_use = "dropping a broker shuts it down"]
 pub struct Broker {
+    /// The address to which the first listener is bound, which may be a wildcard address.
     address: SocketAddr,
     admin_address: Option<SocketAddr>,
     engine: Engine,
     shutdown: Shutdown,
+    /// The fatal error that stopped the shards, if there has been one.
     failure: Failure,
+    /// The readiness of a cluster node. A standalone broker has none.
     node_status: Option<Arc<NodeStatus>>,
-    /// The thread that waits for the shards and then releases everything else. `None` once joined.
+    /// The thread that waits for the shards and then releases the broker's other resources. It is
+    /// `None` once it has been joined.
     monitor: Option<JoinHandle<Result<(), Error>>>,
 }
 
@@ -46,23 +54,31 @@ impl Broker {
             node_status: running.node_status(),
             monitor: None,
         };
-        let wait = move || {
-            let ended = server.running.join();
-            drop((server.admin, server.memory_dir));
-            ended.map_err(|error| Error::Failed(error.to_string()))
+
+        // Keep the admin API and the in-memory data directory until the shards have exited.
+        let wait_and_release = move || {
+            let result = server.running.join();
+            drop(server.admin);
+            drop(server.memory_dir);
+            result.map_err(|error| Error::Failed(error.to_string()))
         };
-        let thread = std::thread::Builder::new().name("tailwater".to_owned());
-        let failed = |error| Error::Start(format!("cannot start a thread: {error}"));
-        broker.monitor = Some(thread.spawn(wait).map_err(failed)?);
+        let monitor = std::thread::Builder::new()
+            .name("tailwater".to_owned())
+            .spawn(wait_and_release)
+            .map_err(|error| Error::Start(format!("cannot start a thread: {error}")))?;
+        broker.monitor = Some(monitor);
         Ok(broker)
     }
 
     /// Returns the address of the first listener, with its actual port, for use as
     /// `bootstrap.servers`. For a listener on all interfaces, this is the loopback address.
     pub fn address(&self) -> SocketAddr {
+        if !self.address.ip().is_unspecified() {
+            return self.address;
+        }
+
         let port = self.address.port();
         match self.address {
-            address if !address.ip().is_unspecified() => address,
             SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, port).into(),
             SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, port).into(),
         }
@@ -104,6 +120,8 @@ impl Broker {
         if let Some(failure) = self.failure.get() {
             return Err(Error::Failed(failure.to_string()));
         }
+
+        // Only a cluster node can be running without being ready.
         let Some(node) = &self.node_status else {
             return Ok(());
         };
@@ -125,13 +143,16 @@ impl Broker {
         self.stop()
     }
 
+    /// Requests a shutdown and waits for the monitor thread. A second call returns `Ok` at once.
     fn stop(&mut self) -> Result<(), Error> {
         self.shutdown.trigger();
         let Some(monitor) = self.monitor.take() else {
             return Ok(());
         };
-        let panicked = |_| Err(Error::Failed("its monitor thread panicked".to_owned()));
-        monitor.join().unwrap_or_else(panicked)
+        match monitor.join() {
+            Ok(result) => result,
+            Err(_) => Err(Error::Failed("its monitor thread panicked".to_owned())),
+        }
     }
 }
 

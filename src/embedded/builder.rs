@@ -18,8 +18,9 @@ use super::{Broker, Error};
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct Builder {
+    /// The keys and values, in the order in which they were set.
     pairs: Vec<(String, String)>,
-    /// The first value that could not be converted to text.
+    /// The error for the first value that could not be converted to text, which `start` returns.
     error: Option<Error>,
 }
 
@@ -31,6 +32,8 @@ impl Builder {
         if let Some(text) = dir.to_str() {
             return self.set("data-dir", text);
         }
+
+        // Settings are text. Keep the error for `start`, so that calls can still be chained.
         let message = format!("`data-dir` is {dir:?}: expected a path in UTF-8");
         self.error.get_or_insert(Error::Settings(message));
         self
@@ -85,6 +88,7 @@ impl Builder {
         if let Some(error) = self.error {
             return Err(error);
         }
+
         let server = embedded::start(&self.pairs).map_err(|error| match error {
             EmbeddedError::Settings(message) => Error::Settings(message),
             EmbeddedError::Start(message) => Error::Start(message),

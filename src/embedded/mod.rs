@@ -1,4 +1,8 @@
-//! The public types of the library.
+//! The public types of the library, which runs a broker inside another program.
+//!
+//! A [`Builder`] collects the settings and starts the broker's threads. It returns a [`Broker`],
+//! the handle through which the program connects to the broker, checks its health and shuts it
+//! down.
 
 mod broker;
 mod builder;
