@@ -1,6 +1,10 @@
 //! Periodic per-shard maintenance: retention and free disk space monitoring.
 //!
 //! Each shard runs [`retain`] and [`watch_disk`] as background tasks until it shuts down.
+//!
+//! [`retain`] only advances log start offsets; another task deletes the files. [`watch_disk`] keeps
+//! a *reserve* of disk space free. At each sample it gives the shard a *budget*, the bytes that
+//! appends may use until the next sample.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -71,7 +75,9 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
         // The sample may or may not include the appends that are in flight while it is taken.
         let pending_before = shared.wal.pending_bytes();
         if let Some(free) = free_bytes(&shared.config).await {
-            // Renew the budget, less the accepted bytes that still need space in their segments.
+            // Renew the budget. Accepted appends that are only in memory (`pending`) or in the
+            // write-ahead log (`unflushed`) still need space in their segment files, so subtract
+            // them.
             let reserve = shared.config.disk_reserve_bytes;
             let pending = pending_before.max(shared.wal.pending_bytes()) as u64;
             let unflushed: u64 = shared.logs.borrow().values().map(Log::unflushed).sum();
@@ -82,6 +88,8 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             // Count the disk as full if the WAL needs another file and has no space for it.
             // Otherwise appends would block waiting for the file instead of being rejected.
             let lacks_wal_space = free < reserve + shared.wal.file_bytes();
+
+            // Once the disk is full, it stays so until there is a useful budget again.
             let is_still_full = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
             let is_full =
                 free < reserve || (lacks_wal_space && shared.wal.is_starved()) || is_still_full;
@@ -90,7 +98,8 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             }
             was_full = is_full;
 
-            // Free what can be freed, and stop what would use more space.
+            // If space is short, delete the files that are kept from discarded replicas, delete
+            // without pauses, and create no more WAL files.
             shared.drops.expire_quarantine(is_full || lacks_wal_space);
             deletion::set_needs_space(
                 is_full || free < reserve.saturating_add(PACED_DELETION_FREE_BYTES_MIN),

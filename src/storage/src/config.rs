@@ -2,6 +2,9 @@
 //!
 //! Each limit has its unit in its name. The behaviour at a limit is documented beside the code that
 //! enforces it.
+//!
+//! Appends go to a shard's write-ahead log (WAL) first, many at a time in one *WAL batch*. They are
+//! *unflushed* until a *segment flush* copies them to their segment files.
 
 use std::path::{Path, PathBuf};
 

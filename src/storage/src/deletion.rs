@@ -96,6 +96,8 @@ pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
     let Some(file) = file else { return Ok(()) };
 
     let deletions = shard_local::<Deletions>();
+
+    // Too many files are being freed already. Free this one now, without pauses (`true`).
     if deletions.unlinked_files.get() == UNLINKED_FILES_MAX {
         free_blocks(file, true).await;
         return Ok(());

@@ -1,8 +1,14 @@
 //! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster
 //! ID, node ID, generation, mode, WAL directory ID and wrapped encryption key.
 //!
+//! The *generation* counts the broker's runs, so every startup rewrites the file. The *mode* says
+//! whether the directory belongs to a standalone broker or a cluster node. The write-ahead log
+//! (WAL) can be in a separate directory, whose ID file is also handled here.
+//!
 //! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then
 //! the directory is fsynced.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::path::{Path, PathBuf};
 
@@ -83,7 +89,7 @@ pub(crate) struct DataDirMeta {
     /// Whether a restore created the directory. Startup then checks that the restore has finished.
     pub(crate) is_restored: bool,
     /// Location of the staging buffers (crash-surviving copies of unwritten WAL batches) of this
-    /// broker run, if any. The next startup replays the rings from this location, even if it is
+    /// broker run, if any. The next startup replays them from this location, even if it is
     /// configured with a different one.
     pub(crate) staging: Option<StagingLocation>,
     /// The directory key, wrapped by the master key. `None` if the directory is not encrypted.
@@ -318,6 +324,7 @@ pub(crate) async fn store_wal_dir_id(
     let header = FileHeader {
         kind: FileKind::WalDir,
         cluster_id,
+        // The ID is written once and belongs to no particular run.
         generation: Generation(0),
         body: body.into_vec(),
     };

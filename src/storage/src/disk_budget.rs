@@ -1,5 +1,8 @@
 //! Tracks how much disk space appends may use before they reach the disk reserve.
 //!
+//! The *disk reserve* is the free space that the broker leaves unused (`--disk-reserve`). Appends
+//! that would use it are rejected.
+//!
 //! Free space is only sampled periodically, and a fast device can write a lot between samples. Each
 //! sample therefore gives the shard a budget that appends consume, and a new sample is requested as
 //! soon as half of the budget is used. This module does no I/O.

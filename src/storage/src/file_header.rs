@@ -1,6 +1,9 @@
 //! The header block of every storage file except segments. It identifies the file's kind, cluster
 //! and generation.
 //!
+//! A *generation* is one run of the broker. The *root file* holds the data directory's identity,
+//! like Kafka's `meta.properties`.
+//!
 //! The block is 4 KiB: magic, format version, compatible and incompatible feature bits, cluster ID,
 //! generation, a kind-specific body, and a checksum in the last four bytes. Unknown compatible bits
 //! are ignored. An unknown incompatible bit is rejected with an error that gives the bit number. No
@@ -122,6 +125,8 @@ impl FileHeader {
         let mut w = Writer::with_capacity(256);
         w.raw(self.kind.magic());
         w.u16(version);
+
+        // Reserved.
         w.u16(0);
         w.u32(0); // compatible features
         w.u32(0); // incompatible features

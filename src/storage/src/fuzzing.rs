@@ -1,5 +1,10 @@
 //! Fuzzing support: fixes the checksums of mutated files so that the fuzzer reaches the code behind
 //! the checksum checks. Not compiled into the broker.
+//!
+//! The fuzzer mutates the files of a data directory, calls [`forge`] on each, and runs recovery on
+//! them. The files are those of the write-ahead log (WAL), end markers, checkpoints, indexes and
+//! the root file. Fields are patched at fixed byte positions, which must match the formats'
+//! encoders. An *LSN* is a byte position in a shard's WAL.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -111,6 +116,8 @@ fn forge_header(
     // Skip the version and feature bits, which stay under the fuzzer's control.
     let (_, rest) = rest.split_at(12);
     let (id, rest) = rest.split_at(16);
+
+    // The cluster ID is at byte 20, and the generation (broker run) at byte 36.
     if cluster_id.is_some() {
         put(block, 20, id);
     }
@@ -128,7 +135,8 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
     let wal_header = bytes.get(BODY_POSITION..).and_then(WalFileHeader::decode);
     let Some(wal_header) = wal_header else { return };
 
-    // Rewrite the body's length, the shard and the sequence number.
+    // Rewrite the body's length (26 bytes: the shard and three `u64` fields), the shard and the
+    // sequence number.
     let mut fields = Writer::default();
     fields.u32(26);
     fields.u16(name.shard);
@@ -218,6 +226,8 @@ fn forge_checkpoint(
     let mut fields = Reader::new(bytes.get(BODY_POSITION..)?);
     let _shard = fields.u16().ok()?;
     let counter = fields.u62().ok()?;
+
+    // Rewrite the body's length (10 bytes: the shard and the counter) and the shard.
     put(bytes, BODY_POSITION - 4, &10_u32.to_le_bytes());
     put(bytes, BODY_POSITION, &shard.to_le_bytes());
     let id = Some(forgery.cluster_id);

@@ -22,6 +22,10 @@
 //!   file can be freed.
 //! - **Generation**: one run of the broker. A **seal** fixes the end LSN of a previous generation's
 //!   WAL.
+//! - **Checkpoint**: the stored state of a shard's logs. Recovery starts from it, and replays only
+//!   the later part of the WAL.
+//! - **Timeline**: a log's count of truncations, which tells old records from new ones at the same
+//!   offset.
 //!
 //! # Invariants
 //!

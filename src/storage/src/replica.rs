@@ -1,6 +1,9 @@
 //! The data directory of a cluster node: its mode, its loss mark, and the conversion from a
 //! standalone broker.
 //!
+//! The *root file* holds the data directory's identity, like Kafka's `meta.properties`. Its *mode*
+//! says whether the directory belongs to a standalone broker or a cluster node.
+//!
 //! The *loss mark* is a flag that says that the directory may lack records that the node
 //! acknowledged. The mode and the mark are stored in the root file, which shard 0 replaces as a
 //! whole for every change. See docs/decisions/replica-storage.md.
@@ -62,8 +65,9 @@ impl Storage {
                 return Ok(());
             }
 
-            // Checkpoint a tombstone for each discarded log. A cluster node has no standalone
-            // metadata, so only a tombstone tells its recovery that a log was deleted.
+            // Checkpoint a *tombstone*, the record of a dropped log, for each log that recovery
+            // discarded. The write-ahead log may still have their records. A cluster node has no
+            // standalone metadata, so only a tombstone tells its recovery that a log was deleted.
             let timeline = shared.drops.new_log_timeline();
             let discarded = self.root().discarded.iter().map(|tp| (*tp, timeline));
             shared.checkpoints.dropped.borrow_mut().extend(discarded);
@@ -74,6 +78,9 @@ impl Storage {
                 has_loss_mark: shared.previous.handoff.found_loss,
             })
             .await?;
+
+            // The standalone metadata is no longer snapshotted, so the write-ahead log files that
+            // hold it can be freed.
             shared.checkpoints.metadata.borrow_mut().snapshot = None;
             shared.previous.handoff.set_cluster_node();
             shared.wal.signals.needs_segment_flush.notify_one();
@@ -159,9 +166,9 @@ impl Storage {
     async fn replace_root(&self, new: DataDirMeta) -> Result<(), StorageError> {
         let root = self.root();
 
-        // Clear the mark in memory before the write, because the mark on disk is uncertain from
-        // then on. Only a set mark is known to be durable, so only then can an unchanged file be
-        // skipped.
+        // If the write fails, the mark on disk may have either value. The copy in memory may
+        // therefore show the mark only while it is certain to be on disk, so clear it before the
+        // write. For the same reason, an unchanged file can be skipped only while the mark is set.
         if self.has_loss_mark() {
             if new == *root.contents.borrow() {
                 return Ok(());

@@ -1,5 +1,10 @@
 //! Drops the logs of a cluster node, to which a partition can be assigned again.
 //!
+//! A *checkpoint* stores the state of a shard's logs for recovery, which also replays the
+//! write-ahead log (WAL). The WAL may still hold a dropped log's records when a new log of the
+//! partition reuses their offsets. Each record's *timeline*, a counter that increases with every
+//! truncation or drop, tells the two apart.
+//!
 //! [`drop_replica`] closes the log and queues a *tombstone*, the checkpoint entry that records the
 //! drop. A background task then writes a checkpoint, moves the log's directory to a new name, and
 //! deletes it. A *quarantined* directory is kept for a day before it is deleted.
@@ -12,6 +17,8 @@
 //!   entry may remain. The tombstone stores that timeline, and recovery ignores the entries below
 //!   it.
 //! - A partition is opened again only after its old directory has been moved away.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,13 +178,15 @@ async fn run(shared: Rc<StorageShard>) {
 
 /// Makes the tombstones of `round` durable, and then disposes of the logs' files.
 async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result<(), StorageError> {
-    // This also waits for the bypass, which then writes to no dropped log again.
+    // The checkpoint also waits for the large appends that are being written directly to segment
+    // files. No such write touches a dropped log afterwards.
     checkpoint_with_retry(shared).await?;
 
     // Wait for the segment flushes and the compaction writes that are in progress.
     drop(shared.lock_all_flushes().await);
     drop(shared.cleaner.writing.acquire(1).await);
 
+    // Close the cached file handles of all segments (`None`), and move the directories away.
     for tp in round {
         shared.cache.forget(*tp, None);
     }

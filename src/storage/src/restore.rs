@@ -1,11 +1,14 @@
-//! The data directory's part in disaster recovery.
+//! The data directory's part in disaster recovery, in which `tailwater restore` rebuilds a broker
+//! from its backups in remote storage.
 //!
-//! Three facts are stored here: the marker of an unfinished restore, the plan of a restored
-//! cluster, and the number of the last metadata backup. Each is stored in the name of an empty
-//! directory, which works even on a full disk.
+//! Three facts are stored here. Each is stored in the name of an empty directory, which works even
+//! on a full disk.
 //!
-//! [`begin_restore`] creates the marker and [`Storage::finish_restore`] removes it. In between, no
-//! broker starts on the directory.
+//! - The *marker* says that a restore has not finished. [`begin_restore`] creates it and
+//!   [`Storage::finish_restore`] removes it. In between, no broker starts on the directory.
+//! - The [`ClusterPlan`] has the replication factors that the topics of a restored cluster had.
+//! - The *backup number* is that of the newest metadata backup that this directory may have
+//!   written.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

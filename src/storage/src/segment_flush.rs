@@ -1,5 +1,10 @@
 //! The segment flush task, which frees WAL space.
 //!
+//! Appends are written to the shard's write-ahead log (WAL) first, and are *unflushed* until this
+//! task copies them to their segment files. An *extent* is a run of one log's record batches in the
+//! WAL. A *generation* is one run of the broker. A *checkpoint* stores the logs' state, and the
+//! position (*LSN*) at which recovery starts to replay the WAL.
+//!
 //! A shard's WAL is a ring of files. The oldest file can be reused once it holds no *live* data,
 //! meaning records that are neither in a segment file nor in a newer WAL file. [`run_flush_task`]
 //! flushes a log to its segment whenever enough of its data has accumulated. When the WAL fills up,
@@ -102,6 +107,8 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
         // Subscribe before working, so that a notification during the work is not lost.
         let notified = shared.wal.signals.needs_segment_flush.notified();
 
+        // Delete the segments that retention has released, and then deal with the WAL files that
+        // previous generations have left.
         trim(shared).await?;
         if shared.previous.is_needed.get() {
             Box::pin(retire_previous_generations(shared)).await?;
@@ -113,7 +120,8 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
             write_large(shared).await?;
         }
 
-        // Free one WAL file if the WAL is filling up, and then check for other work again.
+        // Free one WAL file if the WAL is filling up or appends already wait for space (it is
+        // *starved*). Then check for other work again.
         let mut freed = false;
         if (shared.wal.used_percent() >= FREE_FROM_PERCENT || shared.wal.is_starved())
             && let Some(oldest) = shared.wal.oldest_file()
@@ -127,6 +135,8 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
             continue;
         }
 
+        // Nothing is due. While files of previous generations remain, ask to be woken by every WAL
+        // fsync, because retiring them may be waiting for one.
         let has_previous_generations =
             shared.previous.is_needed.get() || shared.previous.is_removable.get();
         shared
@@ -254,12 +264,15 @@ async fn free_oldest_file(
             .collect()
     };
     let is_oldest = |file: &WalFile| std::ptr::eq(file, Rc::as_ptr(oldest));
+
+    // `false`: do not stop at the relocation limit, because the whole file must be cleared.
     Box::pin(clear(shared, &logs, false, is_oldest)).await?;
     if any_log_depends_on(&logs, is_oldest) {
         return Ok(false);
     }
 
-    // Recovery must start after the file before the file may be overwritten.
+    // Recovery must start after the file before the file may be overwritten. `false`: this
+    // checkpoint does not retire previous generations.
     let replay_lsn = shared.wal.replay_lsn_without_oldest();
     Box::pin(checkpoint(shared, Some(replay_lsn), false)).await?;
     shared.wal.free_oldest();
@@ -278,10 +291,13 @@ fn depends_on(log: &Log, is_old: impl Fn(&WalFile) -> bool) -> bool {
 
 /// Moves out the record batches that exist only in the WAL files matching `is_old`.
 ///
-/// Large ranges are flushed to their segments. Small ranges are relocated (copied to the head of
-/// the WAL), up to the WAL space reserved for relocation. Beyond that limit, each remaining log has
-/// its active segment closed and flushed. With `stop_at_limit`, the remaining logs are instead left
-/// for a later call, provided that something was relocated. Every call therefore makes progress.
+/// Large ranges are flushed to their segments. Small ranges are relocated, until the WAL space
+/// reserved for relocation is used up. What happens then depends on `stop_at_limit`:
+///
+/// - If it is `false`, each remaining log has its active segment closed. A closed segment can be
+///   flushed to its last byte, so nothing needs to be relocated.
+/// - If it is `true`, the remaining logs are left for a later call, provided that this call has
+///   relocated something. Every call therefore makes progress.
 async fn clear(
     shared: &Rc<StorageShard>,
     logs: &[Log],
@@ -425,7 +441,8 @@ impl RelocationRound {
     }
 }
 
-/// Merges contiguous extents into a single copy to be written at the head of the WAL.
+/// Merges contiguous extents into a single copy to be written at the head of the WAL. Returns
+/// `None` if one of them has been flushed or deleted meanwhile.
 async fn build_relocation(
     log: &Log,
     extents: &[WalExtent],

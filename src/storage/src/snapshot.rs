@@ -1,6 +1,9 @@
 //! Snapshots of the state derived from a log, so that loading only replays the records after the
 //! snapshot.
 //!
+//! For example, a group coordinator stores its groups here, and need not read its whole log after a
+//! restart. The owner writes with [`Log::begin_snapshot`], and reads with [`Log::open_snapshot`].
+//!
 //! This module manages and validates one file in the partition's directory. Its contents are an
 //! ordered sequence of opaque pieces defined by the log's owner. A snapshot is only an
 //! optimization: the log remains the source of truth, whatever happens to the file.
@@ -16,6 +19,8 @@
 //!   leader epochs, and none of those records has been compacted since.
 //!
 //! See docs/decisions/group-snapshots.md.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::{Path, PathBuf};
@@ -226,9 +231,9 @@ impl Log {
         })
     }
 
-    /// Reads a snapshot's header and checks it against the log. Returns `None` if the log has
-    /// outdated the snapshot in normal operation, as it does on a follower. The error says why the
-    /// snapshot is invalid.
+    /// Reads a snapshot's header and checks it against the log. Returns `None` if retention or
+    /// compaction has passed the snapshot's start, which is normal on a follower. The error says
+    /// why the snapshot is invalid.
     async fn read_header(
         &self,
         shared: &StorageShard,
@@ -426,6 +431,7 @@ impl SnapshotWriter {
             let directory = directory(&self.shared, tp);
             let synced = sync_upwards(&directory, &self.shared.config.data_dir).await;
             if let Err(error) = synced {
+                // A concurrent drop has removed the directory, which explains the error.
                 if self.log.is_dropped() && !dir::exists(&path).await.unwrap_or(true) {
                     return Err(StorageError::Dropped);
                 }

@@ -1,5 +1,11 @@
 //! One shard's storage: its WAL, logs and background tasks.
 //!
+//! Appends go to the shard's write-ahead log (WAL) first, many at a time in one *WAL batch*. They
+//! are *unflushed* until a *segment flush* copies them to their segment files. The *bypass* writes
+//! a large append directly to its segment file instead of to the WAL. Its WAL entry is *external*:
+//! it only describes the records. A *checkpoint* stores the state of the logs for recovery. A
+//! *generation* is one run of the broker.
+//!
 //! [`Storage`] is the public handle. [`Storage::start`] opens the WAL, installs the recovered logs
 //! and spawns the background tasks, which share their state through [`StorageShard`]. All state
 //! belongs to one shard and is used only by that shard's tasks.
@@ -41,9 +47,11 @@ const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
 /// Timeout for flushing segments at shutdown.
 const SHUTDOWN_TAILS: Duration = Duration::from_millis(400);
 
-/// The memory that a shard's scans may hold. Further scans wait.
+/// The memory that the broker's own reads of a log (timestamp lookups and producer state replay)
+/// may hold on a shard. Further such reads wait.
 const SCAN_BYTES_MAX: u64 = 8 << 20;
-/// The memory that a shard may use to join external extents. Further reads of such extents wait.
+/// The memory that a shard may use to read back bypassed records, which have to be joined from
+/// their segment file and the WAL. Further such reads wait.
 const JOIN_BYTES_MAX: u64 = 8 << 20;
 
 /// State shared by a shard's logs and background tasks.
@@ -71,6 +79,7 @@ pub(crate) struct StorageShard {
     /// deleted.
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
     pub(crate) checkpoints: Checkpointer,
+    /// The progress in freeing the files of previous generations.
     pub(crate) previous: PreviousGenerations,
     pub(crate) drops: ReplicaDrops,
     /// The data directory's root file. Only shard 0 has it.
@@ -97,6 +106,9 @@ impl StorageShard {
         });
         for (tp, log) in logs {
             let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
+
+            // This generation's first checkpoint must list the log. A crash may also have
+            // interrupted the deletion of its old segments.
             log.mark_changed();
             if log.local_log_start() > 0 {
                 self.trim_wanted.borrow_mut().insert(tp);
@@ -108,6 +120,9 @@ impl StorageShard {
     /// Creates an empty log.
     fn new_log(self: &Rc<Self>, tp: TopicPartition) -> Log {
         let mut state = RecoveredLog::default();
+
+        // On a cluster node, the partition may have had an earlier log here. Start in a higher
+        // timeline (truncation count), so that recovery can tell the two logs' WAL entries apart.
         if self.is_cluster_node() {
             state.timeline = self.drops.new_log_timeline();
             self.checkpoints.remove_tombstone(tp);
@@ -130,8 +145,8 @@ impl StorageShard {
         }
     }
 
-    /// Returns the demand of a segment flush with a backlog of `backlog_bytes`. Accounts for other
-    /// logs that need a flush, and is urgent if a task is waiting for the flush permits.
+    /// Returns how fast a segment flush with a backlog of `backlog_bytes` must proceed. Accounts
+    /// for other logs that need a flush, and is urgent if a task is waiting for the flush permits.
     pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
         let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
@@ -141,6 +156,9 @@ impl StorageShard {
                     backlog_bytes + other_logs_bytes,
                     self.wal.left_for_appends(),
                 );
+
+                // If no acknowledgement waits for the disk, small writes have no benefit, so ask
+                // for larger ones.
                 if self.wal.is_write_cached_only() {
                     demand.merged()
                 } else {
@@ -384,7 +402,8 @@ impl Storage {
             return drop_replica(&self.shared, tp).await;
         }
 
-        // Close the log, and queue its tombstone for the next checkpoint.
+        // Close the log, and queue its *tombstone*, the checkpoint entry that records the drop.
+        // `Timeline::FIRST` in a tombstone means that the partition never returns.
         let Some(log) = self.shared.logs.borrow_mut().remove(&tp) else {
             return;
         };
@@ -404,6 +423,7 @@ impl Storage {
         let cleaning = self.shared.cleaner.writing.acquire(1).await;
         drop(cleaning);
 
+        // Close the cached file handles of all segments (`None`), and delete the files.
         self.shared.cache.forget(tp, None);
         let path = tp.directory(&self.shared.config.data_dir);
         spawn(

@@ -1,5 +1,10 @@
 //! Offline, read-only verification of all checksums, WAL chains and indexes in a data directory.
 //!
+//! The write-ahead log (WAL) is a *chain*, because each write's header names the previous one. A
+//! segment's newest records may be only in the WAL, so its file is checked up to `durable_len`, the
+//! length that is known to be fsynced. A segment is *complete* once it is closed and entirely
+//! durable in its file.
+//!
 //! Verification first runs the read-only part of recovery, which checks the checkpoints and the WAL
 //! and yields the state of every log. It then reads each log's snapshot, segments, indexes and
 //! aborted transaction files. Problems are collected in a [`VerifyReport`] and do not stop it.
@@ -244,8 +249,8 @@ struct Window<'a> {
     durable_len: u64,
     /// Index with chunk checksums, if the segment is compacted.
     index: Option<MemIndex>,
-    /// The bytes after `durable_len`, if they complete a batch that bypassed the WAL and has no
-    /// other copy.
+    /// The bytes after `durable_len`, if the file ends inside a large batch that was written
+    /// directly to it. The WAL holds only that batch's last block.
     last_block: Option<&'a [u8]>,
 }
 
@@ -316,6 +321,7 @@ impl<'a> Window<'a> {
 
 /// Loads the segment's index if the segment is compacted.
 async fn cleaned_index(path: &Path, segment: &SegmentMetadata) -> Option<MemIndex> {
+    // The version counts the segment's compactions.
     if segment.version == 0 {
         return None;
     }
@@ -408,7 +414,8 @@ async fn verify_segment(
     let size = file.size().await.unwrap_or_default();
     let expected = file.stored_len(segment.len);
     file.close().await;
-    // A truncation leaves bytes after the end of the segment that it shortens.
+    // A truncation leaves bytes after the end of the segment that it shortens. The log's timeline
+    // (truncation count) is then above the segment's.
     let is_shortened = size > expected && segment.timeline < log.timeline;
     if complete && size != expected && !is_shortened {
         return Err(corrupted(

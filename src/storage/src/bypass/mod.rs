@@ -1,5 +1,11 @@
 //! The WAL bypass, which writes large appends only once. See docs/decisions/wal-bypass.md.
 //!
+//! An ordinary append is written twice: to the shard's write-ahead log (WAL), and later to its
+//! segment file. A *round* is the appends of one log that share a write and an fsync here. A *mark*
+//! is a WAL entry without records, such as a new log start offset or the start of a leader epoch.
+//! *Pending bytes* are the accepted appends that a shard still holds in memory; at their limit,
+//! producers wait.
+//!
 //! A large append waits in its log's [`queue`]. The log's [`writer`] task writes it to the segment
 //! file and fsyncs that. Only then does it hand the WAL a small
 //! [external entry](crate::wal::external), which commits the records like any other entry. Recovery
@@ -44,11 +50,12 @@ pub(crate) const ROUND_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Bypass {
     /// Appends of at least this many bytes bypass the WAL.
     pub(crate) bytes_min: usize,
-    /// While bandwidth is scarce, consecutive appends of this total size also bypass the WAL.
+    /// While the disk lacks the bandwidth to write everything twice, consecutive smaller appends of
+    /// this total size also bypass the WAL.
     pub(crate) run_bytes_min: usize,
     /// The most that one batch counts against the limit on pending bytes, so that a single huge
-    /// batch does not block the shard's other appends. A batch up to this size can go through the
-    /// WAL if its segment cannot grow.
+    /// batch does not block the shard's other appends. It is also the largest batch that falls back
+    /// to the WAL when the disk has no space for its segment.
     charge_max: usize,
     round_limits: RoundLimits,
     /// The queues that have a writer task, by the order in which they were opened.

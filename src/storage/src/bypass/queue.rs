@@ -1,5 +1,11 @@
 //! A log's queue of appends that bypass the WAL. This module does no I/O.
 //!
+//! A large append is written directly to its segment file instead of to the write-ahead log (WAL).
+//! The WAL then gets only an *external entry*, which describes the records. They are *uncommitted*
+//! until that entry is durable. A *mark* is a WAL entry without records, such as a new log start
+//! offset or the start of a leader epoch. It goes through the queue to keep its place among the
+//! appends.
+//!
 //! The log pushes its changes to the back of the queue. The writer takes a *round* of batches from
 //! the front, writes them, and *hands them over* to the WAL. A waiter identifies its place in the
 //! queue by a count of items, and waits until that many have been handed over.
@@ -98,8 +104,8 @@ pub(crate) struct BypassQueue {
     /// Notified when items are handed over, discarded or blocked.
     changed: Notify,
     uncommitted: RefCell<VecDeque<Uncommitted>>,
-    /// Whether the last round was large enough to be written directly, so that the next round is
-    /// worth waiting for.
+    /// Whether the last round was large enough to be written directly. The log then also sends its
+    /// medium-sized batches here, while the disk is short of bandwidth.
     pub(crate) has_run: Cell<bool>,
     /// When the write or fsync in flight began.
     pub(super) write_began: Cell<Option<Instant>>,
@@ -143,6 +149,7 @@ impl BypassQueue {
     /// Returns the number of items that must be handed over for the queue to be empty.
     pub(crate) fn pushed(&self) -> u64 {
         match self.discarded_from.get() {
+            // After a discard, no count is ever reached, so every wait ends as discarded.
             Some(_) => u64::MAX,
             None => self.handed_over.get() + self.items.borrow().len() as u64,
         }

@@ -1,5 +1,10 @@
 //! The task that empties a log's bypass queue, in rounds of one write and one fsync.
 //!
+//! The *bypass* writes large appends directly to their segment file instead of to the write-ahead
+//! log (WAL). The WAL then gets an *external entry*, which only describes the records. A *mark* is
+//! a WAL entry without records, such as a new log start offset or the start of a leader epoch. The
+//! *backlog* is the log's earlier records that are so far only in the WAL.
+//!
 //! [`run`] takes the leading batches of the queue as a *round*. A large round is written to the
 //! segment file and then committed with an external entry. A small round, or a mark, is passed to
 //! the WAL as ordinary entries.
@@ -15,6 +20,8 @@
 //!
 //! As in the WAL, a failed write or fsync terminates the process, unless the cause is a write to a
 //! full disk.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -50,6 +57,8 @@ const LINGER_STEP: Duration = Duration::from_millis(1);
 pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueue) {
     let writer = Writer { shared, log, queue };
     while !queue.close_if_empty() {
+        // If the disk lacks the bandwidth to write everything twice, collect more batches, and
+        // accept a smaller round.
         let bytes_min = if is_wal_bandwidth_scarce() {
             writer.linger().await;
             shared.bypass.run_bytes_min
@@ -64,6 +73,7 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
         let round = queue.next_round(shared.bypass.round_limits);
         queue.has_run.set(bytes_of(&round) >= bytes_min);
         if !queue.has_run.get() {
+            // The round is empty if the first item is a mark. Pass that one item then.
             writer.pass_to_wal(round.len().max(1));
             continue;
         }
@@ -71,6 +81,7 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
         let written = writer.write_round(round[0].span.segment).await;
         queue.write_began.set(None);
         match written {
+            // If the log has gone offline, the next iteration discards the queue.
             Ok(()) | Err(StorageError::Offline(_)) => {}
             Err(error) if error.is_no_space() => {
                 if !writer.handle_no_space(&round, &error).await {
@@ -135,7 +146,8 @@ impl Writer<'_> {
     }
 
     /// Waits briefly for the next round to reach the size of a large batch. Each round costs a
-    /// journal commit and a WAL entry, and the device has a queue anyway.
+    /// commit of the file system's journal and a WAL entry. The wait costs little, because writes
+    /// are queueing at the device anyway.
     async fn linger(&self) {
         let bypass = &self.shared.bypass;
         for _ in 0..LINGER_STEPS {
@@ -327,8 +339,9 @@ impl Writer<'_> {
     }
 }
 
-/// Returns the argument for `Wal::push` that fsyncs an entry at once. A wait that began while the
-/// entry was queued here could not request that itself.
+/// Returns the argument for `Wal::push` that fsyncs an entry at once, even if it is write-cached
+/// (`write.caching`). A caller may have begun to wait for durability while the entry was queued
+/// here. The entry had no WAL batch then, so that wait could not request the fsync.
 fn fsync_now(is_cached: bool) -> Option<Duration> {
     is_cached.then_some(Duration::ZERO)
 }

@@ -1,12 +1,20 @@
 //! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before
 //! writing the next.
 //!
+//! A *checkpoint* stores the state of a shard's logs, and the position (*LSN*) at which recovery
+//! starts to replay the write-ahead log (WAL). A *full* checkpoint lists every log, and any other
+//! only the changed ones. The *bypass* writes a large append directly to its segment file instead
+//! of to the WAL. A *generation* is one run of the broker. A log's *timeline* is a counter that
+//! increases with every truncation.
+//!
 //! [`checkpoint`] first collects the state of the changed logs from memory. That state may describe
 //! appends that are not durable yet, so it then waits for the bypass and the WAL, and only then
 //! writes the record. If it fails or gives up, the changes are put back for the next checkpoint.
 //!
 //! A *tombstone* is the entry of a dropped log. It keeps recovery from bringing the log back from
 //! entries that are still in the WAL.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -98,6 +106,8 @@ impl Checkpointer {
 /// or are no longer needed because the directory was converted.
 pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
+
+    // An `end` of 0 means that there are no metadata entries to cover.
     end == 0
         || shared.is_cluster_node()
         || metadata.snapshot.is_some()
@@ -172,6 +182,8 @@ async fn write_checkpoint(
     replay_lsn: Option<u64>,
     retire: bool,
 ) -> Result<bool, StorageError> {
+    // A checkpoint that frees no WAL file must not wait for WAL space. It holds the lock that the
+    // checkpoint which would free a file needs, so give up instead.
     if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
         return Ok(false);
     }
@@ -203,6 +215,9 @@ async fn write_checkpoint(
     } else {
         shared.checkpoints.retired_below.get()
     };
+
+    // The seals record where the previous generations' WALs end. Repeat them for as long as those
+    // WALs are needed.
     if shared.wal.shard == 0 && !retire {
         checkpoint_record
             .seals
@@ -307,9 +322,9 @@ fn log_entries(
     entries
 }
 
-/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those that
-/// recovery can no longer find in a WAL or an older checkpoint. `frees_wal` tells whether the
-/// checkpoint advances the replay LSN.
+/// Adds the `dropped` logs to the tombstones that full checkpoints list, and removes the tombstones
+/// that are no longer needed. A tombstone is needed while recovery could find its log in a WAL or
+/// an older checkpoint. `frees_wal` tells whether the checkpoint advances the replay LSN.
 fn update_tombstones(
     shared: &StorageShard,
     dropped: Vec<(TopicPartition, Timeline)>,
@@ -317,10 +332,15 @@ fn update_tombstones(
     wal_end: u64,
     frees_wal: bool,
 ) {
-    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster
-    // node's recovery would restore them, so its tombstones must also outlast relocations in flight
-    // and other shards' use of previous generations. Its tombstones therefore get their LSN only
-    // when a WAL file is next freed, because no relocation is in flight then.
+    // Decide how long the new tombstones must live.
+    //
+    // A standalone broker's recovery discards the leftovers of a deleted topic by itself, so the
+    // current end of the WAL is a good enough bound.
+    //
+    // A cluster node's recovery would restore the leftovers. Its tombstones must last until no
+    // shard needs previous generations. They must also outlast any copy of the log's records that
+    // is still on its way to a newer WAL file. So they start without a bound (`u64::MAX`), and get
+    // one below when a WAL file is next freed, because no copy is in flight then.
     let lsn;
     let has_previous;
     if shared.is_cluster_node() {

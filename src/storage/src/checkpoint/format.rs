@@ -1,6 +1,9 @@
 //! On-disk format of a checkpoint record: a [`CheckpointHeader`], followed by a
 //! [`CheckpointRecord`] as its body, padded with zeros to whole blocks. The header and the body
 //! have separate checksums.
+//!
+//! A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older part
+//! of the write-ahead log (WAL). An *LSN* is a byte position in a shard's WAL.
 
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
@@ -33,7 +36,7 @@ pub(crate) struct Seal {
 /// One checkpoint in a checkpoint file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CheckpointRecord {
-    /// Start LSN of the file at which replay of this shard's WAL begins.
+    /// The LSN at which recovery starts to replay this shard's WAL. It is the start of a WAL file.
     pub(crate) replay_lsn: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
@@ -86,6 +89,8 @@ impl CheckpointHeader {
     fn encode_into(&self, into: &mut [u8]) {
         let mut w = Writer::with_capacity(CHECKPOINT_HEADER_BYTES);
         w.u32(CHECKPOINT_MAGIC);
+
+        // Flags; none is defined.
         w.u32(0);
         w.u64(self.counter);
         w.u64(self.seq);

@@ -1,5 +1,10 @@
 //! Reads checkpoint files during recovery.
 //!
+//! A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older part
+//! of the write-ahead log (WAL). A *generation* is one run of the broker. A checkpoint file starts
+//! with a *full* checkpoint, which lists every log, and later *records* list only the changed logs.
+//! The file's *counter* increases with each full checkpoint.
+//!
 //! Each generation and shard has up to two files, or *slots*. [`read_all`] reads both, and keeps
 //! the valid one with the higher counter. Invalid data is corruption if something proves that it
 //! was once durable. Otherwise it may be a torn write, and is returned as an [`InvalidCheckpoint`]
@@ -167,8 +172,9 @@ pub(crate) async fn read_all(
     Ok((slots, invalid_checkpoints))
 }
 
-/// Reads one checkpoint file. The inner error is the position of the first invalid data if the file
-/// has no complete first record.
+/// Reads one checkpoint file. Returns `Ok(Err(position))` if the file has no complete first record,
+/// with the position of the invalid data; a torn write can explain that. Returns `Err` if startup
+/// must fail.
 pub(crate) async fn read_slot(
     path: &Path,
     cluster_id: Uuid,

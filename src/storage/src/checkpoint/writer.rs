@@ -1,5 +1,12 @@
-//! Writes a shard's checkpoints. An incremental checkpoint is appended to the current file, and a
-//! full checkpoint overwrites the other file, which then becomes the current one.
+//! Writes a shard's checkpoints, the stored state of its logs from which recovery starts.
+//!
+//! Each shard has two checkpoint files per *generation* (broker run), with the suffixes `a` and
+//! `b`. A *full* checkpoint lists every log. It overwrites the file that is not current, which then
+//! becomes the current one, so a crash leaves the previous checkpoint intact. An *incremental*
+//! checkpoint lists only the changed logs, and is appended to the current file. The *file counter*
+//! is the number of full checkpoints so far.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +32,8 @@ pub(crate) fn file_name(generation: Generation, shard: u16, slot: char) -> Strin
 }
 
 /// Returns the checkpoint number, which increases with every checkpoint of one generation and
-/// shard.
+/// shard. Its upper half is the file counter, and its lower half the number of records in that
+/// file.
 pub(crate) fn number(counter: u64, checkpoint_records: u64) -> u64 {
     counter << 32 | checkpoint_records
 }

@@ -12,6 +12,12 @@
 //! Unlike in Kafka, a record without a key is retained, because nothing can supersede it. A batch
 //! whose records cannot be decoded is also retained unchanged. Its keys are unknown to the cleaner
 //! but may be readable by consumers, so no later tombstone is removed.
+//!
+//! A compaction pass first calls [`Filter::note`] for each batch that has not been compacted yet,
+//! which fills the *offset map* with each key's latest offset. It then calls [`Filter::apply`] for
+//! every batch from the start of the log.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -278,6 +284,7 @@ impl Filter {
         }
 
         // This pass is the first to see the marker without records, so it sets the horizon.
+        // A marker batch has one record, which is retained.
         self.is_retained.clear();
         self.is_retained.push(true);
         let horizon = self.now_ms.saturating_add(self.delete_retention_ms);
@@ -290,6 +297,7 @@ impl Filter {
     /// Returns whether the tombstones or the marker of a batch with a delete horizon may be
     /// removed.
     fn is_expired(&self, header: &BatchHeader) -> bool {
+        // A batch with a delete horizon stores it in its base timestamp field.
         self.now_ms >= header.base_timestamp && !self.keeps_expired
     }
 

@@ -1,5 +1,9 @@
 //! Log compaction: with `cleanup.policy=compact`, removes all but the latest record of each key.
 //!
+//! A segment is *fully flushed* once all its records have been copied from the write-ahead log
+//! (WAL) to its file. A *checkpoint* stores each log's list of segments for recovery. An *orphan*
+//! is a file that belongs to no segment of its log, and a *sweep* deletes a log's orphans.
+//!
 //! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class.
 //! It reads closed, fully flushed segments, writes new files under new names, and swaps them in
 //! with one synchronous call ([`Log::replace`]). The old files are deleted only after a checkpoint
@@ -16,6 +20,8 @@
 //! The process may therefore crash at any point: every file in the last checkpoint exists and is
 //! complete, and any other file is an orphan that the first sweep after startup removes. See
 //! docs/decisions/compaction.md.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 mod filter;
 mod new_segment;
@@ -228,6 +234,8 @@ fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
                 "log is corrupt; compaction is disabled for it"
             );
             log.mark_uncleanable();
+
+            // If another replica is in sync, take the log offline, so that it is copied from there.
             if log.is_replaceable() {
                 log.take_offline(corruption);
             }
@@ -332,11 +340,14 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
             continue;
         };
 
-        // The cleaner cannot delete a file that a concurrent flush is creating, because a segment
-        // is added to the log's list before its file is created. But a file without a segment must
-        // stay in two cases. Recovery needs the segments that a replica's truncation removed, until
-        // that truncation is durable. And a new segment of the same name could be created during
-        // the removal.
+        // Delete a file that has no segment. A concurrent flush cannot be creating it, because a
+        // segment is added to the log's list before its file is created. The file must still stay
+        // in these cases:
+        //
+        // - The log was dropped, which deletes its files separately.
+        // - A replica's truncation has removed the segment, but is not durable yet, so recovery
+        //   still needs the file.
+        // - A new segment of the same name could be created during the removal.
         let may_be_needed = log.is_dropped() || (log.is_truncating() && log.is_replicated());
         if !log.has_segment(name) && !may_be_needed && !log.may_create(name) {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
@@ -353,6 +364,8 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
     }
 
     if !mutant::is_injected(Mutant::OldSegmentUnlinkedFirst) {
+        // An ordinary checkpoint: it frees no WAL file (`None`) and retires no earlier broker run
+        // (`false`).
         match Box::pin(crate::checkpoint::checkpointer::checkpoint(
             shared, None, false,
         ))

@@ -1,5 +1,14 @@
-//! Writes the output segment of a compaction. The file gets a new name and is made durable before
-//! the log references it, so a crash before that leaves only an orphan.
+//! Writes the output segment of a compaction, or the surviving part of a truncated segment.
+//!
+//! The caller [pushes](NewSegment::push) the batches to keep, and then calls
+//! [`NewSegment::finish`]. The file gets a new name and is made durable before the log references
+//! it. A crash before that leaves only an unreferenced file, which is deleted after the next
+//! startup.
+//!
+//! The file is written in *chunks* of 256 KiB, and its index stores a checksum of each. Compaction
+//! leaves offset gaps, so only these checksums can reveal a damaged base offset.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -103,6 +112,7 @@ impl<'a> NewSegment<'a> {
         let file = match &self.file {
             Some(file) => file.clone(),
             None => {
+                // `true`: create the file if it is missing.
                 let file = open(self.shared, &self.path, true).await?;
                 // An earlier attempt may have left a longer file.
                 file.truncate(0)
@@ -169,7 +179,7 @@ impl<'a> NewSegment<'a> {
             .map_err(StorageError::io("cannot write", &path))?;
 
         // Make the index's directory entry durable too. Unlike an ordinary index, this one cannot
-        // be rebuilt.
+        // be rebuilt, because it has the chunk checksums.
         let parent = path.parent().expect("file is in a partition directory");
         dir::sync(parent)
             .await
@@ -178,6 +188,7 @@ impl<'a> NewSegment<'a> {
         Ok(Some(Segment {
             base: self.name.base,
             timeline: self.name.timeline,
+            // The last stable offset at the segment's creation is unknown.
             stable_end: 0,
             version: self.name.version,
             lease: Lease::default(),
@@ -202,6 +213,7 @@ impl<'a> NewSegment<'a> {
                 .unwrap_or_default(),
             closed: true,
             durable_len: self.len,
+            // The index is read from its file when it is needed.
             index: None,
         }))
     }

@@ -1,5 +1,8 @@
 //! Compacts one log, in as many passes as the offset map needs.
 //!
+//! The *offset map* is a fixed-size table from each key to its latest offset. As in Kafka, records
+//! are *dirty* until a compaction has processed them.
+//!
 //! Each pass of [`clean`] fills the offset map, starting where the previous pass stopped. It then
 //! rewrites all segments from the log start up to the end of the mapped range, merging small
 //! neighbours into one.
@@ -115,6 +118,8 @@ pub(super) async fn clean(
         let map = OffsetMap::new(loan.map_bytes(), keys_max, secret);
         let retention_ms = compaction.delete_retention_ms;
         let mut filter = Filter::new(map, loan.limits(), now_ms, retention_ms);
+
+        // Keep expired tombstones while a replica may still lack them.
         filter.keeps_expired = !log.is_fully_replicated();
         filter.add_aborted(&Box::pin(log.aborted(0, upto)).await?);
 

@@ -1,4 +1,8 @@
-//! Copies the leading batches of a segment into a new file, for truncation.
+//! Copies the leading batches of a segment into a new file, for a truncation that cannot shorten
+//! the segment in place.
+//!
+//! This reuses compaction's reader and writer. The old file stays unchanged, so the log is intact
+//! if the copy fails or the process crashes.
 
 use std::rc::Rc;
 

@@ -1,5 +1,12 @@
-//! Reads a segment's batches sequentially, bypassing the read cache. Batches are validated as in
-//! cold reads, so that corrupt data is never copied into a new file.
+//! Reads a segment's batches from first to last, for compaction and truncation. It does not use the
+//! read cache.
+//!
+//! [`SegmentReader::next`] checks each batch's offsets, leader epoch and CRC, so that corrupt data
+//! is never copied into a new file. A segment that was compacted before (its *version* is above 0)
+//! also has a checksum for each *chunk* of 256 KiB in its index.
+//!
+//! Retention or a truncation can change the segment during the read. Invalid data is then not
+//! corruption, and the read fails with `Stopped`.
 
 use std::path::PathBuf;
 
@@ -22,7 +29,7 @@ const READ_BYTES: usize = CHUNK_BYTES as usize;
 pub(super) struct SegmentReader<'a> {
     log: &'a Log,
     source: &'a CleanSource,
-    /// The log's timeline when the reader was opened.
+    /// The log's timeline (truncation count) when the reader was opened.
     timeline: Timeline,
     path: PathBuf,
     file: File,

@@ -1,5 +1,10 @@
 //! A topic's key file: two blocks, each of which starts with a copy of the wrapped key, so that one
 //! bad sector does not make a whole topic unreadable. The file is replaced atomically.
+//!
+//! The topic's key encrypts its segments, and is stored *wrapped*: encrypted with the master key
+//! that the operator supplies.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,9 @@
 //! The unwrapped keys of a data directory, which all shards share.
 //!
+//! Each topic has a key for its own directory, and the *directory key* covers the shared files,
+//! such as the write-ahead log. On disk they are *wrapped*: encrypted with the operator's master
+//! key.
+//!
 //! Each shard [installs](Keyring::install) the keyring, and every file that it opens then gets its
 //! cipher from [`FileKeys::cipher`]. A topic's key is created when its first file is opened for
 //! writing. A topic is *busy* while a task creates or removes its key file.
@@ -56,8 +60,8 @@ struct Shared {
 
 struct Topics {
     keys: BTreeMap<Uuid, DataKey>,
-    /// The topics whose key file a task is working on, and whether a partition directory was
-    /// removed meanwhile.
+    /// The topics whose key file a task is working on. The value is `true` if that task must check
+    /// (again) whether the key is unused, because a partition directory was removed.
     busy: BTreeMap<Uuid, bool>,
 }
 

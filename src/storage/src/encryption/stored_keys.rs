@@ -1,4 +1,11 @@
-//! Reads, checks and rewraps the keys in a data directory.
+//! Loads the keys of an encrypted data directory at startup, and rewrites them when the master key
+//! is rotated.
+//!
+//! The *directory key* is in the directory's root file and encrypts the files that topics share.
+//! Each topic has its own key, in a key file with two copies. All are stored *wrapped*: encrypted
+//! with the master key that the operator supplies. [`StoredKeys::load`] unwraps them with the
+//! current or a previous master key, and [`StoredKeys::rewrap`] wraps them again with the current
+//! one.
 
 use std::collections::BTreeMap;
 

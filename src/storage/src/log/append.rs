@@ -1,10 +1,17 @@
 //! The append path. Assigns a batch's offsets, segment position and WAL order synchronously,
 //! without copying data.
 //!
+//! The write-ahead log (WAL) is shared by all logs of a shard. The *bypass* writes a large append
+//! directly to its segment file instead of to the WAL. A *write-cached* append (`write.caching`) is
+//! acknowledged before its fsync. A *mark* is a WAL entry without records, such as a new log start
+//! offset or the start of a leader epoch.
+//!
 //! [`Log::append`] and [`Log::append_as_follower`] both lead to `append_stamped`, which queues the
 //! batch for the WAL or, if it is large, for the bypass. A batch's *stamp* is the base offset and
 //! leader epoch that are written into its header when it is copied. A follower append keeps the
 //! offsets and the leader epoch that the batch has in the log being replicated.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
@@ -68,6 +75,9 @@ impl Log {
         let previous_end = self.inner.offsets.end();
         let now_ms = tailwater_shards::wall_clock_ms();
         let appended = self.append_stamped(batch, header, stamp, sync, now_ms)?;
+
+        // A compacted source log can lack offsets. Record the gap, so that reads do not take it for
+        // corruption.
         if stamp.base_offset > previous_end {
             self.inner.offsets.record_gap(stamp.base_offset);
         }
@@ -75,8 +85,9 @@ impl Log {
         Ok(appended)
     }
 
-    /// Records the last stable offset in the active segment, if that segment starts at `base`. The
-    /// offset limits the replay of producer state after a truncation.
+    /// Records the last stable offset in the active segment, if that segment starts at `base`,
+    /// which means that the latest append has created it. After a truncation, the replay of
+    /// producer state can start at that offset.
     fn record_stable_end(&self, base: i64) {
         let stable_end = self.cleanable_end();
         let mut segments = self.inner.segments.borrow_mut();
@@ -101,6 +112,7 @@ impl Log {
         self.inner.epochs.begin(epoch, offset);
         self.mark_changed();
 
+        // The mark has no WAL batch yet if it has to wait behind large appends in the bypass queue.
         let wait = match self.queue_mark(&shared, Mark::EpochStart(epoch), offset) {
             Some(wal_seq) => shared.wal.durable(wal_seq),
             None => self.wait_for_queued_marks(&shared),
@@ -190,7 +202,8 @@ impl Log {
         };
 
         // A large batch bypasses the WAL. So does any batch behind one that is still queued for the
-        // bypass, to keep the log's order.
+        // bypass, to keep the log's order. While the disk is short of bandwidth, a *run* of
+        // medium-sized batches also bypasses it together.
         let must_queue =
             self.is_bypassing_wal() && !mutant::is_injected(Mutant::AppendOvertakesBypass);
         if queued.body.len() >= shared.bypass.bytes_min
@@ -199,6 +212,7 @@ impl Log {
         {
             self.queue_batch(&shared, queued);
         } else {
+            // Only a write-cached batch may delay its fsync. `None` requests the fsync at once.
             let fsync_within = if queued.is_cached {
                 Some(
                     self.inner
@@ -211,6 +225,7 @@ impl Log {
             self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), fsync_within);
         }
 
+        // Position 0 means that the batch has started a new segment.
         if span.position == 0 && self.inner.is_replica.get() {
             self.record_stable_end(span.segment);
         }

@@ -1,12 +1,20 @@
-//! A log's side of the [WAL bypass](crate::bypass): routing its changes, and reading back its
-//! external extents.
+//! A log's side of the [WAL bypass](crate::bypass), which writes large appends directly to their
+//! segment file instead of to the write-ahead log (WAL). This module routes the log's changes to
+//! the bypass or the WAL, and reads bypassed records back.
 //!
-//! While the log's bypass queue is open, its batches and marks go through the queue, so that they
-//! reach the WAL in order. A *run* is a series of batches that are each too small for the bypass,
-//! but are written together.
+//! Large appends wait in the log's *bypass queue*. A writer task takes them in *rounds* of one
+//! write and one fsync. While the queue is open, the log's small batches and its *marks* (changes
+//! without records, such as a new log start offset) go through it too, so that they reach the WAL
+//! in order. A *run* is a series of batches that are each too small for the bypass, but are written
+//! together.
 //!
-//! The records of an external extent are in the segment file, except for the last partial block,
-//! which is in the WAL entry. Reading the extent joins the two parts.
+//! After each round, the WAL gets an *external entry*, which *commits* the records once it is
+//! durable. The log tracks those records as an *external extent*. They are in the segment file,
+//! except for the last partial block, which is in the entry. Reading the extent joins the two
+//! parts. An extent has *moved* if a flush, a copy to a newer WAL file, a truncation or a deletion
+//! has changed its location.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -67,8 +75,8 @@ impl Log {
     /// Returns the log's bypass queue, after creating it and starting its writer if necessary.
     fn open_bypass(&self, shared: &Rc<StorageShard>) -> &BypassQueue {
         let queue = self.inner.bypass.get_or_init(|| {
-            // A crash between creating a segment file and committing its first records leaves an
-            // orphan.
+            // A crash between creating a segment file and committing its first records leaves a
+            // file that belongs to no segment. The cleaner task deletes such files.
             self.inner.cleaner.expect_orphans();
             shared.ensure_cleaner_started();
             Rc::default()
@@ -77,8 +85,9 @@ impl Log {
         queue
     }
 
-    /// Returns whether a small batch should bypass the WAL together with its neighbours: bandwidth
-    /// is scarce, and the log's producers keep enough in flight to fill a round.
+    /// Returns whether a small batch should bypass the WAL together with its neighbours. That pays
+    /// off if the disk lacks the bandwidth to write everything twice, and the log's producers keep
+    /// enough in flight to fill a round.
     #[inline]
     pub(super) fn is_part_of_run(&self, shared: &StorageShard, batch: &QueuedBatch) -> bool {
         let in_flight = || self.inner.flush.pending_bytes() + batch.body.len();
@@ -142,7 +151,8 @@ impl Log {
         }
     }
 
-    /// Queues an entry of this log for the WAL. See `Wal::push` for `cached`.
+    /// Queues an entry of this log for the WAL, and returns the number of its WAL batch. `cached`
+    /// is how long a write-cached entry may wait for its fsync; `None` requests the fsync at once.
     #[inline]
     pub(crate) fn push_to_wal(
         &self,
@@ -339,8 +349,9 @@ impl Log {
 }
 
 impl LogInner {
-    /// Returns whether the log's newest records bypassed the WAL while an earlier segment is still
-    /// incomplete. Such a log has too little in the WAL to be flushed for its size.
+    /// Returns whether the log's newest records bypassed the WAL while an earlier segment still has
+    /// records only in the WAL. That segment needs a flush, but bypassed records add almost nothing
+    /// to the byte count that normally triggers one.
     pub(super) fn has_bypassed_closed_segment(&self) -> bool {
         let tail = self.tail.borrow();
         let last = tail
@@ -366,8 +377,9 @@ impl LogInner {
         let uncommitted_bytes = &shared.bypass.uncommitted_bytes;
         uncommitted_bytes.update(|sum| sum - memory_bytes);
 
-        // The entry's records are already durable in the segment, so earlier extents may now count
-        // as flushed.
+        // The entry's records are already durable in the segment file, and so is everything before
+        // them in that file. Earlier extents may therefore no longer need the WAL. If so, the next
+        // checkpoint must record that.
         let unflushed_bytes = self.flush.unflushed_bytes();
         self.release_flushed();
         if self.flush.unflushed_bytes() < unflushed_bytes

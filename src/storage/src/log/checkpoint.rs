@@ -1,6 +1,11 @@
 //! A log's entry in a checkpoint. The entry and the log's record batches in the WAL are together
 //! enough to restore the log.
 //!
+//! A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older part
+//! of the write-ahead log (WAL). Each checkpoint builds a [`LogCheckpoint`] for every changed log,
+//! and recovery decodes it. A log's *timeline* is a counter that increases with every truncation. A
+//! segment is *complete* once it is closed and entirely durable in its file.
+//!
 //! An encoded entry starts with the partition and a flags byte. The sections that every log has
 //! come next: offsets, segments, leader epochs, producers and corruption. Each flag then adds an
 //! optional section, in the order of the flags' bits.
@@ -33,12 +38,13 @@ pub(crate) struct SegmentMetadata {
     /// Number of times the segment was compacted.
     pub(crate) version: u32,
     pub(crate) timeline: Timeline,
-    /// When the segment was created, no transaction was open below this offset.
+    /// When the segment was created, no transaction was open below this offset. 0 if unknown.
     pub(crate) stable_end: i64,
 }
 
 impl SegmentMetadata {
-    /// Decodes the segment fields that every checkpoint contains.
+    /// Decodes the segment fields that every checkpoint contains. The others get their defaults,
+    /// which the entry's optional sections may replace.
     fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             base: r.i64()?,
@@ -88,6 +94,8 @@ impl SegmentMetadata {
         segment.modified_ms = self.modified_ms.unwrap_or(self.created_ms);
         segment.closed = self.closed;
         segment.durable_len = self.durable_len;
+
+        // A complete segment has its index in a file instead of in memory.
         if segment.is_complete() {
             segment.index = None;
         }
@@ -132,9 +140,10 @@ pub(crate) struct LogCheckpoint {
     /// End of the last offset gap created by a follower append.
     pub(crate) gaps_upto: i64,
     pub(crate) timeline: Timeline,
-    /// Earlier timelines whose WAL entries still belong to the log, each with the offset at which
-    /// it was truncated.
+    /// The timelines before `timeline` that still have records only in the WAL. Each comes with the
+    /// offset at which a truncation ended it: recovery keeps its records below that offset.
     pub(crate) earlier_timelines: Vec<(Timeline, i64)>,
+    /// The tiered storage state, if the log has one.
     pub(crate) remote: Option<RemoteCheckpoint>,
 }
 
@@ -416,9 +425,12 @@ impl LogCheckpoint {
         Ok(record)
     }
 
-    /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below
-    /// the start offset or below later segments. The entry only preserves the reason why the log is
-    /// offline, but an inconsistent entry would make the whole checkpoint fail to decode.
+    /// Makes the entry of a corrupt log pass [`Self::is_consistent`].
+    ///
+    /// Recovery ends a corrupt log at its first missing record, which may be below the log start
+    /// offset or below later segments. Such an entry would make the whole checkpoint fail to
+    /// decode. The log is offline, and its entry is needed only for the reason why, so its offsets
+    /// can be adjusted freely.
     pub(super) fn normalized(mut self) -> Self {
         // Raise the end offset until it covers all other offsets.
         self.log_start = self.log_start.max(0);
@@ -544,6 +556,8 @@ fn encode_transactions(aborted: &Aborted, batches: &[BatchSummary], w: &mut Writ
         w.i64(txn.last_offset);
     }
 
+    // A segment with a transaction index file is stored as its base offset and the lowest first
+    // offset in that file.
     w.count(aborted.filed.len());
     for (base, first) in &aborted.filed {
         w.i64(*base);

@@ -1,8 +1,16 @@
 //! The cleaner's state for one log, and the selection of segments for compaction. This module does
 //! no I/O.
 //!
+//! The *cleaner* is the shard's compaction task. It asks [`CleanerState::dirty_stats`] whether a
+//! log is due, and [`CleanerState::sources`] which segments to rewrite. As in Kafka, records are
+//! *dirty* until a compaction has processed them. A segment is *fully flushed* once all its records
+//! have been copied from the write-ahead log (WAL) to its file. An *orphan* is a file that belongs
+//! to no segment of its log, and a *sweep* deletes a log's orphans.
+//!
 //! Only closed, fully flushed segments other than the last are eligible, so compaction never
 //! touches the active segment or data that depends on the WAL.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::Cell;
 
@@ -55,8 +63,8 @@ impl CleanSource {
 pub(super) struct CleanerState {
     cleaned_upto: Cell<i64>,
     has_gaps: Cell<bool>,
-    /// Whether compaction or the WAL bypass is known to have been used, in this broker run or an
-    /// earlier one. If so, it may have left orphan files.
+    /// Whether this or an earlier broker run is known to have compacted the log, or to have written
+    /// large appends directly to its segment files. A crash during either can leave orphans.
     may_have_orphans: Cell<bool>,
     /// Whether the sweep for orphan files has run.
     swept: Cell<bool>,
@@ -105,6 +113,7 @@ impl CleanerState {
     /// Returns the offset below which compaction, including an interrupted one, may have removed
     /// records.
     pub(super) fn cleaned_end(&self, segments: &SegmentList, log_end: i64) -> i64 {
+        // A segment's version counts its compactions.
         let cleaned = segments
             .with_ends(log_end)
             .filter(|(segment, _)| segment.version > 0);
@@ -141,6 +150,7 @@ impl CleanerState {
     /// Returns whether a compaction, truncation or large append may have left orphan files that no
     /// sweep has removed yet.
     pub(super) fn needs_sweep(&self, config: &LogConfig, timeline: Timeline) -> bool {
+        // A timeline (truncation count) above the first means that the log has been truncated.
         (config.compact.is_some() || self.may_have_orphans.get() || timeline > Timeline::FIRST)
             && !self.swept.get()
             && !self.is_uncleanable()

@@ -7,6 +7,11 @@
 //! of them.
 //!
 //! A batch is returned only after its offset, leader epoch and checksum have been validated.
+//!
+//! The *read limit* is the file position at which a read must stop, because the later bytes are not
+//! durable in the file yet or are served from the write-ahead log. A segment is *complete* once it
+//! is closed and entirely durable in its file. A log's *timeline* is a counter that increases with
+//! every truncation.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -345,8 +350,8 @@ impl<'a> SegmentWindow<'a> {
                 .and_then(|segment| segment.index.clone())
         };
 
-        // A segment that is still being written has its index in memory. After a restart, that
-        // index lacks the segment's earlier part.
+        // A segment that is not complete has its index in memory. That index knows only the batches
+        // that this process appended, so after a restart it lacks the segment's earlier part.
         if let Some(index) = in_memory {
             let index = index.borrow();
             if let Some(cursor) = cursor_of(&index) {
@@ -389,6 +394,8 @@ impl<'a> SegmentWindow<'a> {
     /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede
     /// reading a chunk.
     async fn load_checksums(&mut self) -> Result<(), ReadError> {
+        // Only a compacted segment (version above 0) has checksums. Selecting no entry just loads
+        // the index.
         if self.source.name.version > 0 {
             self.find(|_| None).await?;
         }
@@ -408,6 +415,7 @@ impl<'a> SegmentWindow<'a> {
             cursor.skip(&header);
         }
 
+        // The caller continues at an earlier position, so start the window afresh.
         self.held.clear();
         self.first_held = 0;
         Ok(index)

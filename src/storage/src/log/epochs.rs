@@ -1,4 +1,9 @@
 //! A log's leader epochs and their start offsets, like Kafka's leader epoch checkpoint.
+//!
+//! Appends add to the history, and truncation and retention shorten it. It answers
+//! OffsetForLeaderEpoch, and lets reads check each batch's epoch. For example, the history `[(2,
+//! 0), (5, 100)]` says that epoch 2 has the offsets 0..100, and epoch 5 the rest. A request for
+//! epoch 3 is then answered with epoch 2 and end offset 100.
 
 use std::cell::{Cell, RefCell};
 
@@ -47,6 +52,9 @@ impl LeaderEpochs {
         if let Some(found) = history.end_of(epoch, end) {
             return Some(found);
         }
+
+        // The history does not have the epoch, but the log knows of it. No records follow the
+        // history's latest epoch, so that epoch ends at `end`.
         if (0..=self.current()).contains(&epoch) {
             return Some((history.latest().unwrap_or(epoch), end));
         }

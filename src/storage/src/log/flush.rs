@@ -1,5 +1,15 @@
-//! Tracks a log's data from the append to the WAL fsync, and from there to the segment flush. This
-//! module does no I/O.
+//! Counts a log's data on its way from the append to the segment file. This module does no I/O.
+//!
+//! An append passes through two stages, and [`FlushState`] tracks both:
+//!
+//! 1. It is *pending* until its batch in the write-ahead log (WAL) is fsynced. The log remembers
+//!    that batch's sequence number, so that a caller can wait for an offset.
+//! 2. It is then *unflushed* until a *segment flush* copies it to its segment file. The log counts
+//!    those bytes, to decide when a flush is worthwhile.
+//!
+//! A *write-cached* append (`write.caching`) is acknowledged before its fsync. Large appends wait
+//! in a *bypass queue* and are written directly to their segment; they become pending only when a
+//! WAL entry describes them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -1,4 +1,7 @@
-//! Whether a log can be read and changed.
+//! Whether a log can be read and changed. Every read and append checks the log's [`Health`] first.
+//!
+//! A log is *dropped* once its partition is deleted or removed from this broker, and *offline* once
+//! corruption has been found in it.
 
 use std::cell::{Cell, RefCell};
 

@@ -1,4 +1,15 @@
-//! A log's handling of progress notifications from the WAL.
+//! The callbacks through which the shard's write-ahead log (WAL) reports the progress of a log's
+//! appends.
+//!
+//! The WAL calls them in this order for each *extent*, a run of the log's record batches:
+//!
+//! 1. `placed`: the extent has a position in the WAL. It joins the log's *tail*, the list of recent
+//!    extents from which reads are served.
+//! 2. `written`: it survives a process crash.
+//! 3. `durable`: it is fsynced, and may be *flushed* (copied) to its segment file.
+//!
+//! Later, `evicted` says that the extent is no longer cached in memory, and `relocated` that it was
+//! copied to a newer WAL file. `observe` passes changes on to the partition that owns the log.
 
 use std::cell::Cell;
 
@@ -42,8 +53,9 @@ impl WalListener for LogInner {
             return;
         };
 
-        // Request a segment flush if enough data has accumulated, or if the bypass has left a
-        // closed segment incomplete.
+        // Request a segment flush if enough data has accumulated. A large append is *external*: it
+        // went directly to its segment file, and hardly counts as unflushed. After such an append,
+        // request a flush if an earlier segment still has records only in the WAL.
         let is_external = self.commit_external(&shared, end);
         if self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
             || (is_external && self.has_bypassed_closed_segment())
@@ -55,6 +67,8 @@ impl WalListener for LogInner {
 
     fn durable_log_start(&self, offset: i64) {
         self.offsets.advance_durable_start(offset);
+
+        // Ask the segment flush task to delete the segments below the new offset.
         if let Some(shared) = self.shared.upgrade() {
             shared.trim_wanted.borrow_mut().insert(self.tp);
             shared.wal.signals.needs_segment_flush.notify_one();

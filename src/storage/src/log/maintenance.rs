@@ -1,9 +1,23 @@
 //! The operations that background tasks perform on a log: segment flush, relocation, retention,
 //! compaction and checkpoints.
 //!
+//! Terms:
+//!
+//! - *Extent*: a run of the log's record batches in the write-ahead log (WAL). The log's *tail* is
+//!   its list of recent extents.
+//! - *Segment flush*: copying extents to their segment file. Until then they are *unflushed*. A
+//!   segment is *complete* once it is closed and entirely flushed.
+//! - *Relocation*: copying unflushed extents to the newest WAL file, so that an old one can be
+//!   freed.
+//! - *Checkpoint*: the stored state of the shard's logs, from which recovery starts.
+//! - *Observer*: the partition that owns the log.
+//! - *Sweep*: deleting the *orphans*, the files that belong to no segment.
+//!
 //! This module deletes no files. [`Log::trim`] returns only segments below the durable local log
 //! start offset, which may be deleted at once. The files returned by [`Log::replace`] may be
 //! deleted once a checkpoint without them is durable.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +77,8 @@ impl Log {
         let upto = if completes {
             durable_bytes
         } else if self.is_replicated() {
-            // Leave at least one byte for the flush that completes the segment, because that flush
-            // must replace any index file from before a truncation.
+            // Leave at least one byte unflushed, so that a later flush has to complete the segment.
+            // That flush writes the index, and so replaces any index file from before a truncation.
             (durable_bytes - 1) / BLOCK * BLOCK
         } else {
             durable_bytes - durable_bytes % BLOCK
@@ -85,9 +99,12 @@ impl Log {
         })
     }
 
-    /// Returns whether segments must not be completed yet, because their aborted transactions are
-    /// unknown until the recovered producer state has been replayed. A cluster node does not wait:
-    /// it may not open the log for a long time, and the WAL files must be freed meanwhile.
+    /// Returns whether segments must not be completed yet.
+    ///
+    /// Completing a segment writes its file of aborted transactions. After a restart, those are
+    /// unknown until the partition has replayed the recovered producer state. A cluster node does
+    /// not wait for that: it may not open the log for a long time, and the WAL files must be freed
+    /// meanwhile.
     fn awaits_replay(&self) -> bool {
         self.inner.observer.needs_replay() && !self.is_replicated()
     }
@@ -119,6 +136,8 @@ impl Log {
             .segments
             .borrow_mut()
             .mark_flushed(base, range.from..range.upto);
+
+        // The segment was removed during the flush.
         if !is_marked {
             return;
         }
@@ -226,6 +245,8 @@ impl Log {
             |_| offsets.start(),
         );
         let log_start = mutant::mutate(Mutant::TrimmedOneTooFar, log_start, |start| start + 1);
+
+        // With tiered storage, segments that have a remote copy can go earlier.
         let log_start = log_start.max(self.durable_offloaded_end());
 
         let mut segments = inner.segments.borrow_mut();
@@ -240,7 +261,8 @@ impl Log {
         let bytes = inner.tail.borrow_mut().drop_below(kept_from);
         inner.txn_index.remove_below(kept_from);
         inner.flush.release(bytes);
-        // Extents that bypassed the WAL may only have been waiting for the removed segments.
+        // Extents count as flushed only in order. Later ones that were written directly to their
+        // segment file may only have been waiting for the removed segments.
         inner.release_flushed();
         self.mark_changed();
         removed
@@ -283,7 +305,8 @@ impl Log {
             .cleaned_end(&inner.segments.borrow(), inner.offsets.end())
     }
 
-    /// Returns the offset below which compaction may run.
+    /// Returns the offset below which compaction may run: all records below it are committed, and
+    /// no transaction is open there.
     pub(super) fn cleanable_end(&self) -> i64 {
         let committed = self.committed_end();
         let observer = self.inner.observer.get();
@@ -343,7 +366,9 @@ impl Log {
         self.inner.segments.borrow().by_name(name).is_some()
     }
 
-    /// Returns whether a segment that is created later could have this name.
+    /// Returns whether a segment that is created later could have this name. A new segment has
+    /// never been compacted (version 0), belongs to the current timeline (truncation count), and
+    /// starts at or after the log end offset.
     pub(crate) fn may_create(&self, name: SegmentName) -> bool {
         name.version == 0
             && name.timeline == self.timeline()
@@ -419,7 +444,8 @@ impl Log {
         let inner = &self.inner;
         if let Some(high_watermark) = self.high_watermark() {
             inner.offsets.record_high_watermark(high_watermark);
-            // The high watermark can still advance without another change to the log.
+            // The high watermark can still advance without another change to the log, so include
+            // the log in the next checkpoint too.
             if high_watermark < inner.offsets.end() {
                 self.mark_changed();
             }
@@ -464,6 +490,7 @@ impl Log {
             earlier_timelines: inner.tail.borrow().unflushed_before(offsets.timeline()),
         };
 
+        // A corrupt log's offsets may contradict each other, which the decoder would reject.
         match entry.corruption {
             None => entry,
             Some(_) => entry.normalized(),

@@ -1,5 +1,15 @@
 //! The log of one partition: its segments, tail, leader epochs and offsets.
 //!
+//! Terms:
+//!
+//! - *Extent*: a run of the log's record batches in the shard's write-ahead log (WAL), to which
+//!   appends go first. The log's *tail* is its list of recent extents.
+//! - *Segment flush*: copying extents to their segment file. Until then they are *unflushed*.
+//! - *Bypass*: writing a large append directly to its segment file instead of to the WAL.
+//! - *Written*: survives a process crash. *Durable*: fsynced.
+//! - *Timeline*: a counter that increases with every truncation.
+//! - *Observer*: the partition that owns the log.
+//!
 //! A log tracks the order and location of its partition's batches. The high watermark does not
 //! limit reads; callers pass the upper bound of each. Appends and offset updates are synchronous,
 //! and reads await only when the data is no longer in memory.
@@ -124,7 +134,8 @@ struct LogInner {
     cleaner: CleanerState,
     health: Health,
     observer: ObserverSlot,
-    /// See [`WalListener::entry_in_plan`].
+    /// The index of this log's last entry in the WAL batch that is being laid out. See
+    /// [`WalListener::entry_in_plan`].
     entry_in_plan: Cell<usize>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
@@ -193,6 +204,9 @@ impl Log {
         let cleaner = CleanerState::new(recovered.cleaned_upto, recovered.has_gaps);
         for extent in recovered.extents {
             let extent = extent.into_extent(old);
+
+            // This extent bypassed the WAL. The bypass creates a segment file before the WAL
+            // mentions it, so a crash may have left a file that belongs to no segment.
             if extent.is_external() {
                 cleaner.expect_orphans();
             }
@@ -226,6 +240,7 @@ impl Log {
                 cleaner,
                 health: Health::new(recovered.corruption),
                 observer: ObserverSlot::new(recovered.producers),
+                // No WAL batch has an entry of this log yet.
                 entry_in_plan: Cell::new(usize::MAX),
                 changed: Cell::new(false),
                 is_replica: Cell::new(false),
@@ -249,6 +264,9 @@ impl Log {
     /// one.
     pub(crate) fn open(&self, config: Rc<LogConfig>, leader_epoch: i32) {
         self.configure(config);
+
+        // Look for missing segment files in the background, so that another replica can replace a
+        // damaged log.
         if self.is_replicated() && self.bytes() > 0 {
             self.request_check(CheckRequest::FilesExist);
         }
@@ -263,6 +281,8 @@ impl Log {
     pub fn configure(&self, config: impl Into<Rc<LogConfig>>) {
         let previous = self.inner.config.replace(config.into());
         self.inner.cleaner.config_replaced(&previous);
+
+        // The cleaner task also deletes the files that belong to no segment.
         if self.wants_sweep()
             && let Ok(shared) = self.shared()
         {
@@ -353,6 +373,8 @@ impl Log {
 
     /// Sets the log's observer and discards the recovered producer state.
     pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
+        // Followers may read a replica's records before they are written, so the WAL has to notify
+        // a replica earlier than other logs.
         if let Ok(shared) = self.shared()
             && (shared.is_cluster_node() || observer.high_watermark().is_some())
         {
@@ -465,6 +487,8 @@ impl Log {
             return Ok(());
         }
 
+        // Queue a WAL entry that makes the new offset durable, and apply the offset in memory at
+        // once.
         self.queue_mark(&shared, Mark::LogStart, offset);
         self.inner.offsets.advance_start(offset);
         self.inner.epochs.trim_start(offset);

@@ -1,4 +1,10 @@
 //! The callbacks from a log to the partition that owns it.
+//!
+//! The partition implements [`LogObserver`]. Through it, the log reports that its offsets have
+//! moved, and asks for what only the partition knows: the producer state, the last stable offset
+//! and the high watermark. After a restart, a log exists before its partition does. Until the
+//! partition sets itself as the observer, [`ObserverSlot`] keeps the producer state that recovery
+//! found.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,9 @@
-//! The offsets of a log.
+//! The offsets of a log, which appends, the write-ahead log (WAL) and truncations advance or reset.
+//!
+//! An append raises the log end offset at once. The *written* offset follows when the records
+//! survive a process crash, and the *durable* offset when they are fsynced. Likewise, a new log
+//! start offset applies at once and becomes durable later. A log's *timeline* is a counter that
+//! increases with every truncation.
 
 use std::cell::Cell;
 
@@ -19,6 +24,8 @@ pub(super) struct LogOffsets {
     durable: Cell<i64>,
     /// The high watermark of the last checkpoint entry, or 0. Never above the log end offset.
     high_watermark: Cell<i64>,
+    /// The end of the last offset gap that a follower append left, or 0. Later batches are
+    /// contiguous.
     gaps_upto: Cell<i64>,
     timeline: Cell<Timeline>,
 }

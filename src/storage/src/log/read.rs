@@ -1,6 +1,15 @@
 //! The read path: recent extents come from memory, evicted extents from the WAL, and older data
 //! from segment files.
 //!
+//! Terms:
+//!
+//! - *Extent*: a run of the log's record batches in the write-ahead log (WAL). The log's *tail* is
+//!   its list of recent extents. An extent has *moved* if it was copied to its segment or to a
+//!   newer WAL file, truncated or deleted.
+//! - *External extent*: a large append that was written directly to its segment file. The WAL holds
+//!   only its batch headers and its last block.
+//! - *Timeline*: a counter that increases with every truncation.
+//!
 //! [`Log::read`] repeats two steps until it reaches a limit: it looks up the [`ReadSource`] of the
 //! next offset, and takes as many batches from that source as it may. Data can move while the read
 //! waits for the disk, so every disk read is followed by a check that its source is still valid.
@@ -8,6 +17,8 @@
 //!
 //! Reads return slices that together form whole batches. No records are copied, except that a log's
 //! last external extent is joined from its segment and the WAL.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use super::scrub::CheckRequest;
 use bytes::Bytes;
@@ -202,12 +213,16 @@ impl Log {
                 };
 
                 self.check_timeline(timeline)?;
+
+                // Continue only if the source was read to its end and made progress.
                 match step {
                     Ok(true) if at > before => {}
                     Ok(_) => break,
                     Err(error) => {
                         // Report concurrently deleted data as out of range, not as corrupt.
                         self.check_range(from)?;
+
+                        // Have the background check find out whether the log is damaged.
                         self.request_check(CheckRequest::Records(at..at + 1));
                         // Return the batches before the failure. The next read will report the
                         // error.
@@ -330,6 +345,8 @@ impl Log {
             for name in filed {
                 let shared = self.shared().map_err(|_| ReadError::Dropped)?;
                 let key = Key::Aborted(self.inner.tp, name);
+
+                // A length of 0 accepts a cached value of any size.
                 let entries = match shared.cache.bytes(key, 0) {
                     Some(entries) => entries,
                     None => {
@@ -369,6 +386,8 @@ impl Log {
                 end,
             });
         }
+
+        // With tiered storage, older records may exist only remotely.
         if from < self.offloaded_end() {
             return Err(ReadError::NotLocal);
         }
@@ -405,8 +424,9 @@ impl Log {
             };
         };
 
-        // Read the file only as far as it is durable. Stop where the tail takes over, and before
-        // records that bypassed the WAL and are not committed yet.
+        // Read the file only as far as it is durable, and stop where the tail takes over. Also stop
+        // before a large append that is in the file already, but whose WAL entry is not durable
+        // yet.
         let tail_position = match tail.front() {
             Some(extent) if extent.span.segment == segment.base => extent.span.position,
             _ => segment.len,
@@ -567,7 +587,8 @@ impl Log {
     }
 }
 
-/// Returns whether an extent is larger than any that the bypass writes with several batches.
+/// Returns whether an extent is external and larger than the limit for one write of several
+/// batches. It then consists of a single huge batch.
 fn exceeds_bypass_round(extent: &WalExtent) -> bool {
     extent.is_external() && extent.len as usize > ROUND_BYTES_MAX
 }
@@ -583,6 +604,8 @@ pub(super) async fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log
             return false;
         };
 
+        // A batch must start at the expected offset. It may start later only within the range in
+        // which a follower append has left gaps.
         let header = &batch.header;
         let epoch = log.epoch_at(header.last_offset());
         if !(next_offset..=log.gaps_upto().max(next_offset)).contains(&header.base_offset)

@@ -1,10 +1,14 @@
-//! Read-ahead for cold reads. See docs/decisions/read-ahead.md.
+//! Read-ahead for *cold reads*, which read segment files through the shard's read cache. See
+//! docs/decisions/read-ahead.md.
 //!
-//! A *reader* is a sequence of reads of one log, each of which starts where the previous one ended.
-//! Its *window* is the chunks from its position on, across segment boundaries. They are loaded in
-//! the background and pinned in the read cache, so that other readers cannot evict them before they
-//! are used. The window doubles whenever the reader has to wait for the disk, up to an equal share
-//! of what the cache lets be pinned.
+//! Files are read and cached in *chunks* of 256 KiB. A *reader* is a sequence of reads of one log,
+//! each of which starts where the previous one ended. Its *window* is the chunks from its position
+//! on, across segment boundaries. They are loaded in the background and pinned in the read cache,
+//! so that other readers cannot evict them before they are used. The window doubles whenever the
+//! reader has to wait for the disk, up to an equal share of the cache's limit on pins.
+//!
+//! Every cold read ends with [`ReadAhead::advance`], which moves its reader's window. A fetch can
+//! also start its disk reads early, with [`Log::prefetch`].
 //!
 //! Invariant: nothing here validates batches or reports errors. The read that needs the data does
 //! both.
@@ -33,7 +37,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// The minimum time between two searches for idle readers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A log, and the offset at which a reader's next read starts.
+/// A log, its timeline (truncation count), and the offset at which a reader's next read starts.
 type ReaderKey = (TopicPartition, Timeline, i64);
 
 /// The state of one sequential reader.
@@ -104,6 +108,8 @@ fn key_of(log: &Log, offset: i64) -> ReaderKey {
 /// that offset.
 fn find(readers: &BTreeMap<ReaderKey, Reader>, key: ReaderKey) -> Option<(ReaderKey, Cursor)> {
     let (tp, timeline, offset) = key;
+
+    // Only the nearest reader at or after the offset is considered.
     let (found, reader) = readers.range(key..=(tp, timeline, i64::MAX)).next()?;
     if *found == key {
         return Some((key, reader.cursor));
@@ -222,8 +228,8 @@ impl ReadAhead {
             reader.window = reader.window.max(other.window);
         }
 
-        // Forget a reader that has reached the tail. Move any other reader's window, within its
-        // share of the cache.
+        // Forget a reader that has caught up with the records in memory or the write-ahead log.
+        // Move any other reader's window, within its share of the cache.
         let ReadSource::Segment(source) = log.source(read.offsets.end) else {
             return;
         };

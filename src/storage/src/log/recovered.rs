@@ -1,4 +1,12 @@
 //! The recovered state of a log, as plain data that can be sent to the owning shard.
+//!
+//! Recovery builds a [`RecoveredLog`] on shard 0, from the log's last checkpoint and the
+//! write-ahead logs (WALs) of previous *generations* (broker runs). The owning shard turns it into
+//! a live log with `Log::new`.
+//!
+//! An *extent* is a run of one log's record batches in the WAL. An *external* extent is a large
+//! append that *bypassed* the WAL: its records were written directly to the segment file, and the
+//! WAL holds only their headers and their last block.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -16,7 +24,9 @@ use crate::wal::write_queue::LogSpan;
 /// An extent (a run of one log's record batches) in a WAL file of a previous broker run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecoveredExtent {
+    /// The extent's offsets, and its place in its segment.
     pub(crate) span: LogSpan,
+    /// The size of the record batches in bytes.
     pub(crate) len: u32,
     /// Set if the batches bypassed the WAL.
     pub(crate) external: Option<RecoveredExternal>,
@@ -51,6 +61,8 @@ impl RecoveredExtent {
                 position: self.position,
             },
             external_body_len: self.external.map(|external| external.body_len),
+            // This field names the WAL batch whose memory caches the records. A recovered extent is
+            // not cached, so it gets a value that matches no batch.
             lsn: u64::MAX,
             mem: None,
             in_segment: false,
@@ -65,10 +77,10 @@ pub(crate) struct RecoveredLog {
     pub(crate) end: i64,
     pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
-    /// The extents that are not flushed to their segments, in offset order.
+    /// The extents whose records are not completely in their segment files, in offset order.
     pub(crate) extents: Vec<RecoveredExtent>,
-    /// The last block of the last external entry of each segment, with its position, by the
-    /// segment's base offset.
+    /// For each segment with an external extent, by base offset: the file position and the bytes of
+    /// the last such extent's last block. The segment file may lack that block.
     pub(crate) last_blocks: BTreeMap<i64, (u64, Bytes)>,
     pub(crate) epochs: Epochs,
     pub(crate) producers: RecoveredProducers,
@@ -78,7 +90,9 @@ pub(crate) struct RecoveredLog {
     pub(crate) cleaned_upto: i64,
     /// Whether compaction has removed records.
     pub(crate) has_gaps: bool,
+    /// The end of the last offset gap that a follower append left, or 0.
     pub(crate) gaps_upto: i64,
+    /// The log's truncation count.
     pub(crate) timeline: Timeline,
     /// Corruption in redundant copies of the log's data, which caused no loss.
     pub(crate) harmless_corruption: Vec<Corrupt>,

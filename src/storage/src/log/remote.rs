@@ -2,11 +2,18 @@
 //! deletion of local segments that have a remote copy. The log's owner talks to the bucket. See
 //! docs/decisions/tiered-storage.md.
 //!
+//! A *manifest* is a numbered list, in the bucket, of a partition's remote segments. The *owner* is
+//! the partition. It records each manifest that it has checked with [`Log::set_remote`], and calls
+//! [`Log::apply_local_retention`] to delete the local copies. A *checkpoint* stores the state of a
+//! shard's logs, so that recovery does not need the older part of the write-ahead log (WAL).
+//!
 //! Invariants:
 //!
 //! - The records from the log start offset to the local log start offset exist only remotely.
 //! - A file is deleted only after a checkpoint with the new local log start offset is durable. That
 //!   checkpoint still lists the segment, so recovery repeats an interrupted deletion.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::Cell;
 
@@ -187,7 +194,9 @@ impl Log {
             // Use the absolute age. If the clock was set back, the upload must not wait until it
             // has caught up.
             let age_ms = now_ms.saturating_sub(active.created_ms).saturating_abs();
-            // Old record timestamps alone must not close every new segment at once.
+            // Records with old timestamps would make every new segment exceed `local.retention.ms`
+            // at once. So the limits apply only if the segment itself is that old, or if nothing
+            // may stay local.
             let may_expire = age_ms > retention.ms || retention.bytes == 0;
             age_ms >= roll_ms || (may_expire && retention.is_exceeded_by(active, 0, now_ms))
         });
@@ -316,6 +325,8 @@ impl Log {
         on_replaced: impl FnOnce(i64),
     ) -> Result<(), StorageError> {
         let end = summary.end_offset;
+
+        // Require `0 <= log_start <= end`, with `end` far from overflow.
         if ![0, log_start, end, i64::MAX / 2].is_sorted() {
             return Err(StorageError::OffsetOutOfRange {
                 offset: log_start,

@@ -1,5 +1,10 @@
 //! Time- and size-based retention: decides which segments have expired. This module changes
 //! nothing.
+//!
+//! The retention task calls [`retained_from`] for each log, and advances the log start offset to
+//! the result. The files are deleted later, once that offset is durable.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -34,6 +39,8 @@ pub(super) fn retained_from(
         return from;
     }
 
+    // Let segments expire from the oldest on, and stop at the first that must stay. A negative
+    // limit means unlimited.
     let mut bytes = segments.bytes();
     for (segment, end) in segments.with_ends(offsets.end()) {
         let too_old =

@@ -1,4 +1,9 @@
-//! Reads for the broker's own scans of a log: timestamp lookups, and the replay of producer state.
+//! Reads for the broker's own *scans*, which walk through a log to look up a timestamp or to replay
+//! producer state.
+//!
+//! A scan calls [`Log::scan_step`] repeatedly, and gets the next few batches in one contiguous
+//! buffer. All scans of a shard share a memory budget, so a step waits while others have used it
+//! up.
 
 use bytes::Bytes;
 use tailwater_shards::DmaBuf;

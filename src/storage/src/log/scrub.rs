@@ -1,5 +1,8 @@
 //! Finds missing, unreadable and corrupt segments.
 //!
+//! The *scrub* is a slow background read of all segments, which verifies their checksums. Each
+//! shard runs it, and the checks described below, in the task [`run`].
+//!
 //! A failed read, the paced background scrub and the opening of a replica each make a log a
 //! *suspect*, through [`Log::request_check`]. Damage counts only if two checks in a row find it.
 //! The log then goes offline if another replica can replace it. The last copy stays online, so that
@@ -138,6 +141,8 @@ async fn scrub_periodically(shared: &StorageShard) {
             if let Some(log) = log {
                 log.scrub(&mut pacer).await;
             }
+
+            // Yield now and then, even if no log has anything to read.
             pacer.spend(0).await;
         }
         sleep(SCRUB_INTERVAL).await;

@@ -1,4 +1,10 @@
-//! The segments of a log. This module does no I/O.
+//! The list of a log's segments: rolling, lookup by offset, and the changes that retention,
+//! compaction and truncation make. This module does no I/O.
+//!
+//! An append is assigned its position in a segment at once, but reaches the file later, from the
+//! write-ahead log. A segment's `len` therefore counts all appended bytes, and its `durable_len`
+//! only those that are *flushed*: written to the file and fsynced. A segment is *complete* once it
+//! is closed and entirely durable in its file.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -200,6 +206,8 @@ impl SegmentList {
             "a segment has only one writer at a time"
         );
         segment.durable_len = bytes.end;
+
+        // A complete segment has its index in a file, so free the one in memory.
         if segment.is_complete() {
             segment.index = None;
         }
@@ -271,6 +279,8 @@ impl SegmentList {
         let with_file = removed.filter(|segment| segment.durable_len > 0);
         let obsolete = with_file.map(ObsoleteSegment::from).collect();
 
+        // Cut the last remaining segment. If the cut is within the bytes in its file, close it, so
+        // that new records go to a new file.
         if len > 0
             && let Some(last) = self.segments.back_mut()
         {

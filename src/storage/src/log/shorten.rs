@@ -1,5 +1,10 @@
 //! Truncation without copying, for a cluster node's logs. See docs/decisions/truncation.md.
 //!
+//! [`Log::shorten`] is one of the two ways in which `Log::truncate_to` changes a log in memory; the
+//! caller then makes the change durable. An *extent* is a run of one log's record batches that is
+//! stored as one entry of the write-ahead log (WAL). A *segment flush* copies extents to their
+//! segment file. A segment is *complete* once it is closed and entirely durable in its file.
+//!
 //! The records below the truncation point stay where they are, in the WAL or in their segment file.
 //! Only the recorded lengths change, so the cost does not depend on the size of the segment.
 //!
@@ -138,6 +143,7 @@ impl Log {
                 ReadSource::Memory(extent, bytes) => (extent, bytes),
                 ReadSource::Wal(extent) => match self.read_extent(&extent).await? {
                     Some(bytes) => (extent, bytes),
+                    // The extent has moved during the read. Look it up again.
                     None => continue,
                 },
                 ReadSource::Segment(source) if offset < self.inner.offsets.end() => {

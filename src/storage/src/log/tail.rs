@@ -1,6 +1,15 @@
 //! The tail of a log: its most recent extents (runs of record batches in the WAL). This module does
 //! no I/O.
 //!
+//! An extent is *flushed* once its records have been copied from the write-ahead log (WAL) to their
+//! segment file. *Relocation* copies a log's unflushed records to the newest WAL file, so that an
+//! old file can be freed. An *external* extent is a large append that *bypassed* the WAL: its
+//! records were written directly to the segment file, and the WAL holds only their headers and
+//! their last block. A log's *timeline* is a counter that increases with every truncation.
+//!
+//! An extent's `span` has its offsets (`base..end`), the base offset of its segment (`segment`),
+//! and its byte position in that segment (`position`).
+//!
 //! The tail holds the extents that are not yet flushed to a segment. They are preceded by flushed
 //! extents that are still cached in memory for caught-up consumers.
 //!
@@ -12,6 +21,8 @@
 //!
 //! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in
 //! memory; timelines never decrease.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
@@ -185,6 +196,8 @@ impl Tail {
             return;
         };
         let extent = &mut self.extents[index];
+
+        // The extent was relocated, and its memory now belongs to a newer WAL batch.
         if extent.lsn != lsn {
             return;
         }
@@ -248,6 +261,7 @@ impl Tail {
             return true;
         }
 
+        // Merge the extents into one, which has the copy's location and memory.
         let len = u32::try_from(mem.len()).expect("an extent fits in its WAL batch");
         let in_segment = self
             .extents
@@ -284,6 +298,8 @@ impl Tail {
     /// Removes everything after `point`. Returns the unflushed bytes removed.
     pub(super) fn truncate(&mut self, point: TruncationPoint) -> u64 {
         let mut bytes = 0;
+
+        // Shorten or remove the last extent, until none ends after the point.
         while let Some(index) = self.extents.len().checked_sub(1)
             && self.extents[index].span.end > point.end
         {

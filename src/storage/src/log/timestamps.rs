@@ -1,5 +1,9 @@
 //! Offset lookup by timestamp, for ListOffsets. Finds the segment by its largest timestamp, the
 //! batch by the index and batch headers, and then the record within the batch.
+//!
+//! Only *local* records are searched, which with tiered storage are those from `offloaded_end` on.
+//! The entry points are [`Log::offset_for_timestamp`] and, for the MAX_TIMESTAMP query (KIP-734),
+//! [`Log::max_timestamp`].
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -71,6 +75,8 @@ impl Log {
             bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
             let mut best: Option<TimestampHit> = None;
             for (bound, base) in bounds {
+                // Stop at segments without timestamps (-1), or once no remaining segment can beat
+                // the best hit.
                 if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
                     break;
                 }
@@ -94,6 +100,7 @@ impl Log {
                     }
                 };
 
+                // A larger timestamp wins, and among equal ones the lower offset.
                 let order = |hit: TimestampHit| (hit.timestamp, std::cmp::Reverse(hit.offset));
                 if found.is_some_and(|found| best.is_none_or(|best| order(best) < order(found))) {
                     best = found;

@@ -1,5 +1,10 @@
 //! Log truncation: removes a suffix of a log, or all of it. See docs/decisions/truncation.md.
 //!
+//! A log's *timeline* is a counter that increases with every truncation. A *checkpoint* stores the
+//! state of a shard's logs, so that recovery does not need the older part of the write-ahead log
+//! (WAL). A *mark* is a WAL entry without records. A *segment flush* copies records from the WAL to
+//! their segment file, and the *bypass* writes large appends directly to that file.
+//!
 //! [`Log::truncate_to`] first waits until none of the log's changes is in flight. It then changes
 //! the log in memory and starts a new timeline, takes a checkpoint, and writes a mark to the WAL.
 //! Only then are the old files deleted. A cluster node usually [shortens](super::shorten) the
@@ -11,6 +16,8 @@
 //! - A single checkpoint switches atomically from the old log to the new one.
 //! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is
 //!   deleted.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::rc::Rc;
 
@@ -106,6 +113,8 @@ impl Log {
         let target = if offset <= self.log_start() {
             Target::EmptyAt(offset)
         } else if offset < self.local_log_start() {
+            // The offset is among the records that exist only in remote storage, so all records are
+            // removed.
             Target::EmptyAt(self.log_start())
         } else {
             Target::Below(offset)
@@ -288,6 +297,9 @@ impl Log {
     ) -> Result<Remainder, CleanerError> {
         self.sync_all(shared).await?;
         self.complete_segments(shared).await?;
+
+        // Delete the files that belong to no segment now. Later, that sweep could take the new copy
+        // for one.
         compaction::sweep_once(shared, self).await?;
 
         let offset = match target {

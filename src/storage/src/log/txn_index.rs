@@ -1,6 +1,9 @@
 //! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers
 //! skip.
 //!
+//! A segment is *complete* once it is closed and entirely durable in its file. A transaction is
+//! *listed* while it is in memory, and *filed* once it is in its segment's index file.
+//!
 //! An aborted transaction belongs to the segment that contains its abort marker. For incomplete
 //! segments, the transactions are kept in an in-memory list that is part of every checkpoint. A
 //! complete segment has them in an `.aborted` file, which must be durable before the segment is

@@ -1,5 +1,10 @@
-//! Waiting for a log's appends to be written or durable. Callers name offsets; only this crate
-//! knows WAL batches.
+//! Waiting for a log's appends to be *written* (they survive a process crash) or *durable* (they
+//! are fsynced). Produce requests wait here before they are acknowledged.
+//!
+//! Callers name offsets. This module finds the batch of the write-ahead log (WAL) that holds the
+//! offset, and waits for that batch. A large append has no WAL batch at first: it waits in the
+//! log's *bypass queue* to be written directly to its segment, and so do the log's later changes. A
+//! wait for such an offset first waits for the item to leave that queue.
 
 use super::Log;
 use crate::wal::{WalSeq, WalWait};
@@ -19,6 +24,7 @@ impl Log {
         };
         match self.queued_below(end_offset) {
             None => shared.wal.written(self.wal_seq_below(end_offset)),
+            // `false`: wait only until the records are written.
             Some(count) => self.wait_behind_bypass(&shared, count, false),
         }
     }
@@ -38,6 +44,7 @@ impl Log {
         };
         match self.queued_below(end_offset) {
             None => shared.wal.durable(self.wal_seq_below(end_offset)),
+            // `true`: wait until the records are durable.
             Some(count) => self.wait_behind_bypass(&shared, count, true),
         }
     }
@@ -76,7 +83,8 @@ impl Log {
         self.open_queue()?.count_for(end_offset)
     }
 
-    /// Returns the WAL batch that completes the records below `end_offset`.
+    /// Returns the WAL batch that completes the records below `end_offset`, or `WalSeq::NONE` if
+    /// they are durable already. A wait for `NONE` ends at once.
     fn wal_seq_below(&self, end_offset: i64) -> WalSeq {
         if end_offset <= self.durable_offset().0 {
             return WalSeq::NONE;

@@ -1,10 +1,19 @@
-//! Classifies invalid checkpoints as torn writes or corruption.
+//! Decides whether a checkpoint that recovery cannot read was torn by the crash, or was damaged
+//! later. Recovery calls [`classify`] after it has scanned all write-ahead logs (WALs).
 //!
-//! Every WAL batch references the checkpoint that was durable when the batch was built, and a
-//! durable checkpoint may have freed WAL files or earlier generations. An invalid checkpoint that
-//! nothing references was torn, and the WAL still has its contents. An invalid checkpoint that is
-//! referenced is corrupt and is reported. If the files that it freed are gone, startup fails,
-//! because its other contents, including the set of topics, cannot be reconstructed.
+//! A *generation* is one run of the broker. Each generation and shard has its own WAL and its own
+//! numbered checkpoints. The header of every WAL batch *references* the last checkpoint that was
+//! durable when the batch was built. A durable checkpoint allows the broker to *free* older WAL
+//! files, and to *retire* (delete) earlier generations.
+//!
+//! Suppose that checkpoint 6 is valid and checkpoint 7 is not:
+//!
+//! - If no WAL batch references 7, its write was torn. Recovery uses 6 and the WAL, and loses
+//!   nothing.
+//! - If a WAL batch references 7, it was durable and is now corrupt. Recovery reports that, and
+//!   uses 6 and the WAL.
+//! - If WAL files that 6 needs are gone, 7 has freed them. Startup fails, because the contents of
+//!   7, including the set of topics, cannot be reconstructed.
 #![deny(clippy::indexing_slicing)]
 
 use std::cmp::Reverse;
@@ -70,6 +79,8 @@ pub(super) fn classify(
 
         let (file, position) =
             checkpoint_location(data_dir, checkpoints, key, last_referenced(&key));
+
+        // The invalid checkpoint is indispensable if files that the last valid one needs are gone.
         let is_needed =
             has_freed(wals, checkpoints, key) || is_previous_wal_missing(wals, checkpoints, key);
         match Classification::for_checkpoint(is_corrupt(&key), is_needed) {
@@ -122,6 +133,8 @@ fn check_retiring_generation(
     checkpoints: &Checkpoints,
 ) -> Result<(), StorageError> {
     let generation = checkpoints.retired_below;
+
+    // Generations start at 1, so 0 means that none has been retired.
     if generation == Generation(0) {
         return Ok(());
     }
@@ -195,6 +208,8 @@ fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
 /// created and recycled in LSN order, so a gap in the LSN ranges means that a later checkpoint
 /// freed a file.
 fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
+    // Check the LSNs (byte positions in the WAL) from the start of replay to the start of the last
+    // file.
     let last = lsn_ranges(wals, key).last().map(|(start_lsn, _)| start_lsn);
     last.is_some_and(|last| has_gap(lsn_ranges(wals, key), from_lsn(checkpoints, key), last))
 }
@@ -203,6 +218,9 @@ fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
 /// entirely or in part. The process may have crashed while deleting its files.
 fn is_previous_wal_missing(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     let (generation, _) = key;
+
+    // A seal records the LSN at which an earlier generation's WAL ends. Its files must cover all
+    // LSNs from the start of replay up to there.
     checkpoints.seals.iter().any(|(sealed, end_lsn)| {
         let (sealed_generation, _) = *sealed;
         (checkpoints.retired_below..generation).contains(&sealed_generation)

@@ -1,4 +1,11 @@
-//! Recovery's handling of invalid data on disk. The modules in parentheses detect each case.
+//! Lists how recovery handles each kind of invalid data on disk. The modules in parentheses detect
+//! each case.
+//!
+//! Data is *torn* if the crash interrupted its write, and *corrupt* if it was durable and was
+//! damaged later. A *WAL batch* is one write to the WAL, and holds the appends of many logs. A
+//! *generation* is one run of the broker. An *LSN* is a byte position in a shard's WAL. A *seal* is
+//! a later generation's record of the LSN at which an earlier generation's WAL ends. The *end
+//! marker* is a small file beside a WAL that records how far the WAL and each log were durable.
 //!
 //! | finding | result | reason |
 //! |---|---|---|
@@ -39,8 +46,9 @@ impl Classification {
         }
     }
 
-    /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that
-    /// it may have freed are missing.
+    /// Classifies an invalid checkpoint. `is_referenced` says that a WAL batch's header names the
+    /// checkpoint as durable. `has_freed` says that WAL files are missing which only this
+    /// checkpoint could have allowed to be deleted.
     pub(super) fn for_checkpoint(is_referenced: bool, has_freed: bool) -> Self {
         if has_freed {
             Self::Fatal

@@ -1,6 +1,10 @@
 //! First step of recovery: validates that the data directory belongs to this broker and locks it
 //! for the life of the process. Changes nothing except the lock file, what a new directory needs,
 //! and keys that must be rewrapped.
+//!
+//! The entry point is [`lock_and_load`]. The *root file* holds the data directory's identity, like
+//! Kafka's `meta.properties`. A *generation* is one run of the broker. A key is *rewrapped* by
+//! encrypting it again with the current master key.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -72,7 +76,8 @@ pub(super) async fn lock_and_load(
 
     Box::pin(install_keys(config, &mut dir_meta)).await?;
     if mode == Mode::Standalone {
-        // A standalone broker always uses the highest level.
+        // The feature level is that of `tailwater.metadata.version`. A standalone broker always
+        // uses the highest level that it supports.
         dir_meta.feature_level = config.feature_level_max;
     }
     Ok((dir_meta, held))
@@ -162,6 +167,7 @@ async fn new_dir_meta(
     node_id: i32,
     mode: Mode,
 ) -> Result<DataDirMeta, StorageError> {
+    // Start one below the first generation, because recovery increments it.
     let (cluster_id, generation) = match config.restore {
         Some(identity) => (identity.cluster_id, Generation(identity.generation.0 - 1)),
         None => (
@@ -196,6 +202,7 @@ async fn new_dir_meta(
         cluster_id,
         generation,
         node_id,
+        // No earlier run had any shards. Recovery sets the count together with the generation.
         shards: 0,
         wal_dir_id,
         has_wal: false,
@@ -381,6 +388,8 @@ pub(super) fn hold_locks(held: DirLock, handoff: Arc<StartupCoordination>) {
         for file in held.previous {
             file.close().await;
         }
+
+        // Never finish, so that this task keeps the lock file open.
         std::future::pending::<()>().await;
         drop(held.lock);
     })

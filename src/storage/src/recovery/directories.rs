@@ -1,4 +1,13 @@
-//! Finds the directories that belong to no recovered log.
+//! Finds the directories that belong to no recovered log, so that startup can delete them.
+//!
+//! A crash can interrupt the deletion of a topic or replica, and leave its files behind. A
+//! standalone broker knows all topics from its own metadata, and uses [`classify`]. A cluster node
+//! compares the directories with its recovered logs, in [`move_orphans_away`].
+//!
+//! If recovery found corruption, such a directory may hold records that nobody meant to delete. A
+//! standalone broker then marks the directory as *kept*, with a file that protects it from all
+//! later recoveries. A cluster node *quarantines* the directory: it renames it, and deletes it a
+//! day later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -45,7 +54,8 @@ pub(super) async fn classify(
         }
     }
 
-    // After a loss that cannot be attributed, no topic is certain to have been deleted.
+    // Recovery has lost WAL entries without knowing what they held. One may have created a topic,
+    // so no unknown topic is certain to have been deleted.
     let uncertain = if report.unknown_losses {
         std::mem::take(&mut remove)
     } else {
@@ -69,6 +79,7 @@ pub(super) async fn move_orphans_away(
     for name in subdirectories(&config.data_dir).await? {
         let path = config.data_dir.join(&name);
         match topic_of(&name) {
+            // An earlier run has renamed this directory for deletion.
             None if name.ends_with(DELETED_SUFFIX) || name.ends_with(QUARANTINE_SUFFIX) => {
                 remove.push(path)
             }
@@ -77,7 +88,7 @@ pub(super) async fn move_orphans_away(
             Some(topic) => {
                 let names = subdirectories(&path).await?;
                 if names.is_empty() && config.encryption.is_some() {
-                    // A crash has left the key behind.
+                    // The topic has no partitions left, but a crash has left its key file behind.
                     remove_topic_directory(&path).await;
                 }
                 let indexes = names.iter().filter_map(|name| name.parse().ok());
@@ -87,7 +98,8 @@ pub(super) async fn move_orphans_away(
         }
     }
 
-    // After corruption, a directory may belong to a log that was lost rather than dropped.
+    // After corruption, a directory may belong to a log that was lost rather than dropped, so
+    // quarantine it.
     let is_uncertain = report.unknown_losses || !report.corruption.is_empty();
     remove.extend(move_away(&config.data_dir, &orphans, |_| is_uncertain).await?);
     Ok(remove)

@@ -1,5 +1,15 @@
-//! The state that recovery hands to each shard, and the cross-shard coordination for removing
-//! previous generations.
+//! The state that recovery hands to each shard, and the flags through which the shards coordinate
+//! afterwards.
+//!
+//! Recovery runs on shard 0, and builds one [`RecoveredShard`] for each shard's `Storage::start`.
+//! All of them share one [`StartupCoordination`], which counts the shards that have reached two
+//! milestones:
+//!
+//! 1. *Started*: the shard has created its own write-ahead log (WAL) file.
+//! 2. *Retired*: the shard has moved its records out of the WAL files of previous *generations*
+//!    (broker runs). Once all shards have, shard 0 deletes those files.
+//!
+//! `Shutdown` is used here as a plain one-shot signal between shards.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +27,8 @@ use crate::wal::StreamStart;
 use crate::wal::file::WalName;
 use crate::wal::staging::StagingLocation;
 
-/// Description of a previous generation's WAL file, for shards that read extents from it.
+/// A previous generation's WAL file, from which shards read the records that are not in a segment
+/// file yet.
 #[derive(Debug, Clone)]
 pub(crate) struct OldFileInfo {
     pub(crate) name: WalName,
@@ -112,7 +123,9 @@ pub struct RecoveredShard {
     pub(crate) root: Option<DataDirMeta>,
     /// Shard 0 only: the logs of deleted topics that were found in checkpoints or WALs.
     pub(crate) discarded: Vec<TopicPartition>,
-    /// A timeline above that of every dropped log whose entries may remain in a WAL.
+    /// The timeline (truncation count) in which new logs start. It is above that of every dropped
+    /// log whose entries may remain in a WAL, so that recovery cannot confuse the two logs'
+    /// entries.
     pub(crate) new_log_timeline: Timeline,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,

@@ -1,5 +1,10 @@
 //! Read-only recovery for `verify`: computes the recovered state without locking, syncing or
 //! modifying anything.
+//!
+//! [`inspect`] follows the reading steps of real recovery. It loads the checkpoints, collects the
+//! entries of each write-ahead log (WAL) in a [`Replay`], and assembles each log from both. The
+//! *end marker* is a small file beside a WAL that records how far the WAL and each log were
+//! durable. A *retired* broker run is one whose files are no longer needed.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -61,7 +66,7 @@ pub(crate) async fn inspect(
     let wal_dir = config.wal_path();
     checkpoints.end_markers = end_marker::read_all(&wal_dir, dir_meta.cluster_id, retired).await?;
 
-    // Scan the WALs.
+    // Scan the WALs. Without a directory lock (`None`), their files are neither locked nor fsynced.
     let opened = open::open_wals(config, &dir_meta, retired, None);
     let (mut wals, headerless) = Box::pin(opened).await?;
     let mut report = RecoveryReport::default();

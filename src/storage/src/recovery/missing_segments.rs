@@ -5,6 +5,10 @@
 //! an unreferenced file that the cleaner would delete as an orphan. Startup therefore fails, before
 //! any of that data is deleted. A cluster node has other replicas to fetch the records from, so it
 //! only takes the log offline.
+//!
+//! Recovery calls [`check_replaced_segments`] for a standalone broker, and [`take_offline`] for a
+//! cluster node. Both do nothing if all checkpoints are valid, so an ordinary startup lists no
+//! partition's directory.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -99,6 +103,8 @@ async fn missing(
     tp: TopicPartition,
     log: &RecoveredLog,
 ) -> Result<Option<SegmentName>, StorageError> {
+    // A segment needs a file if some of its bytes were written to one, and retention has not passed
+    // its end. Each segment ends where the next one starts.
     let ends = log.segments.iter().skip(1).map(|next| next.base);
     let ends = ends.chain(std::iter::once(log.end));
     let wanted = log.segments.iter().zip(ends);

@@ -1,5 +1,10 @@
 //! Crash recovery: builds each shard's initial state from the data directory.
 //!
+//! A *generation* is one run of the broker. Each generation has a write-ahead log (WAL) per shard,
+//! and *checkpoints* that store the state of the logs. A *WAL batch* is one write to the WAL, and
+//! holds the appends of many logs. A *staged* batch is one that was copied to a memory-mapped file
+//! before its write, so that it survives a process crash.
+//!
 //! [`recover`] runs on shard 0 before any client is served. Its steps are:
 //!
 //! 1. Lock the directory, and fsync every checkpoint and WAL file ([`dir_lock`], [`open`]).
@@ -38,6 +43,8 @@
 //!   *corruption*: the partition goes offline rather than serve a log with a hole.
 //!
 //! See [`classification`] for how each kind of invalid data is handled.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 mod checkpoint_validation;
@@ -234,8 +241,9 @@ async fn recover_all(
         keyring.forget(&selected.remove);
     }
 
-    // Begin the new generation. Its root file carries the loss mark, and no evidence of a loss is
-    // removed before that file is durable.
+    // Begin the new generation. A cluster node that may have lost acknowledged records says so with
+    // the *loss mark*, a flag in the data directory's root file. No evidence of the loss is removed
+    // before that file is durable.
     let found_loss = report.unknown_losses || !report.offline_partitions.is_empty();
     if let Mode::ClusterNode { has_loss_mark } = &mut dir_meta.mode {
         *has_loss_mark |= found_loss && !mutant::is_injected(Mutant::LossMarkNotSet);
@@ -295,7 +303,8 @@ async fn recover_all(
     })
 }
 
-/// The logs that recovery keeps and, for a standalone broker, the metadata and what it rules out.
+/// The result of [`select_logs`]. A cluster node fills only `logs`. For a standalone broker, the
+/// other fields hold the cluster metadata and the leftovers of the topics that it no longer lists.
 #[derive(Default)]
 struct Selected {
     logs: Vec<(TopicPartition, RecoveredLog)>,
@@ -306,7 +315,8 @@ struct Selected {
     discarded: Vec<TopicPartition>,
     /// Directories to delete.
     remove: Vec<PathBuf>,
-    /// Directories to mark as kept.
+    /// Directories of unknown topics that must never be deleted, because corruption may have
+    /// destroyed the metadata that lists them.
     uncertain: Vec<PathBuf>,
 }
 
@@ -319,6 +329,9 @@ async fn select_logs(
 ) -> Result<Selected, StorageError> {
     let replay = &mut state.replay;
     let checkpoints = &state.checkpoints;
+
+    // A cluster node keeps every log, because only the controller knows which ones are still
+    // assigned to it.
     let Some(known_topics) = known_topics else {
         let mut logs = assemble(replay, report);
         missing_segments::take_offline(config, checkpoints, &mut logs, report).await?;
@@ -368,8 +381,10 @@ async fn begin_generation(
     dir_meta.generation = Generation(dir_meta.generation.0 + 1);
     let shards_before = std::mem::replace(&mut dir_meta.shards, shards);
 
-    // Remove the old staging buffers, if they belong to this directory. They have been replayed
-    // into the WAL, and the new root file will not reference them.
+    // Remove the old staging buffers: they have been replayed into the WAL, and the new root file
+    // will not reference them. Buffers outside the data directory are removed only if this
+    // directory created them, and not the original of which it is a copy. The lock file's device
+    // and inode numbers tell the two apart.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
     let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;
@@ -402,6 +417,7 @@ fn empty_shard_states(
         logs: Vec::new(),
         old_files: Arc::clone(files),
         new_log_timeline,
+        // The shard's WAL starts at LSN 0, in its file number 1.
         stream: StreamStart {
             next_seq: 1,
             ..StreamStart::default()
@@ -418,7 +434,8 @@ fn empty_shard_states(
     (0..dir_meta.shards).map(empty_state).collect()
 }
 
-/// Gives each log to the shard that owns its partition.
+/// Gives each log to the shard that owns its partition. Only the deliberate bug uses
+/// `shards_before`.
 fn assign_to_shards<I>(logs: I, shards_before: u16, shard_states: &mut [RecoveredShard])
 where
     I: IntoIterator<Item = (TopicPartition, RecoveredLog)>,

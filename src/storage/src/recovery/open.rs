@@ -1,8 +1,14 @@
 //! Finds, locks and fsyncs the WAL files of previous generations and orders them by LSN. Modifies
 //! nothing.
 //!
+//! A *generation* is one run of the broker. Each generation has one write-ahead log (WAL) per
+//! shard, made of several files. An *LSN* is a byte position in a shard's WAL. A generation is
+//! *retired* once a checkpoint says that its files are no longer needed.
+//!
 //! [`open_wals`] *places* each file in its WAL, which means finding the range of LSNs that it
 //! covers. The range comes from the file's header, or else from its first batch.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -26,6 +32,8 @@ use crate::wal::reader::OldFile;
 
 /// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is
 /// `None`, the files are only read.
+///
+/// Returns the WALs, and separately the files that hold batches but cannot be placed.
 pub(super) async fn open_wals(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,
@@ -164,10 +172,12 @@ enum Opened {
     Unused(PathBuf),
 }
 
-/// Fails startup if a WAL has a file without a readable header, is still needed, and has no seal (a
-/// recorded end LSN). Recovery would otherwise stop early and drop acknowledged data, possibly with
-/// no later batch to reveal the loss. If the WAL has a seal, everything below that LSN was durable,
-/// so missing data is reported as ordinary corruption.
+/// Fails startup if a file that cannot be placed may hold the end of its WAL.
+///
+/// That is the case if the file reaches beyond the start of replay, and the WAL has no *seal* (an
+/// end LSN that a later generation recorded). The scan would stop before the file and drop
+/// acknowledged records, and no later batch might reveal the loss. With a seal, the scan knows
+/// where the WAL ends, and reports the missing part as ordinary corruption.
 pub(super) fn reject_headerless(
     headerless: &[HeaderlessFile],
     checkpoints: &Checkpoints,
@@ -257,12 +267,16 @@ async fn without_header(
     let block = read_retry.read(&file, &path, BLOCK, len).await;
     let is_readable = is_readable && block.is_ok();
     let Some((first, _)) = WalBatchHeader::decode(&block.unwrap_or_default()) else {
-        // Search the rest of the file only if an I/O error may hide that it was in use. Recovery's
-        // copy of a WAL's unsynced tail never needs that search, because it is used only once its
-        // WAL is sealed.
+        // The first batch is invalid too. If both blocks could be read, the file counts as never
+        // used. After an I/O error it may have been in use, so search the rest of it for a batch.
+        // Skip the search for a copy that an earlier recovery made of a WAL's end: such a copy is
+        // used only if its WAL has a recorded end LSN, which reveals any loss.
         if is_readable || name.is_copy() || bytes <= BLOCK {
             return Ok(Opened::Unused(path));
         }
+
+        // The start LSN is unknown. With 0 in its place, the reader's LSNs are plain distances from
+        // the first batch.
         return Ok(find_wal_batch(OldFile::new(name, path, 0, bytes, bytes, file)).await);
     };
 

@@ -1,8 +1,21 @@
 //! Reads the checkpoints and WALs of previous generations into the replay state.
 //!
+//! Terms:
+//!
+//! - *Generation*: one run of the broker. It has one write-ahead log (WAL) and one series of
+//!   checkpoints per shard, so `(Generation, u16)` identifies both. A generation is *retired* once
+//!   a checkpoint says that its files are no longer needed.
+//! - *LSN*: a byte position in a WAL.
+//! - *Seal*: a later generation's record of the LSN at which a WAL ends.
+//! - *End marker*: a small file beside a WAL that records how far the WAL and each log were
+//!   durable.
+//! - *Staging buffer*: a memory-mapped file in which unwritten WAL batches survive a process crash.
+//!
 //! [`read_previous_generations`] first merges all checkpoints, which say where the replay of each
 //! WAL starts and how far that WAL was durable. It then scans the WALs one by one, oldest
 //! generation first, and passes their entries to the [`Replay`].
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -106,7 +119,8 @@ pub(super) async fn read_previous_generations(
 }
 
 /// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds
-/// of the WALs.
+/// of the WALs. `slots` are the current checkpoint files of all generations and shards, oldest
+/// generation first.
 pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) -> Checkpoints {
     let mut all = Checkpoints::default();
 
@@ -132,6 +146,7 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
                 add_seal(&mut all.seals, seal);
             }
 
+            // Keep the metadata snapshot that covers the most metadata entries.
             if let Some((upto, bytes)) = checkpoint_record.metadata {
                 let is_newest = replay
                     .metadata_snapshot
@@ -201,6 +216,9 @@ pub(super) async fn scan_all(
 
     report.corruption.append(&mut replay.harmless_corruption);
     checkpoint_validation::classify(&config.data_dir, wals, checkpoints, replay, report)?;
+
+    // Unless a corrupt checkpoint explains them, losses without a known location are reported
+    // against the WAL directory.
     replay
         .fallback_location
         .get_or_insert_with(|| (config.wal_path(), 0));
@@ -243,11 +261,14 @@ impl PreviousGenerations {
             }
         }
 
+        // Tell the replay which WAL the entries come from, and scan it. Then let the replay note
+        // each log's end offset from the end marker, so that it can detect missing records.
         replay.file_base = self.files.len();
         replay.has_metadata = wal.shard == METADATA_SHARD;
         let scanned = wal.scan(known, replay).await;
         replay.compare(end_marker, known.from_lsn);
 
+        // If the WAL's last batches may never have been fsynced, recovery must copy them later.
         if let Some(from_lsn) = scanned.unsynced_lsn {
             self.unsynced_tails.push(UnsyncedTail {
                 wal: index,

@@ -1,10 +1,30 @@
-//! Reconciles the extents (runs of record batches) found in the WAL with the segment metadata from
-//! a log's checkpoint.
+//! Brings a recovered log's list of segments up to date with the records that recovery found in the
+//! write-ahead log (WAL).
+//!
+//! The list comes from the log's last checkpoint, so it lacks later appends. Those appends are in
+//! the WAL as *extents*, runs of consecutive record batches. `Partition::assemble` takes the
+//! extents in offset order, checks each with [`fits_segments`], and adds it with
+//! [`extend_segments`]. Finally it checks the result with [`length_fits`].
+//!
+//! An extent's `span` says where its records belong. For example, this extent holds the offsets
+//! 120..130, and belongs at byte 5000 of the segment whose first offset is 100:
+//!
+//! ```text
+//!   span.base     = 120    the extent's first offset
+//!   span.segment  = 100    names the segment: the one whose `base` is 100
+//!   span.position = 5000   the byte position in that segment
+//! ```
+//!
+//! A segment's `len` counts all bytes appended to it. Its `durable_len` counts only the bytes that
+//! are fsynced in its file. The remaining bytes are *unflushed*: they exist only in the WAL.
 
 use crate::log::{RecoveredExtent, RecoveredLog, SegmentMetadata};
 
-/// Returns whether the last segment's length matches the end of its data. A checkpoint with a
-/// mismatch cannot have been written by the broker, even if its checksum is valid.
+/// Returns whether the last segment's `len` ends exactly where its recovered data ends. That data
+/// ends with the segment's last extent, or with its file if it has no extent.
+///
+/// The broker never writes a checkpoint with a mismatch, so a mismatch is corruption even if the
+/// checkpoint's checksum is valid.
 pub(super) fn length_fits(log: &RecoveredLog) -> bool {
     let Some(last) = log.segments.last() else {
         return true;
@@ -34,11 +54,16 @@ pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> boo
         return is_newest && at_start;
     };
 
+    // The segment is known. Check the extent's byte position in it.
     match log.extents.last() {
+        // An extent must start exactly where the segment's previous extent ends.
         Some(before) if before.span.segment == extent.span.segment => {
             before.span.position + u64::from(before.len) == extent.span.position
         }
-        // The first unflushed extent starts at or before the end of the segment's durable part.
+        // This is the segment's first extent in the WAL. It must leave no hole after the bytes in
+        // the file, but it may overlap them: the file is written in whole blocks, so it can end
+        // inside an extent. For example, an extent at bytes 4000..5000 stays in the WAL while
+        // `durable_len` is 4096.
         _ => extent.span.position <= segment.durable_len,
     }
 }
@@ -47,6 +72,10 @@ pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> boo
 pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, now_ms: i64) {
     let appended_ms = extent.span.appended_or(now_ms);
     let end = extent.span.position + u64::from(extent.len);
+
+    // An ordinary extent says nothing about the segment file. An *external* extent is a large
+    // append that was written directly to that file. Its WAL entry was written only after the
+    // file's fsync, so the entry proves how much of the file is durable.
     let durable_len = extent.external.map_or(0, |external| external.durable_len);
 
     let found = log
@@ -54,6 +83,8 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
         .iter_mut()
         .find(|segment| segment.base == extent.span.segment);
     if let Some(segment) = found {
+        // Never lower a value, because the checkpoint may already include this extent and later
+        // ones.
         segment.len = segment.len.max(end);
         segment.durable_len = segment.durable_len.max(durable_len);
         segment.max_timestamp = segment.max_timestamp.max(extent.span.max_timestamp);
@@ -73,8 +104,11 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
         created_ms: appended_ms,
         modified_ms: Some(appended_ms),
         closed: false,
+        // The version counts compactions, and a segment that starts in the WAL has had none.
         version: 0,
         timeline: extent.span.timeline,
+        // The WAL does not record the last stable offset at the segment's creation. 0 means
+        // unknown, which only makes a replay of producer state start earlier.
         stable_end: 0,
     });
 }

@@ -1,6 +1,11 @@
 //! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each
 //! log. This module does no I/O.
 //!
+//! A *generation* is one run of the broker. A log's *timeline* is a counter that increases with
+//! every truncation. A *tombstone* is the checkpoint entry of a dropped log. The *end marker* is a
+//! small file beside a WAL that records how far the WAL and each log were durable. An *LSN* is a
+//! byte position in a shard's WAL.
+//!
 //! Replay has two phases. During the scans, [`Replay`] only collects each partition's entries, and
 //! what is known to be lost. Afterwards, [`Partition::assemble`] starts from the log's checkpoint
 //! entry and joins the extents (runs of record batches) to it. If the result ends before an offset
@@ -208,7 +213,8 @@ impl ScanSink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
         let file = self.file_base + file;
 
-        // An entry of an earlier timeline counts only up to the offset of the truncation.
+        // An extent from before a truncation counts only up to the offset of that truncation. Any
+        // other entry must be from the log's current timeline.
         if let Some((partition, end)) = self.truncated_at(header) {
             return partition.add_below(end, header, body, file, position);
         }
@@ -239,9 +245,12 @@ impl ScanSink for Replay {
                 }
             }
             EntryKind::Truncated => {
+                // A truncation's entry is written after its checkpoint, so the log must have a
+                // checkpoint entry.
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition.lacks_truncation |= partition.record.is_none();
             }
+            // The seals are read separately, before the scan.
             EntryKind::Seal => {}
         }
     }
@@ -290,6 +299,8 @@ impl ScanSink for Replay {
             corruption: lost.corruption.clone(),
         });
 
+        // If the end marker shows which logs the range changed, each of those logs is checked for
+        // missing records later. Otherwise any log may have lost some.
         let list = if lost.accounted {
             &mut self.harmless_corruption
         } else {
@@ -530,8 +541,9 @@ impl Partition {
 }
 
 impl Replay {
-    /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped,
-    /// because the checkpoint covers them.
+    /// Takes the end offsets from the end marker of the WAL just scanned, so that
+    /// [`Partition::assemble`] can detect missing records. The marker has one *row* per log. Rows
+    /// below `from_lsn` are skipped, because the checkpoint covers them.
     pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
         let Some(end_marker) = end_marker else { return };

@@ -1,5 +1,10 @@
 //! Rewrites the tail of a previous WAL that is not known to have been fsynced.
 //!
+//! The write-ahead log (WAL) in question belongs to an earlier broker run. An *LSN* is a byte
+//! position in a shard's WAL. A WAL is *sealed* once a later run has durably recorded the LSN at
+//! which it ends. An *extent* is a run of one log's record batches in the WAL. Recovery calls
+//! [`rewrite_tail`] just before it writes the seals, and later recoveries call [`select_copies`].
+//!
 //! Data at the end of a WAL was written, but recovery cannot tell whether it was fsynced. If a
 //! failed fsync terminated the process, the data may be readable without being on disk, and a later
 //! fsync can succeed without persisting it. So before any request is served, the tail is copied
@@ -11,6 +16,8 @@
 //! - A copy replaces its original once the WAL is sealed.
 //! - A WAL is sealed only after its copies are durable.
 //! - A copy of an unsealed WAL may be torn, and is deleted before a new one is made.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use tailwater_shards::mutant::{self, Mutant};
@@ -67,6 +74,8 @@ pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
             }
             files.push(copy);
         }
+
+        // Forget an original that has only its header block left.
         files.retain(|file| file.bytes > BLOCK);
         files.sort_unstable_by_key(|file| file.start_lsn);
     }
@@ -129,6 +138,8 @@ pub(super) async fn rewrite_tail(
             .find(|copied| copied.file == extent.file && copied.position <= extent.position);
         if let Some(copied) = copied {
             extent.file = copied.to;
+
+            // In the copy, the data starts after one header block.
             extent.position = extent.position - copied.position + BLOCK;
         }
     }

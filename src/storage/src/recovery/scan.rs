@@ -1,5 +1,10 @@
 //! Scans one WAL of a previous generation, from its checkpoint's replay LSN to its end.
 //!
+//! A *generation* is one run of the broker. A *WAL batch* is one write to the WAL, and holds the
+//! appends of many logs. An *LSN* is a byte position in a shard's WAL. A *seal* is a later
+//! generation's record of the LSN at which an earlier generation's WAL ends. The *end marker* is a
+//! small file beside a WAL that records how far the WAL and each log were durable.
+//!
 //! [`OldWal::scan`] follows the chain of batches: each header has the LSN and the checksum of its
 //! predecessor, so stale data in a recycled file is never taken for the next batch. Where the chain
 //! breaks, the scan searches ahead for valid headers, each of which says up to which LSN the WAL
@@ -15,6 +20,8 @@
 //!   valid    invalid    valid, durable_lsn = 4096    torn: the WAL ends at 4096
 //!   valid    invalid    valid, durable_lsn = 8192    corrupt: reported, and the scan continues
 //! ```
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -101,7 +108,8 @@ struct ScanState {
     lsn: u64,
     /// Every batch that starts below this LSN is proven to have been durable.
     proven_lsn: u64,
-    /// The end LSN of the last batch that has entries other than seals.
+    /// The end LSN of the last batch that has entries other than seals. Only such a batch is worth
+    /// keeping without proof that it was fsynced.
     content_end: u64,
     /// The valid batches after the first invalid position. The search for them runs only once, and
     /// later invalid positions reuse the result.
@@ -304,6 +312,7 @@ impl OldWal {
             return None;
         }
 
+        // The batch can be at most `rest` bytes long.
         let rest = usize_of(upto.min(file.end_lsn()) - lsn);
         let BatchShape { entries, length } = infer_shape(file, lsn, &block, rest).await?;
 
@@ -314,6 +323,8 @@ impl OldWal {
             length <= rest
         };
 
+        // Make up a header. Only its position, length and entry count are used, so the other fields
+        // are placeholders.
         let header = WalBatchHeader {
             generation: self.generation,
             shard: self.shard,
@@ -405,6 +416,8 @@ impl OldWal {
                 [0; 3]
             });
         if Classification::for_wal_batch(lsn, durable_lsns) == Classification::Torn {
+            // Every WAL ends with an invalid position. Report a torn write only if something was
+            // written at or after it.
             walk.scanned.torn = evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
             return false;
         }
@@ -429,6 +442,10 @@ impl OldWal {
 
         // Everything up to the next valid batch is lost, or up to the durable LSN if there is none.
         let mut next = evidence.next.unwrap_or(durable);
+
+        // A batch that does not fit in the rest of a file starts the next file. So this position
+        // may simply be unused, and the corrupt batch may be the next file's first. If that is
+        // certain, continue there.
         if let Some(next_file) = self.find_corrupt_next_file(lsn).await
             && next_file.start_lsn < durable
         {
@@ -613,6 +630,8 @@ impl ScanState {
     fn end(self) -> ScanResult {
         let mut scanned = self.scanned;
         let proven_lsn = self.proven_lsn.max(self.known.from_lsn);
+
+        // A sealed WAL ends at its seal, whatever the scan has found.
         if let Some(seal) = self.known.seal {
             scanned.end_lsn = seal.max(self.known.from_lsn);
         } else if self.content_end > self.proven_lsn {

@@ -1,6 +1,15 @@
-//! Seals: the records that fix where the WALs of previous generations (broker runs) end. They form
-//! a generation's first WAL batch, stored in a small separate file that precedes its regular WAL
-//! files, and are durable before any request is served.
+//! Reads and writes *seals*: the records that fix where the write-ahead logs (WALs) of previous
+//! generations end. A *generation* is one run of the broker. An *LSN* is a byte position in a
+//! shard's WAL.
+//!
+//! Without a seal, two recoveries could disagree. Suppose that recovery cannot read a WAL's last
+//! batch, ends a log at offset 160, and assigns 160 to a new record. If that batch is readable at
+//! the next startup, the old record at 160 would return. The seal says that the WAL ends before the
+//! batch.
+//!
+//! Recovery calls [`read_seals`] before it scans any WAL, and [`seal_previous_wals`] before any
+//! request is served. The seals form the first WAL batch of the new generation on shard 0, in a
+//! small file of their own.
 #![deny(clippy::indexing_slicing)]
 
 use crate::wal::reader::OldFile;
@@ -55,8 +64,8 @@ pub(super) async fn read_seals(
     wals: &mut [OldWal],
     checkpoints: &mut Checkpoints,
 ) -> Result<(), StorageError> {
-    // Go from newest to oldest: the end LSNs (seals) that a newer run recorded determine which
-    // copies of older WALs' unsynced tails are valid.
+    // Go from newest to oldest. An earlier recovery may have copied the end of a WAL to a new file.
+    // That copy counts only if the WAL is sealed, and its seal is in a newer generation.
     for index in (0..wals.len()).rev() {
         let Some(wal) = wals.get_mut(index) else {
             continue;
@@ -64,6 +73,8 @@ pub(super) async fn read_seals(
         let generation = wal.generation;
         let is_sealed = checkpoints.seal_of(&(generation, wal.shard)).is_some();
         rewrite_tail::select_copies(wal, is_sealed);
+
+        // Only shard 0's WAL holds seals.
         if wal.shard != 0 {
             continue;
         }
@@ -132,6 +143,8 @@ async fn has_served(
     for wal in wals.iter_mut().filter(|wal| wal.generation == generation) {
         for file in &mut wal.files {
             let first = file.start_lsn;
+
+            // Any batch counts, except the one with the seals at LSN 0 of shard 0.
             if (wal.shard != 0 || first > 0) && file.header_at(first).await.is_some() {
                 return true;
             }
@@ -148,6 +161,7 @@ pub(super) async fn seal_previous_wals(
     seals: &[Seal],
     held: &mut DirLock,
 ) -> Result<StreamStart, StorageError> {
+    // With no earlier WAL there is nothing to write, and the new WAL starts with its file number 1.
     if seals.is_empty() {
         return Ok(StreamStart {
             next_seq: 1,
@@ -173,7 +187,8 @@ pub(super) async fn seal_previous_wals(
     )
     .await?;
 
-    // Write the seals as the first batch of the chain.
+    // Write the seals as the WAL's first batch, at LSN 0. It has no predecessor, so it links to
+    // itself, and nothing of this generation is durable yet.
     let chain = BatchChain {
         generation: dir_meta.generation,
         shard: 0,
@@ -193,6 +208,7 @@ pub(super) async fn seal_previous_wals(
             &file.path,
         ))?;
 
+    // Keep the file locked. The regular WAL continues after the batch, in file number 2.
     held.previous.push(handle);
     let end = plan.length as u64;
     Ok(StreamStart {

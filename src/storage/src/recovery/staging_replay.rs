@@ -1,5 +1,11 @@
 //! Replays the staging buffers of a killed process into its WAL files.
 //!
+//! A *staging buffer*, or *ring*, is a memory-mapped file to which a shard copies each batch of its
+//! write-ahead log (WAL) before the disk write completes. Records with acks=1 are acknowledged from
+//! there, so after a kill the ring may hold their only copy. An *LSN* is a byte position in a
+//! shard's WAL. A *generation* is one run of the broker. Recovery calls [`replay_staging_rings`]
+//! before it scans the WALs.
+//!
 //! Each staged WAL batch is written to the file position of its LSN, unless the file already has
 //! it, and then fsynced. The WAL then looks as if the writes had completed before the kill, and
 //! recovery continues normally. Replay is idempotent and may be interrupted, because the rings are
@@ -11,6 +17,8 @@
 //!   rewritten.
 //! - A batch is replayed only if its predecessor is present. A data directory that is older than
 //!   its ring, such as a restored backup, therefore receives nothing.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -88,6 +96,9 @@ async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     for wal_batch in staged {
         let prev_lsn = wal_batch.header.prev_lsn;
         let prev_crc = wal_batch.header.prev_crc;
+
+        // A batch's header names its predecessor by LSN and checksum. A WAL's first batch names
+        // itself.
         let is_first = prev_lsn == wal_batch.header.lsn;
         let is_next = taken
             .last()
@@ -102,6 +113,7 @@ async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
 /// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that
 /// its successors are not lost with it.
 async fn is_batch_present(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
+    // No file covers the LSN any more, so the batch was in a file that has been freed.
     let Some(file) = wal.files.iter_mut().find(|file| file.covers(lsn)) else {
         return true;
     };

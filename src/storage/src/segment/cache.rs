@@ -1,9 +1,12 @@
-//! Per-shard LRU cache for cold reads. Holds segment chunks, extents read from the WAL, indexes and
-//! open files. Data is limited by size and files by count. Read-ahead pins entries, which are then
-//! evicted last.
+//! Per-shard LRU cache for *cold reads*, which need records that are no longer in memory from their
+//! append.
 //!
-//! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard. Other tasks that
-//! want the same key wait until the guard is dropped, so they share one disk read.
+//! It holds *chunks* (aligned pieces of segment files), *extents* (runs of record batches read back
+//! from the write-ahead log), indexes and open files. Data is limited by size and files by count.
+//! Read-ahead pins entries, which are then evicted last.
+//!
+//! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard, as its `Err`. Other
+//! tasks that want the same key wait until the guard is dropped, so they share one disk read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +36,8 @@ const COPIED_BYTES: usize = 64 << 10;
 pub(crate) enum Key {
     /// The `n`-th chunk of a segment.
     Chunk(TopicPartition, SegmentName, u64),
-    /// The WAL extent with this base offset.
+    /// The extent with this base offset. The timeline (truncation count) keeps a reused offset from
+    /// finding the old records.
     WalExtent(TopicPartition, Timeline, i64),
     /// A complete segment's index.
     Index(TopicPartition, SegmentName),
@@ -264,7 +268,8 @@ impl ReadCache {
         } else {
             bytes
         };
-        // A larger value would evict all others, and then itself.
+        // Do not cache a value that exceeds the whole capacity: it would evict all others, and then
+        // itself.
         if kept.len() <= self.bytes_max.get() {
             self.insert(key, Value::Bytes(kept.clone()));
         }

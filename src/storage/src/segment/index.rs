@@ -1,5 +1,8 @@
 //! Sparse offset and time index of a segment.
 //!
+//! A segment is *complete* once it is closed and entirely durable in its file. A *chunk* is an
+//! aligned piece of the segment file, 256 KiB long.
+//!
 //! There is one entry every few KiB, with the position of a batch and the largest timestamp of all
 //! earlier batches. The index is in memory while the segment is written, and in a file once the
 //! segment is complete. A missing or corrupt index is rebuilt from the segment.
@@ -7,6 +10,8 @@
 //! Kafka's batch CRC does not cover the base offset. In a contiguous log each batch validates the
 //! offset of the next, but compaction leaves gaps. The index of a compacted segment therefore also
 //! has a checksum for each chunk of the file.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::path::Path;
 
@@ -108,8 +113,8 @@ impl MemIndex {
         self.sums.push(crc32c(bytes));
     }
 
-    /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole
-    /// chunks that start at file position `from`.
+    /// Returns the position of the first chunk that fails its checksum, or `None` if all pass or
+    /// the index has no checksums. `bytes` must be whole chunks that start at file position `from`.
     pub(crate) fn changed_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
         let mut position = from;
         for chunk in bytes.chunks(CHUNK_BYTES as usize) {

@@ -1,5 +1,12 @@
-//! Exclusive write access to segments, which both the segment flush and the WAL bypass need, and
-//! the open files that the bypass keeps between its writes.
+//! Gives one task at a time the right to write a segment file.
+//!
+//! Two tasks write segments. The *segment flush* copies records from the write-ahead log (WAL), and
+//! the *bypass* writes large appends directly, without the WAL. Both call [`SegmentLocks::lock`]
+//! first.
+//!
+//! The bypass writes the same file again and again, and an append waits for each write. It
+//! therefore leaves the file open as an *idle file*, which the next [`SegmentLock::open`] reuses.
+//! Idle files are closed when they have not been used for a while.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +40,9 @@ pub(crate) struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// Opens a segment's file, creating it if `durable_len` is 0. Unless this process has written
-    /// the file before and knows its `size`, removes whatever follows the durable part.
+    /// Opens a segment's file, creating it if `durable_len` is 0. `size` is the file's size if this
+    /// process has written it before. Otherwise an earlier process may have left bytes after
+    /// `durable_len`, and they are cut off.
     async fn open(
         shared: &StorageShard,
         log: &Log,
@@ -58,7 +66,8 @@ impl OpenSegment {
     }
 
     /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty
-    /// of space. Linux runs a direct write that extends its file synchronously, on a kernel thread.
+    /// of space. Otherwise the write itself would extend the file, and Linux runs such a direct
+    /// write synchronously, on a kernel thread.
     pub(crate) async fn extend(
         &mut self,
         shared: &StorageShard,
@@ -71,6 +80,7 @@ impl OpenSegment {
             return Ok(());
         }
 
+        // Double the size, by a step within the two limits, but not beyond `segment.bytes`.
         let ahead = end.clamp(EXTENSION_BYTES_MIN, PREALLOCATE_BYTES);
         let size = (end + ahead).min(segment_bytes).next_multiple_of(BLOCK);
         if size > end

@@ -1,5 +1,9 @@
-//! Segments, which hold a log's data once it is flushed from the WAL. Segment files contain only
-//! record batches and use Kafka's file names, so that Kafka's tools can read them.
+//! Segments, the files that hold a log's records for the long term. They contain only record
+//! batches and use Kafka's file names, so that Kafka's tools can read them.
+//!
+//! An append is assigned its position in a [`Segment`] at once, but is first written to the shard's
+//! write-ahead log (WAL). It is *unflushed* until a background task copies it to the segment file.
+//! This module has a segment's state in memory, and the names of its files.
 
 pub(crate) mod cache;
 pub(crate) mod index;

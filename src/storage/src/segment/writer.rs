@@ -1,5 +1,11 @@
 //! Flushes one log's durable WAL data to its segment files, in large writes of whole blocks.
 //!
+//! Appends are written to the shard's write-ahead log (WAL) first, and are *unflushed* until this
+//! module has copied them. An *extent* is a run of one log's record batches in the WAL. An
+//! *external* extent is a large append that the *bypass* wrote directly to the segment file; the
+//! WAL holds only its batch headers and its last block. A log is *trimmed* when retention removes
+//! its oldest segments.
+//!
 //! [`flush_segments`] asks the log for its next unflushed range, gathers those bytes from memory or
 //! the WAL, writes them in paced steps, and fsyncs the file. Only then does it tell the log that
 //! the range is flushed. The last partial block of an open segment stays in the WAL.
@@ -7,6 +13,8 @@
 //! A closed segment is completed by writing its last block padded, truncating the file to its exact
 //! length and writing its index. A block is never written again once it holds the only durable copy
 //! of acknowledged data.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -61,6 +69,8 @@ pub(crate) async fn flush_segments(
         };
 
         written += write_segment(shared, log, &next).await?;
+
+        // A range that does not complete its segment is in the active one, so nothing follows it.
         if !next.completes {
             break;
         }
@@ -76,6 +86,8 @@ async fn write_segment(
 ) -> Result<u64, StorageError> {
     let tp = log.topic_partition();
     let path = log_path(&shared.config.data_dir, tp, next.name);
+
+    // A range that starts at byte 0 creates the file.
     let file = match open(shared, &path, next.from == 0).await {
         Err(error) if next.from > 0 && error.is_not_found() => {
             return handle_missing_segment(shared, log, path, next).await;
@@ -176,6 +188,9 @@ async fn write_steps(
         } else {
             shared.flush_demand(next.upto - next.from)
         };
+
+        // The demand says how fast the flush must proceed. It determines the size of this step and
+        // the pause after it.
         let step = file.write_step(demand, next.upto - next.from);
         let end = next.upto.min(at + step.bytes);
 
@@ -240,11 +255,12 @@ pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> Storage
     StorageError::Offline(corruption)
 }
 
-/// Truncates segment data that an earlier process wrote but no checkpoint or external entry covers,
-/// before that range is written again.
+/// Cuts the file off at `from`, its known durable length, before the range after it is written
+/// again.
 ///
-/// If the earlier process's fsync failed, no later fsync persists the file size that it had
-/// reached. Data overwritten in place could then lie beyond the durable file size.
+/// An earlier process may have written further. If its fsync then failed, the larger file size is
+/// visible but not on disk, and no later fsync persists it. New data that overwrote that range in
+/// place could then lie beyond the durable file size.
 pub(super) async fn truncate_uncheckpointed(
     file: &File,
     path: &Path,

@@ -1,11 +1,18 @@
 //! Group flush: writes the segments of many logs and then syncs them together, because an fsync for
 //! each would cost more than its small write. See docs/decisions/many-partitions.md.
 //!
+//! To *flush* a log is to copy its records from the write-ahead log (WAL) to its segment file. The
+//! segment flush task comes here when it frees a WAL file that holds a little data of many logs. A
+//! large append *bypasses* the WAL: it is written directly to its segment, under the same segment
+//! lock.
+//!
 //! [`flush_in_groups`] is only an optimization. The ordinary segment flush handles every log that
 //! is skipped here.
 //!
 //! Invariant: no range counts as flushed before the files and new directory entries of its whole
 //! group are durable.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -184,6 +191,8 @@ async fn sync(
     files: &[PathBuf],
     directories: BTreeSet<&Path>,
 ) -> Result<(), StorageError> {
+    // One sync of the file system replaces many fsyncs. The call returns `false` where that is
+    // unsafe or slow.
     if files.len() >= SYNCFS_FILES_MIN {
         let synced = dir::try_sync_file_system(IoClass::SegmentFlush, files).await;
         if synced.map_err(StorageError::unsynced(data_dir))? {

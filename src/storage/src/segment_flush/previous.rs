@@ -1,6 +1,11 @@
 //! Moves a shard's data out of the files of previous generations (broker runs), and deletes those
 //! files.
 //!
+//! The segment flush task calls this module after startup. Records are *unflushed* while they are
+//! in the write-ahead log (WAL) but not yet in their segment file. To *flush* them is to copy them
+//! to that file, and to *relocate* them is to copy them to the current WAL. A *checkpoint* stores
+//! the state of the shard's logs for recovery.
+//!
 //! After startup, the recovered logs still read their unflushed records from the old WAL files.
 //! Each shard flushes or relocates those records and takes a checkpoint
 //! ([`retire_previous_generations`]). When all shards have done so, shard 0 records that in another
@@ -46,6 +51,9 @@ impl PreviousGenerations {
 
 /// Removes this shard's dependence on previous generations' files. Once all shards have done so,
 /// shard 0 deletes the files.
+///
+/// If that is not possible yet, returns `Ok` with `is_needed` still set, and the flush task calls
+/// again later.
 pub(super) async fn retire_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
@@ -65,15 +73,16 @@ pub(super) async fn retire_previous_generations(
         return Ok(());
     }
 
-    // Move out the live data. This may take several calls, because the space for relocation is
-    // limited.
+    // Move out the records. With `true`, this stops when the space for relocation is used up, so it
+    // may take several calls.
     Box::pin(clear(shared, &logs, true, is_old)).await?;
     if any_log_depends_on(&logs, is_old) {
         shared.wal.signals.needs_segment_flush.notify_one();
         return Ok(());
     }
 
-    // After this checkpoint, recovery needs none of the old files for this shard.
+    // After this checkpoint, recovery needs none of the old files for this shard. The checkpoint is
+    // skipped while appends wait for WAL space.
     if !Box::pin(checkpoint(shared, None, false)).await? {
         return Ok(());
     }
@@ -98,11 +107,15 @@ pub(super) async fn retire_previous_generations(
 pub(super) async fn remove_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
+    // `true` makes the checkpoint declare the old files obsolete. If it is skipped because appends
+    // wait for WAL space, the flush task calls again later.
     if !Box::pin(checkpoint(shared, None, true)).await? {
         return Ok(());
     }
     shared.previous.is_removable.set(false);
     shared.previous.handoff.clear_has_previous();
+
+    // The seals, which record where the old WALs end, are no longer needed either.
     shared.checkpoints.seals.borrow_mut().clear();
 
     // Collect the old WAL files, end markers and checkpoint files.

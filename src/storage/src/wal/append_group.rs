@@ -1,4 +1,9 @@
 //! Keeps the appends of one request in one WAL batch, so that they share one write and one fsync.
+//!
+//! A *WAL batch* is one write to the shard's write-ahead log. It normally ends at a size limit,
+//! which could fall between two partitions of one produce request. While the request holds an
+//! [`AppendGroup`], the write queue gets a higher limit from `next_batch_limit` for every append
+//! but the first.
 
 use std::rc::Rc;
 

@@ -1,5 +1,11 @@
 //! Builds a WAL batch from queued appends.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log, and consists of *entries*. An
+//! *extent* is an entry with a run of one log's record batches. An *external* entry only describes
+//! records that were written directly to their segment file. A *mark* is a WAL entry without
+//! records, such as a new log start offset or the start of a leader epoch. The *flusher* is the
+//! task that builds the batches.
+//!
 //! There are two steps. A [`BatchLayout`] first computes the entries and the exact size, so that
 //! the flusher can find room in a file. [`build_append_batch`] then allocates one buffer and copies
 //! each record batch once, patching its base offset and leader epoch.
@@ -79,7 +85,8 @@ fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> boo
         && header.segment == span.segment
 }
 
-/// Returns the header of a mark. An epoch start stores its epoch in the segment field.
+/// Returns the header of a mark. Marks belong to no segment, so that field is 0, except that an
+/// epoch start stores its epoch there.
 fn mark_header(log: &dyn WalListener, mark: Mark, offset: i64) -> EntryHeader {
     let (kind, segment) = match mark {
         Mark::LogStart => (EntryKind::LogStart, 0),
@@ -141,6 +148,8 @@ impl BatchLayout {
                     log: Some(log.clone()),
                 },
                 PendingEntry::Metadata { number, body } => {
+                    // A metadata entry belongs to no partition, and stores its entry number in
+                    // place of an offset.
                     let tp = TopicPartition::new(Uuid::nil(), 0);
                     let number = i64::try_from(*number).expect("entry number is far below 2^63");
                     let kind = EntryKind::Metadata;

@@ -1,5 +1,10 @@
 //! The tail cache: keeps the records of recent WAL batches in memory for caught-up consumers.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log, and an *extent* is one log's records
+//! in it. For each new batch, the WAL gets memory from [`TailCache::memory_of`], gives each log a
+//! slice of it, and registers the batch with [`TailCache::insert`]. [`TailCache::shrink`] evicts.
+//! An *LSN* is a byte position in a shard's WAL.
+//!
 //! A large WAL batch keeps its own buffer. The records of a small one are copied to a shared chunk,
 //! because its aligned buffer costs two to three times its size, and that size is a whole block
 //! even for one 100-byte record.
@@ -67,7 +72,7 @@ enum Weight {
 /// Guard that counts a shared chunk against the cache's memory until no cached batch uses the
 /// chunk.
 struct Chunk {
-    /// The cache's total size of total chunks.
+    /// The cache's counter of the bytes in all its chunks.
     total: Rc<Cell<usize>>,
     bytes: usize,
 }
@@ -87,7 +92,8 @@ impl Drop for Chunk {
 }
 
 impl BatchMemory {
-    /// Returns the memory of an external entry's records, which have their own buffer.
+    /// Returns the memory of a large append that was written directly to its segment. Its records
+    /// have their own buffer.
     pub(crate) fn of_external(entry: &ExternalEntry) -> Self {
         Self {
             bytes: entry.records.clone(),
@@ -130,7 +136,7 @@ pub(crate) struct TailCache {
     wal_batches: PagedDeque<CachedWalBatch>,
     /// Memory charged for the cached batches, excluding shared chunks.
     bytes: usize,
-    /// Total size of total shared chunks.
+    /// Total size of the shared chunks that are in use.
     chunk_bytes: Rc<Cell<usize>>,
     /// The allocator of shared chunks, or `None` if the cache is too small for them.
     pack: Option<Arena>,
@@ -203,9 +209,10 @@ impl TailCache {
         self.wal_batches.push_back(wal_batch);
     }
 
-    /// Evicts the oldest batches until the cache is within its limit. Batches not yet written to
-    /// disk are never evicted: consumers may already read them once they are in the staging buffer,
-    /// and only the cache can serve those reads.
+    /// Evicts the oldest batches until the cache is within its limit.
+    ///
+    /// The batches from `unwritten_lsn` on are not on disk yet, and are never evicted. Consumers
+    /// may already read their records, and only the cache can serve those reads.
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =

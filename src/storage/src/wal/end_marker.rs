@@ -2,6 +2,15 @@
 //! log's end offset at that LSN, away from the WAL's own blocks. It is similar to Kafka's recovery
 //! point checkpoint.
 //!
+//! An *LSN* is a byte position in a shard's WAL. A *WAL batch* is one write to the write-ahead log
+//! (WAL). A *no-op batch* is an empty one that an idle WAL writes, because its header records how
+//! far the WAL is durable. The file has two *slots*, each with a whole marker, and a marker has one
+//! *row* per log. A *generation* is one run of the broker. A log's *timeline* is a counter that
+//! increases with every truncation.
+//!
+//! The WAL reports each durable batch to [`EndMarkerFile::note`], and a task calls
+//! [`EndMarkerFile::persist`]. Recovery calls [`read_all`].
+//!
 //! Later WAL batches prove that a batch was durable. For the last batches the only such proof is
 //! the no-op batch in the next block, and one bad disk region can destroy both. The end marker is a
 //! second proof, and also identifies the partitions whose records a lost batch held. No
@@ -12,6 +21,8 @@
 //! slot describes only data that was durable before the slot was written, so any readable slot is
 //! correct, whatever happened to later ones. A slot lists at most [`ROWS_MAX`] logs, the most
 //! recently changed, and `complete_from` gives the first LSN that it fully covers.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
 use std::cell::{Cell, RefCell};
@@ -461,6 +472,8 @@ impl EndMarkerFile {
                 fatal(&format!("failed to write the WAL end marker: {error}"));
             }
             tracing::warn!(%error, "not enough disk space for the WAL end marker file");
+
+            // Count the marker as changed again, so that the write is retried after the interval.
             self.since.set(Some(now()));
         }
     }

@@ -1,6 +1,10 @@
 //! On-disk format of the body of an external entry: a WAL entry whose record batches were written
 //! directly to their segment file. See [`crate::bypass`].
 //!
+//! A large append is not copied into the write-ahead log (WAL). Once it is fsynced in its segment,
+//! the WAL gets this small entry instead, built by [`encode`]. Recovery and reads use
+//! [`ExternalBody::decode`].
+//!
 //! | field | bytes |
 //! |---|---|
 //! | number of record batches | 2 |
@@ -9,7 +13,8 @@
 //! | CRC-32C of the above, which is checked when the body is read without its entry header | 4 |
 //!
 //! The headers let recovery rebuild leader epochs and producer state without reading the segment.
-//! The last block is here because the next append writes that block of the segment again.
+//! The last block is here because the next append writes that block of the segment again, and a
+//! power loss during that write could destroy it.
 #![deny(clippy::indexing_slicing)]
 
 use std::num::NonZeroU16;

@@ -1,8 +1,14 @@
 //! A single WAL file: its name, its header block, and the set of logs with entries in it.
 //!
+//! The write-ahead log (WAL) of a shard is a sequence of such files, and an *LSN* is a byte
+//! position in that sequence. A *generation* is one run of the broker. Zero-filling is a paced
+//! background write, and a `WriteDemand` says how fast it must proceed.
+//!
 //! The header gives the LSN of the block that follows it, and LSNs grow with the file position from
 //! there. A new file is zero-filled before use. A freed file is recycled by [writing a new
 //! header](WalFile::write_header) only.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -23,8 +29,9 @@ use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
 
-/// Bit in a WAL file's sequence number that marks the file as recovery's copy of an unsynced WAL
-/// tail. No broker run creates enough files for an ordinary sequence number to reach this bit.
+/// Bit in a WAL file's sequence number that marks the file as a copy. Recovery makes such a copy of
+/// the end of a WAL that may never have been fsynced. No broker run creates enough files for an
+/// ordinary sequence number to reach this bit.
 const COPY: u64 = 1 << 32;
 
 /// The parsed name of a WAL file.
@@ -123,7 +130,8 @@ pub(crate) struct WalFile {
     /// All metadata entries in this file have numbers below this.
     pub(crate) metadata_end: Cell<u64>,
     /// Cache of the most recently read blocks, used only for the read-only files of previous
-    /// generations. Relocation may read ten thousand small adjacent extents in sequence.
+    /// generations. Moving the records out of such a file may read ten thousand small adjacent
+    /// ranges in sequence.
     window: Option<RefCell<Window>>,
 }
 
@@ -248,6 +256,9 @@ impl WalFile {
         }
 
         let file = self.handle();
+
+        // The closer the WAL's writes are to the end of the filled range, the faster the filling
+        // must go.
         let demand = WriteDemand::for_backlog(0, from.saturating_sub(position));
         let step = file.write_step(demand, self.bytes - from);
         let upto = self.bytes.min(from + step.bytes);

@@ -1,6 +1,17 @@
 //! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued
 //! (group commit).
 //!
+//! Terms:
+//!
+//! - *WAL batch*: one write to the shard's write-ahead log (WAL). An *LSN* is a byte position in
+//!   the WAL, and the *ring* is its set of files.
+//! - *Extent*: a run of one log's record batches in a WAL batch. An *external* one only describes
+//!   records that were written directly to their segment.
+//! - *Relocation*: a copy of an extent from an old WAL file, made so that the file can be freed.
+//! - *Staging buffer*: a memory-mapped file in which unwritten batches survive a process crash.
+//! - *End marker*: a small file beside the WAL that records how far the WAL and each log were
+//!   durable.
+//!
 //! The task is a loop around `next_step`, which decides synchronously whether to wait or to build a
 //! batch. Building takes the items from the write queue, allocates space in the ring, encodes the
 //! batch, and tells the logs where their records are. [`super::writer`] then writes the batch.
@@ -12,6 +23,8 @@
 //!
 //! An idle WAL ends with a *no-op batch*, which has no entries. Its header proves to recovery that
 //! the last real batch was durable.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,11 +49,12 @@ use super::writer::InFlightWrite;
 use super::{ChainState, Wal, external};
 use crate::config::blocks;
 
-/// Number of WAL batches that may be built at once while the limit of in-flight disk writes is
-/// reached. They wait in the staging buffer (a memory-mapped file that survives a process crash).
-/// Further batches are delayed so that each collects more appends. Measured with 64 clients:
-/// without that delay, each record took a whole WAL block until the WAL ran out of files; with a
-/// value of zero, the clients had to wait for the disk.
+/// The number of built WAL batches that may wait for a free write slot before further ones are
+/// delayed. Such *held* batches are acknowledged from the staging buffer. The delay lets each batch
+/// collect more appends.
+///
+/// Measured with 64 clients: without the delay, each record took a whole WAL block until the WAL
+/// ran out of files. With a value of zero, the clients had to wait for the disk.
 const HELD_UNDELAYED_MAX: usize = 2;
 /// The minimum time between two such batches, once [`HELD_UNDELAYED_MAX`] are waiting.
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
@@ -59,9 +73,11 @@ enum FlusherAction {
 
 /// The state changes to apply when a WAL batch completes. See [`InFlightBatch`] for the fields.
 struct BatchEffects {
+    /// The append sequence number that is reached once this batch has completed.
     completes: u64,
     /// Whether the batch must be fsynced as soon as it is written.
     urgent: bool,
+    /// Whether a caller only needs the batch to survive a process crash.
     cached: bool,
     log_updates: SmallVec<[LogUpdate; 1]>,
     relocated: Vec<RelocatedExtent>,
@@ -114,6 +130,7 @@ impl Wal {
                 }
                 FlusherAction::NoopWhenIdle => {
                     if timeout(self.limits.idle_noop, notified).await.is_err() {
+                        // The WAL has stayed idle.
                         self.end_marker.request_durable_write();
                         if let Some(outgoing) = self.build_noop_batch() {
                             self.send(outgoing);
@@ -292,6 +309,8 @@ impl Wal {
         let purpose = self.purpose_of(pending.seq);
         let Some(placement) = self.ring.borrow_mut().allocate(plan.length as u64, purpose) else {
             self.write_queue.borrow_mut().put_back(pending);
+
+            // The WAL is now *starved*: appends wait until a file is prepared or freed.
             if !self.placement_state.starved.replace(true) {
                 count(Counter::BackpressureWalFile);
             }
@@ -334,8 +353,8 @@ impl Wal {
     }
 
     /// Returns whether the batch would start a new WAL file while nothing in the current file is
-    /// durable. The batch must then wait, because recovery's search for later batches stops at
-    /// files without a valid batch.
+    /// durable. The batch must then wait. Otherwise a crash could leave batches behind files
+    /// without any valid batch, and recovery stops its search at such files.
     fn must_wait_to_roll(&self, plan: &BatchLayout) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
@@ -344,14 +363,17 @@ impl Wal {
             return false;
         }
         drop(ring);
+
+        // If the batches in flight have no fsync coming, request one, so that the wait ends.
         if self.progress.borrow().has_deferred_fsync() {
             self.sync_everything();
         }
         true
     }
 
-    /// Returns the purpose of the append batch `seq`, which determines the reserves that it may
-    /// use.
+    /// Returns the purpose of the append batch `seq`, which determines the reserved WAL space that
+    /// it may use. A batch that a checkpoint waits for helps to free a file. On a full disk, a
+    /// batch up to the last deletion may use the space for deletions.
     fn purpose_of(&self, seq: u64) -> Purpose {
         if seq <= self.placement_state.drain_upto.get() {
             Purpose::Freeing
@@ -406,6 +428,7 @@ impl Wal {
             .map(to_extent)
             .collect();
 
+        // A relocation batch has no appends, so it reaches no new sequence number.
         let effects = BatchEffects {
             relocated,
             ..BatchEffects::none(self.chain.get().last_completes)

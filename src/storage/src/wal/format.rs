@@ -2,9 +2,15 @@
 //! padding to a block boundary. Each header has its own checksum, and each entry header holds its
 //! body's checksum.
 //!
+//! A *WAL batch* is one write to a shard's write-ahead log (WAL). Each *entry* in it is one change,
+//! usually an *extent*: a run of one log's record batches. A *generation* is one run of the broker.
+//! A log's *timeline* is a counter that increases with every truncation.
+//!
 //! An LSN is a byte position in the shard's logical WAL stream. A file covers one LSN per byte
 //! after its header block, beginning at its start LSN. A batch's LSN therefore determines its
 //! position, and stale batches in a recycled file are recognized by their mismatched LSNs.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use bytes::BufMut;
 use tailwater_codec::disk::Reader;

@@ -1,5 +1,10 @@
 //! The WAL's interface to a log: its identity, and the callbacks that report the progress of its
 //! entries.
+//!
+//! A shard's write-ahead log (WAL) is shared by all its logs, and knows each one only as a
+//! [`WalListener`]. A *WAL batch* is one write to the WAL, and holds the appends of many logs. An
+//! *extent* ([`WalExtent`]) is one log's record batches in it. An *LSN* is a byte position in a
+//! shard's WAL. The *tail cache* keeps the records of recent WAL batches in memory.
 
 use std::cell::Cell;
 use std::num::NonZeroU16;
@@ -17,6 +22,7 @@ use crate::ids::{Timeline, TopicPartition};
 pub(crate) trait WalListener {
     fn topic_partition(&self) -> TopicPartition;
 
+    /// Returns the log's truncation count, which is stored in each of its entries.
     fn timeline(&self) -> Timeline;
 
     /// Returns the cached index of this log's last entry in the WAL batch being laid out, which
@@ -40,7 +46,8 @@ pub(crate) trait WalListener {
     /// Called when a new log start offset is durable.
     fn durable_log_start(&self, offset: i64);
 
-    /// Called when an extent's copy in the WAL batch at `lsn` is durable and replaces the original.
+    /// Called when an extent has been copied to a newer WAL file, so that its old file can be
+    /// freed. The copy, in the WAL batch at `lsn`, is durable and replaces the original.
     fn relocated(&self, span: &LogSpan, position: WalPosition, lsn: u64, mem: Bytes);
 
     /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts
@@ -71,8 +78,9 @@ pub(crate) struct WalExtent {
     /// Size of the record batches.
     pub(crate) len: u32,
     pub(crate) location: WalPosition,
-    /// Set if the batches bypassed the WAL: the size of the [external entry](super::external) at
-    /// `location`.
+    /// Set if the extent is *external*: its batches were written directly to their segment file,
+    /// and the WAL has only an [entry that describes them](super::external). This is the size of
+    /// that entry's body.
     pub(crate) external_body_len: Option<NonZeroU16>,
     /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,

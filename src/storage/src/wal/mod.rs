@@ -1,5 +1,19 @@
 //! A shard's write-ahead log, shared by all its partitions.
 //!
+//! Terms:
+//!
+//! - *WAL batch*: one write to the WAL, which holds the appends of many logs. An *extent* is a run
+//!   of one log's record batches in it.
+//! - *LSN*: a byte position in the WAL.
+//! - *Written*: survives a process crash. *Durable*: fsynced. A *write-cached* append
+//!   (`write.caching`) is acknowledged before its fsync.
+//! - *Staging buffer*: a memory-mapped file in which batches survive a process crash before their
+//!   disk write completes.
+//! - *Bypass*: writing a large append directly to its segment file instead of to the WAL.
+//! - *Relocation*: copying extents from an old WAL file to the newest, so that the old one can be
+//!   freed.
+//! - *Generation*: one run of the broker.
+//!
 //! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and
 //! the tail cache, which reuses the batches' memory. It sees a log only as a [`listener`] to notify
 //! of extent locations and offset changes, and knows nothing about segment files or the contents of
@@ -15,6 +29,8 @@
 //!
 //! The WAL is *starved* while its next batch fits in no file. The [segment flush
 //! task](crate::segment_flush) then has to free the oldest file of the [`ring`].
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 mod append_group;
 pub(crate) mod batch;
@@ -80,7 +96,8 @@ impl WalSeq {
     pub(crate) const NONE: Self = Self(0);
 }
 
-/// The position of a WAL stream before this process writes its first batch.
+/// Where a shard's WAL continues when this process writes its first regular batch. That is LSN 0,
+/// unless recovery has already written a batch to it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamStart {
     /// The sequence number of the next WAL file.
@@ -163,9 +180,9 @@ struct PlacementState {
     relocated_last: Cell<bool>,
     /// A checkpoint is waiting for the batches up to this sequence number.
     drain_upto: Cell<u64>,
-    /// Batches up to this sequence number do not wait for a new WAL file when the disk has no space
-    /// for one. This covers metadata entries and log start offset changes, which can free space,
-    /// and everything queued before them.
+    /// Batches up to this sequence number may use the WAL space that is reserved for a full disk.
+    /// They include every metadata entry and log start offset change, because those can free disk
+    /// space, and everything queued before them.
     exempt_upto: Cell<u64>,
     /// Whether the next pending batch is blocked because the WAL files have no space for it.
     starved: Cell<bool>,
@@ -209,7 +226,9 @@ impl WalLimits {
     }
 }
 
-/// What the next WAL batch needs to know about its predecessors.
+/// What the next WAL batch needs to know about its predecessors. The batches form a *chain*: each
+/// header has the LSN and the checksum of the previous one. A *no-op batch* is an empty batch that
+/// an idle WAL writes to record how far it is durable.
 #[derive(Debug, Clone, Copy)]
 struct ChainState {
     /// The last batch built, if there is one.
@@ -345,8 +364,9 @@ impl Wal {
         self.metadata_next.get()
     }
 
-    /// Returns the sequence number of the last log start change or metadata entry, or `None` if it
-    /// is durable. A full disk does not block that batch.
+    /// Returns the sequence number of the batch with the last metadata entry or *mark* (a log's
+    /// change without records, such as a new log start offset). Returns `None` if that batch is
+    /// durable. A full disk does not block it.
     pub(crate) fn wal_seq_of_marks(&self) -> Option<WalSeq> {
         let last = self.placement_state.exempt_upto.get();
         if last > self.progress.borrow().durable_seq {
@@ -435,8 +455,8 @@ impl Wal {
         self.pending_bytes() >= self.limits.pending_bytes_max
     }
 
-    /// Returns whether appends are bypassing the WAL while its own queue stays nearly empty with
-    /// `bytes` more.
+    /// Returns whether a small append of `bytes` may overtake the large ones. It may if some
+    /// appends are bypassing the WAL, and the WAL's own queue would stay nearly empty.
     pub(crate) fn is_idle_beside_bypass(&self, bytes: usize) -> bool {
         let bypassing = self.bypassing_bytes.get();
         bypassing > 0
@@ -563,6 +583,8 @@ impl Wal {
     /// Writes and fsyncs all queued items, then stops the WAL. Nothing may be appended afterwards.
     pub(crate) async fn shutdown(&self) {
         self.stopping.set(true);
+
+        // `u64::MAX` stands for all queued batches.
         self.write_queue.borrow_mut().make_urgent(u64::MAX);
         self.signals.work.notify_one();
         self.sync_everything();

@@ -1,5 +1,10 @@
 //! Keeps the next WAL file ready by zero-filling new files and rewriting the headers of freed ones
 //! in the background, so that switching files delays no write.
+//!
+//! The shard's write-ahead log (WAL) reuses a fixed set of files, the *ring*. The ring decides
+//! which file to create, recycle or remove next, and the task here does the I/O. Zero-filling is
+//! paced so that it does not disturb appends; a `WriteDemand` says how fast it must proceed. The
+//! WAL is *starved* while appends wait for a file.
 
 use std::rc::Rc;
 
@@ -30,6 +35,7 @@ impl Wal {
             let position = self.ring.borrow().position_in(&first);
             match first.fill_next(position).await {
                 Ok(Some(step)) => {
+                    // Appends may be waiting for the range that was just filled.
                     self.signals.work.notify_one();
                     step.pause().await;
                 }
@@ -59,6 +65,8 @@ impl Wal {
                 }
                 Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),
             }
+
+            // Let the WAL use the new file, and look for the next request.
             self.signals.work.notify_one();
             self.signals.preallocate.notify_one();
         }

@@ -1,6 +1,12 @@
 //! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes,
 //! and the tasks that wait for them. This module does no I/O.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log (WAL), and an *LSN* is a byte position
+//! in that log. Several writes and fsyncs are in flight at once, and can complete in any order. The
+//! *staging buffer* is a memory-mapped file that holds copies of unwritten WAL batches, so that
+//! they survive a process crash. An *extent* is one log's records in a batch, and is *relocated*
+//! when it is copied to a newer WAL file.
+//!
 //! A batch survives a process crash once its write has completed or it is in the staging buffer.
 //! Higher layers call both states "written"; here such a batch is *kept*. Each completion sets a
 //! flag on its batches, and then the prefixes advance as far as the flags allow:
@@ -17,6 +23,8 @@
 //!
 //! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that
 //! has not reached that state, regardless of the order in which I/O completes.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

@@ -1,4 +1,9 @@
-//! Reads a previous generation's WAL file in large chunks, tolerating unreadable blocks.
+//! Reads a write-ahead log (WAL) file of a previous *generation* (broker run) during recovery.
+//!
+//! Recovery asks for one header or batch at a time, by *LSN*: the byte position in the shard's
+//! whole WAL. [`OldFile`] converts that to a file position, and serves it from a *window* of about
+//! 1 MiB that it reads at once. If a window cannot be read, it reads only the requested blocks, so
+//! that one bad block does not hide its neighbours.
 #![deny(clippy::indexing_slicing)]
 
 use std::ops::Range;
@@ -60,7 +65,8 @@ impl OldFile {
         }
     }
 
-    /// Writes blocks that the previous process had staged but not written.
+    /// Writes blocks that the previous process had copied to its crash-surviving staging buffer,
+    /// but not yet to this file.
     pub(crate) async fn write(&mut self, position: u64, blocks: &SharedBuf) -> std::io::Result<()> {
         self.window = None;
         self.file
@@ -135,6 +141,9 @@ impl OldFile {
             .at(self.position_of(lsn), WAL_BATCH_HEADER_BYTES)
             .await?;
         let (header, sum) = WalBatchHeader::decode(&block)?;
+
+        // A recycled file still has valid batches from its earlier use, but their LSNs do not match
+        // their positions.
         let fits = header.lsn == lsn
             && header.generation == self.name.generation
             && header.shard == self.name.shard

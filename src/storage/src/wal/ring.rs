@@ -1,6 +1,11 @@
 //! The ring of a shard's WAL files: those in use, those ready for use, and those just freed. This
 //! module does no I/O.
 //!
+//! The write-ahead log (WAL) asks [`Ring::allocate`] for the place of each *WAL batch* (one write),
+//! and a background task asks [`Ring::prepare`] which file to create or recycle. An *LSN* is a byte
+//! position in a shard's WAL. A *generation* is one run of the broker. The *disk reserve* is the
+//! free disk space that the broker leaves unused.
+//!
 //! ```text
 //!   create --> ready --allocate--> in use --free_oldest--> freed
 //!                ^                                           |
@@ -11,6 +16,8 @@
 //! becomes current; its header, with its start LSN, is already durable. Some files are reserved for
 //! the writes needed to free a file, because a full ring could otherwise never be freed. See
 //! [`crate::segment_flush`] for how a file is freed.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -45,8 +52,8 @@ pub(crate) enum Purpose {
     /// already allocated space.
     Appends,
     /// Deletions, and the appends queued before them, when no new file may be created. They may use
-    /// the half file of space that ordinary appends leave unused, except for a quarter of that
-    /// space, which is kept for freeing WAL files.
+    /// the half file that ordinary appends leave unused, except for an eighth of a file, which is
+    /// kept for freeing WAL files.
     Deletions,
     /// Writes needed to free a file.
     Freeing,
@@ -211,12 +218,15 @@ impl Ring {
         })
     }
 
-    /// Returns whether allocating `len` bytes leaves the required reserves.
+    /// Returns whether allocating `len` bytes leaves the reserves that `purpose` may not use.
     ///
-    /// Once the writes that free a WAL file have started to use a reserved file, appends may not
-    /// use the rest of that file. The exception is a WAL with only one file in use, which has
-    /// nothing to free. Appends also leave half a file of already allocated space, so that
-    /// deletions can be logged after another process fills the disk.
+    /// Appends must leave two reserves:
+    ///
+    /// - [`RESERVED_FILES`] spare files. While freeing has taken one of those files, appends wait,
+    ///   even if that file has room. This does not apply while only one file is in use, because
+    ///   there is nothing to free then.
+    /// - Half a file of space that is already allocated on disk, so that deletions can be logged
+    ///   after another process fills the disk.
     fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
         let file_bytes = self.file_bytes.min(self.current().bytes);
         let unused_file_bytes = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;

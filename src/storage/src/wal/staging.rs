@@ -1,6 +1,10 @@
 //! The staging buffer: copies of built but unwritten WAL batches, in memory that survives a process
 //! crash. That memory is the page cache of a file in the data directory or on tmpfs.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log (WAL), and its *LSN* is its byte
+//! position in that log. Each shard's buffer is a *ring*: new batches overwrite the oldest ones. A
+//! *generation* is one run of the broker.
+//!
 //! Staged data survives `kill -9` without a disk write, because the next startup writes each batch
 //! to its position in the WAL (`recovery::staging_replay`) and continues as if the writes had
 //! completed. `acks=1` and topics with `write.caching` therefore wait for a memory copy, not for
@@ -15,6 +19,8 @@
 //!
 //! After power loss, a ring in the data directory holds an arbitrary mix of old and new pages,
 //! which is equivalent to only some of the writes having completed.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -207,6 +213,7 @@ pub(crate) struct Staged {
 /// Decrypts the contents of the staging buffer at `path`, if the data directory is encrypted.
 pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
     if let Some(cipher) = staging_cipher(path) {
+        // The file has one table word for each block of the ring, which gives the number of blocks.
         let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
         let (all_blocks, _) = contents.as_chunks_mut::<BLOCK_BYTES>();
         let ring = all_blocks.iter_mut().take(blocks);
@@ -220,6 +227,7 @@ pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
 
 /// Returns the complete batches of one WAL from the contents of its staging buffer, in LSN order.
 pub(crate) fn staged_batches(contents: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
+    // The file has one table word for each block of the ring, which gives the number of blocks.
     let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
     let Some((ring, table)) = contents.split_at_checked(blocks * BLOCK_BYTES) else {
         return Vec::new();

@@ -1,5 +1,9 @@
 //! Timestamps of the most recent WAL batches, for breaking down request latency.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log. The WAL records when each batch is
+//! built, written and durable. A request then looks up its batch by the *sequence number* that its
+//! append received.
+//!
 //! Only the last [`ENTRIES_MAX`] batches are kept. A timestamp is zero if the batch is no longer
 //! kept or has not reached that stage.
 
@@ -23,7 +27,9 @@ pub struct WalBatchTimes {
 }
 
 struct Entry {
+    /// The batch's number among all batches, including those without appends.
     id: u64,
+    /// The sequence number that the WAL reaches with this batch.
     completes: u64,
     times: WalBatchTimes,
 }

@@ -1,4 +1,12 @@
-//! The future for waiting on a WAL batch.
+//! The future with which a request waits for its batch of the write-ahead log (WAL).
+//!
+//! Data is *written* once it survives a process crash, and *durable* once it is fsynced. The WAL
+//! numbers its batches, and tracks the highest sequence number that has reached each state.
+//! [`WalWait`] compares its own number with that one, and registers its waker until the number is
+//! reached.
+//!
+//! A large append is written directly to its segment first, and has no WAL batch while it waits in
+//! its log's *bypass queue*. Its wait is *deferred*: it first awaits the sequence number.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -98,6 +106,9 @@ impl Future for WalWait {
                 }
             };
             this.wal_seq = wal_seq.0;
+
+            // The batch counts as written once it is copied to the staging buffer, which survives a
+            // process crash. Have that done now.
             if !this.durable {
                 wal.stage_upto(wal_seq);
             }

@@ -1,6 +1,12 @@
 //! The queue of appends that are not yet in a WAL batch. Queueing fixes an append's order but
 //! copies nothing: the bytes stay in the request frame until the WAL batch's size is known.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log (WAL). `Wal::push` adds items at the
+//! back of the queue, and the flusher task takes whole batches from the front. An *extent* is a run
+//! of one log's record batches. *Relocation* copies a log's unflushed records to the newest WAL
+//! file, so that an old file can be freed. An *external* entry only describes records that were
+//! written directly to their segment file.
+//!
 //! The queue is already divided into the [`PendingBatch`]es that will become WAL batches, so an
 //! append knows its batch's sequence number at once. Relocations wait in a queue of their own, and
 //! have no sequence numbers.
@@ -23,10 +29,12 @@ const SPARE_ITEMS_MAX: usize = 256;
 /// The offsets and segment position of a record batch or extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogSpan {
+    /// The log's truncation count at the time of the append.
     pub(crate) timeline: Timeline,
     /// The log end offset before the append. A gap before the first record batch is part of the
     /// span.
     pub(crate) base: i64,
+    /// The offset after the last record.
     pub(crate) end: i64,
     /// Base offset of the segment.
     pub(crate) segment: i64,

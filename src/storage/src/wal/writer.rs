@@ -1,5 +1,11 @@
 //! Writes and fsyncs WAL batches, and applies their completions.
 //!
+//! A *WAL batch* is one write to the shard's write-ahead log (WAL), and the *flusher* is the task
+//! that builds the batches. The *staging buffer* is a memory-mapped file that holds copies of
+//! unwritten WAL batches, so that they survive a process crash. A *write-cached* append
+//! (`write.caching`) is acknowledged before its fsync. A *relocated extent* is a run of a log's
+//! records that was copied from an older WAL file.
+//!
 //! The flusher [sends](Wal::send) each batch here. It is *held* until one of the
 //! `wal_in_flight_max` writer tasks is free. Every completed write or fsync is reported to
 //! [`super::progress`], and `apply_advance` passes the result on to the logs and the waiters.
@@ -11,6 +17,8 @@
 //! A batch for which no caller needs durability is written without an fsync, until its deadline or
 //! until another fsync covers it. A failed write or fsync terminates the process: the kernel may
 //! have dropped the dirty pages, so a retry is not safe.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -114,6 +122,7 @@ impl InFlightWrite {
             ids: *first.ids.start()..=last,
             placement: first.placement,
             buf: buf.freeze(),
+            // The combined write gets a separate fsync afterwards, if any of its batches needs one.
             with_fsync: false,
             built: first.built,
         })
@@ -202,10 +211,14 @@ impl Wal {
     /// Dequeues the oldest held batches, as many as fit in one write.
     fn next_held(&self) -> Option<InFlightWrite> {
         let mut held = self.writes.held.borrow_mut();
+
+        // A single batch needs no copy.
         if held.len() < 2 {
             return held.pop_front();
         }
 
+        // Take batches for as long as they are adjacent in one file and within the size limit. The
+        // first is always taken.
         let mut bytes = 0;
         let mut parts: Vec<InFlightWrite> = Vec::new();
         while let Some(next) = held.front() {
@@ -397,6 +410,8 @@ impl Wal {
             update.log.observe();
         }
 
+        // Relocated records enter the cache only now, when their logs switch to the copies. They
+        // all share the batch's memory.
         if let Some(first) = batch.relocated.first() {
             let extents = batch
                 .relocated

@@ -1,5 +1,11 @@
 //! Validates the extents found in the WAL, and collects the leader epochs and producer state that
 //! their batches imply.
+//!
+//! An *extent* is a run of one log's record batches that is stored as one entry of the write-ahead
+//! log (WAL). Recovery calls [`Partition::add`] for each extent that its scan of the WAL finds. An
+//! ordinary extent has the record batches in its entry's body. An *external* extent is a large
+//! append that *bypassed* the WAL: its records were written directly to the segment file, and the
+//! WAL holds only their headers and their last block.
 
 use bytes::Bytes;
 use tailwater_record::{EndTxnMarker, batches};
@@ -29,6 +35,8 @@ impl Partition {
             return;
         }
 
+        // Find the size of the extent's record batches and, for an external extent, how much of the
+        // segment file is durable.
         let found = match header.kind {
             EntryKind::External => self.take_external(header, body),
             _ => self
@@ -70,7 +78,8 @@ impl Partition {
         let decoded = ExternalBody::decode(body, header.position)?;
         let len = self.take_batches(header, decoded.batches_below(header.end))?;
 
-        // Keep each segment's last block with the highest position, which only the WAL may have.
+        // The segment file may lack the block in which the batches end, so keep the entry's copy of
+        // that block. Only the segment's latest such block matters.
         let last_block_position = decoded.last_block_position;
         let end_position = header.position + len as u64;
         let known = self.last_blocks.get(&header.segment);
@@ -84,6 +93,8 @@ impl Partition {
 
         let external = RecoveredExternal {
             body_len: external::body_len(body.len()),
+            // The file is durable up to the last block. If a truncation has removed batches, only
+            // the whole blocks of the remaining ones count.
             durable_len: last_block_position.min(end_position / BLOCK * BLOCK),
         };
         Some((u32::try_from(len).ok()?, Some(external)))
@@ -103,6 +114,8 @@ impl Partition {
             if batch.base_offset < next_offset || batch.last_offset_delta < 0 {
                 break;
             }
+
+            // A follower of a compacted log can skip offsets.
             if batch.base_offset > next_offset {
                 self.gaps_upto = self.gaps_upto.max(batch.base_offset);
             }
@@ -118,6 +131,8 @@ impl Partition {
                 .extend(BatchSummary::with_marker(&batch, marker));
         }
 
+        // The batches must end where the header says, and must not start before their segment,
+        // whose base offset is `header.segment`.
         let is_valid =
             next_offset == header.end && header.base >= 0 && header.segment <= header.base;
         is_valid.then_some(len)

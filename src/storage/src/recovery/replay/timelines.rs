@@ -1,4 +1,25 @@
-//! Decides which WAL entries belong to a partition's current log, by their timelines.
+//! Decides, during recovery, which entries of the write-ahead log (WAL) belong to a partition's
+//! current log.
+//!
+//! A truncation removes nothing from the WAL, and the log then reuses offsets. To tell the old
+//! records from the new ones, every entry carries the log's *timeline*, a counter that increases
+//! with every truncation. A log that replaces a dropped log also starts in a higher timeline. The
+//! log's checkpoint entry gives its current timeline.
+//!
+//! Suppose that a log was truncated to offset 15, and is now in timeline 1:
+//!
+//! | WAL entry | result |
+//! |---|---|
+//! | timeline 0, offsets 10..20 | only 10..15 count ([`Replay::truncated_at`]) |
+//! | timeline 0, offsets 20..30 | ignored |
+//! | timeline 1, offsets 15..25 | counts ([`Replay::counts`]) |
+//! | timeline 2 | the checkpoint of a second truncation is lost, so the log is corrupt |
+//!
+//! An *extent* is an entry with record batches. An *external* extent is a large append that
+//! *bypassed* the WAL: its records were written directly to the segment file, and the WAL holds
+//! only their headers and their last block. A *tombstone* is the checkpoint entry of a dropped log.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -75,6 +96,8 @@ impl Replay {
     /// Returns the log and the offset at which it was truncated, if the entry is an extent of an
     /// earlier timeline that starts below that offset and is still needed.
     pub(super) fn truncated_at(&mut self, header: &EntryHeader) -> Option<(&mut Partition, i64)> {
+        // Only a cluster node leaves such records in the WAL. A standalone broker writes all
+        // records to segment files before it truncates.
         if !self.is_cluster_node || !header.kind.is_extent() {
             return None;
         }
@@ -89,7 +112,8 @@ impl Replay {
     /// drop is missing.
     pub(super) fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
         // A tombstone rules out all entries, except those of a new log that a cluster node has
-        // created since.
+        // created since. The tombstone has the first timeline of such a log, or `Timeline::FIRST`
+        // if the partition never returns.
         if let Some(returns_from) = self.dropped.get(&tp) {
             let can_return = self.is_cluster_node && *returns_from != Timeline::FIRST;
             if !can_return || timeline < *returns_from {
