@@ -65,14 +65,15 @@ pub trait ObjectStore: Send + Sync + fmt::Debug {
 /// One of a store's request queues. A request never waits behind those of another lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// The lane for the requests that acknowledgements of diskless topics wait for. It runs at the
+    /// The lane for writing *journals*: the objects in which a shard stores the newest batches of
+    /// its diskless partitions. Acknowledgements wait for these requests, so the lane runs at the
     /// shards' priority.
     Journal,
-    /// The lane for the requests that an unavailable diskless partition waits for. It also runs at
-    /// the shards' priority.
+    /// The lane for a *takeover*, in which a new leader loads a diskless partition from the bucket.
+    /// The partition is unavailable meanwhile, so this lane also runs at the shards' priority.
     Takeover,
-    /// Uploads, remote reads and sweeps, which run at low priority. A newly opened store uses this
-    /// lane.
+    /// The low-priority lane, for uploads, remote reads and the deletion of unreferenced objects. A
+    /// newly opened store uses this lane.
     Bulk,
 }
 

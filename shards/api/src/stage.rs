@@ -1,4 +1,8 @@
-//! The stages of a request.
+//! The stages into which a request's latency is divided, such as reading the request or fsyncing
+//! the WAL.
+//!
+//! The broker records how long each request spends in each stage, and the metrics and `tailwater
+//! latency` report those times. The macro generates the enum and the stages' names from one list.
 
 macro_rules! stages {
     ($($(#[$doc:meta])+ $variant:ident => $name:literal,)+) => {
@@ -54,7 +58,7 @@ stages! {
     WalFsync => "wal_fsync",
     /// Waiting for other nodes to acknowledge the data, after the local WAL has it.
     Replication => "replication",
-    /// Waiting until a diskless topic's records are committed in the bucket's journal.
+    /// Waiting until a diskless topic's records are committed in the object store.
     Journal => "journal",
     /// Waiting for the request's task to resume after the awaited event.
     Wakeup => "wakeup",
