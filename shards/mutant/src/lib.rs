@@ -8,6 +8,21 @@
 //!
 //! A mutant is applied at a boundary: it skips an effect, or uses [`mutate`] to alter the input or
 //! output of some logic. The logic itself stays free of mutant code.
+//!
+//! The list of mutants uses these terms from docs/glossary.md:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | manifest | The object in the bucket that lists a partition's remote segments. |
+//! | sweep | Deleting the objects that are no longer referenced. |
+//! | journal | The objects that hold the newest batches of a shard's diskless partitions. |
+//! | journal mark | The offset and manifest, kept in the metadata, that the bucket must reach. |
+//! | WAL bypass | Writing a large append directly to its segment. |
+//! | external entry | The short WAL entry that commits an append which bypassed the WAL. |
+//! | checkpoint | A shard's durable record of its logs, from which recovery replays the WAL. |
+//! | loss mark | A durable flag that says that a data directory may lack acknowledged records. |
+//! | link | A connection that mirrors topics from another Kafka cluster, the *source*. |
+//! | promotion | Ending the mirroring of a topic and making it writable. |
 
 macro_rules! mutant {
     ($($(#[$doc:meta])+ $variant:ident,)+) => {
