@@ -1,8 +1,13 @@
-//! Counts the durable acknowledgements that meet or miss a latency target, and publishes each
-//! shard's background I/O share (the fraction of time in which background I/O may run).
+//! Counts the *durable acknowledgements* (responses that wait for an fsync) that meet or miss a
+//! latency target, and publishes each shard's *background I/O share* (the fraction of time in which
+//! background I/O may run).
+//!
+//! A shard calls [`record_acknowledgement`] for each such response. Code outside this module reads
+//! the counts, computes the share from them, and stores it here with
+//! [`AckLatencyStats::set_share`].
 //!
 //! Each shard has one row of counts that only it writes and any thread may read. Nothing is counted
-//! without a target. The share is computed from these counts outside this module.
+//! without a target.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -66,6 +71,8 @@ impl AckLatencyStats {
     /// Sets the latency target and starts counting.
     pub fn set_target(&self, target: Duration) {
         let nanos = u64::try_from(target.as_nanos()).unwrap_or(u64::MAX);
+
+        // Store at least 1, because 0 means that there is no target.
         self.target.store(nanos.max(1), Ordering::Relaxed);
     }
 

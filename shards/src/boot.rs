@@ -1,4 +1,8 @@
-//! Starts the shards and waits for them to exit.
+//! Starts the shards (one executor thread per CPU) and waits for them to exit.
+//!
+//! The program calls [`run`] with a [`RunConfig`] and the `main` future of a shard. Unless an
+//! [`Engine`] is configured, `run` tries each engine in order of preference and uses the first that
+//! starts on this host.
 //!
 //! Startup has three phases. First, all preconditions are checked, before any executor exists and
 //! before anything on disk changes. Then all executors start. Only when all of them are ready does
@@ -89,8 +93,9 @@ pub struct RunConfig {
     pub cpus: Vec<usize>,
     /// Whether to pin the shards to `cpus`. Otherwise they inherit the calling thread's affinity.
     pub is_pinned: bool,
-    /// Whether the process belongs to another program. Embedded shards change neither its allocator
-    /// nor its resource limits, and a fatal error or a panic in any task stops these shards only.
+    /// Whether the shards are *embedded*: they run inside another program's process. Embedded
+    /// shards change neither that program's allocator nor its resource limits, and a fatal error or
+    /// a panic in any task stops these shards only.
     pub is_embedded: bool,
     /// The directory that holds all files, if it is on tmpfs. Files are then opened without
     /// O_DIRECT, which tmpfs rejects before Linux 6.6.
@@ -365,6 +370,7 @@ where
         return Err(BootError::ShardCount(cfg.cpus.len()));
     }
 
+    // Make glibc return freed memory to the kernel, unless the process belongs to another program.
     if !cfg.is_embedded {
         crate::allocator::set_malloc_thresholds(crate::allocator::SHARD_MMAP_THRESHOLD_BYTES);
     }

@@ -71,6 +71,10 @@ impl DmaBuf {
     /// Allocates a buffer of `len` bytes that contains `head` zeros, the concatenated `pieces`, and
     /// zero padding. Faster than [`DmaBuf::zeroed`] when the pieces fill most of the buffer.
     ///
+    /// ```text
+    /// | head zeros | piece | piece | ... | zeros up to len |
+    /// ```
+    ///
     /// # Panics
     /// If the contents exceed `len`, `len` is 0, or allocation fails.
     pub fn gathered<'a>(
@@ -143,6 +147,9 @@ impl DmaBuf {
     /// Makes the buffer immutable, so that it can be shared and sent without copying.
     pub fn freeze(self) -> SharedBuf {
         let data = NonNull::from(self.buffer.as_bytes());
+
+        // The current shard becomes the owner. It indexes the buffer's address, so that
+        // `allocation_of` can find the buffer from any slice of it.
         let owner = BufferOwner::current();
         owner.register_buffer(self.buffer.as_bytes());
         SharedBuf {

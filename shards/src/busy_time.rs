@@ -1,9 +1,12 @@
-//! The busy time of each shard.
+//! Measures how much time each shard spends working (its *busy time*), for any thread to read.
 //!
 //! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read
 //! from the kernel. A busy-polling shard always uses its CPU, so it sums the durations of its task
 //! polls instead, excluding polls that found nothing to do. Only those shards pay for the extra
 //! accounting.
+//!
+//! Each shard also advances a *heartbeat* counter here, which shows other threads that it is not
+//! stuck.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};

@@ -1,4 +1,7 @@
-//! The current shard's context: its id, engine and metrics.
+//! The current shard's context: its id, its engine (executor and I/O backend) and its metrics.
+//!
+//! An engine creates one [`ShardContext`] per shard and calls [`enter`] before it runs that shard's
+//! code. Free functions such as `spawn` and `now` then find their shard through [`with`].
 //!
 //! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no
 //! other shard ever sees anything reached through it. This module is independent of the engines'
@@ -144,6 +147,7 @@ pub fn shard_count() -> u16 {
 /// share the value.
 pub fn shard_local<T: Default + 'static>() -> Rc<T> {
     with(|context| {
+        // There is at most one value per type, so look for the value that downcasts to `T`.
         let found = context
             .locals
             .borrow()

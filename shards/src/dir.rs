@@ -1,5 +1,8 @@
 //! Directory operations that do not block the shard's event loop.
 //!
+//! On a real host, each function makes its system calls on the shard's helper thread. In the
+//! simulator, it acts on the simulated disk.
+//!
 //! Invariant: a creation, rename or removal is durable only after a [`sync`] of the containing
 //! directory.
 
@@ -83,6 +86,9 @@ pub fn try_sync_file_system(
 ) -> LocalBoxFuture<'_, io::Result<bool>> {
     Box::pin(async move {
         let context = context::current();
+
+        // Wait until the I/O scheduler lets a sync of this class start. The guard counts the sync
+        // as in flight.
         let _admitted = context.io.admit(Volume::Data, class, Operation::Sync).await;
         let result = match context.engine {
             EngineHandle::Glommio(_) | EngineHandle::Native(_) => syncfs::try_sync(files).await,

@@ -1,4 +1,9 @@
-//! Shards that run inside another program, where a failure must stop them instead of the process.
+//! *Embedded* shards run inside another program, where a failure must stop them instead of the
+//! process.
+//!
+//! A fatal error or a panic on any of the shards calls [`fail`], which records the first
+//! [`Failure`]. Every shard runs its main future through [`run_main`], which returns as soon as a
+//! failure is recorded.
 //!
 //! Invariant: once a [`Failure`] is recorded, no task of those shards is polled again. Each shard
 //! then drops its tasks, which closes their sockets and files, and its thread exits. See
@@ -67,8 +72,9 @@ impl Embedded {
     }
 }
 
-/// Blocks SIGPIPE on the calling thread. glommio sends without MSG_NOSIGNAL, and a C host need not
-/// ignore the signal.
+/// Blocks SIGPIPE on the calling thread. glommio sends without MSG_NOSIGNAL, so a write to a closed
+/// socket raises the signal. That would kill a host program written in C, unless it ignores
+/// SIGPIPE.
 fn block_sigpipe() {
     // SAFETY: `sigset_t` is a bit array, and all zeros is the empty set.
     let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
@@ -113,6 +119,8 @@ pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result
         return main.await.map_err(|panicked| panicked.message);
     };
 
+    // Run until `main` ends or any shard fails. The result is not needed, because a panic in `main`
+    // has been recorded as the failure.
     let failed = pin!(failure.0.recorded.triggered());
     drop(select(main, failed).await);
     Ok(())

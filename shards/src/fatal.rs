@@ -1,6 +1,7 @@
 //! Deliberate process termination.
 //!
-//! Used when continuing could lose acknowledged data, such as after a failed WAL write or fsync.
+//! The broker calls [`fatal`] when continuing could lose acknowledged data, such as after a failed
+//! WAL write or fsync.
 
 use std::panic::resume_unwind;
 

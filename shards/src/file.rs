@@ -1,9 +1,10 @@
 //! Direct I/O files, which bypass the page cache.
 //!
 //! Each operation of a [`File`] takes the same steps. It checks the alignment, waits until the I/O
-//! scheduler admits it, calls the engine, and then reports the outcome to the scheduler and to the
-//! statistics of its I/O class. An encrypted file also encrypts before a write and decrypts after a
-//! read.
+//! scheduler admits it, calls the *engine* (the I/O backend: glommio, our native executor or the
+//! simulator), and then reports the outcome to the scheduler and to the statistics of its I/O
+//! class. The [`IoClass`] says what the I/O is for, which determines its priority. An encrypted
+//! file also encrypts before a write and decrypts after a read.
 //!
 //! Invariant: a write either completes in full or returns an error. Callers decide how to handle
 //! errors (the WAL terminates the process).
@@ -117,6 +118,9 @@ impl File {
 
         Box::pin(async move {
             let file = opening.await?;
+
+            // The key of a file that may be written must be stored first. Otherwise a crash could
+            // leave data that cannot be decrypted.
             let cipher = keys.cipher(path, options != OpenOptions::READ).await?;
             Ok(File { cipher, ..file })
         })
@@ -318,6 +322,9 @@ impl File {
         while size > len {
             // Cutting inside a block would rewrite it.
             let end = size.next_multiple_of(BLOCK_BYTES as u64);
+
+            // The scheduler chooses how many bytes this step frees and when, and then calls
+            // `free_tail` with that number.
             let free_tail = async |bytes| self.truncate(end - bytes).await;
             let discards = &self.context.io.discards;
             let freed_bytes = discards.step(end - len, is_urgent(), free_tail).await?;
@@ -343,7 +350,8 @@ impl File {
         })
     }
 
-    /// Returns the next step of a background write of `range_bytes` in total.
+    /// Returns the next step, as the I/O scheduler plans it, of a background write of `range_bytes`
+    /// in total.
     pub fn write_step(&self, demand: WriteDemand, range_bytes: u64) -> WriteStep {
         self.context.io.write_step(self.volume, demand, range_bytes)
     }

@@ -1,5 +1,9 @@
 //! Transparent encryption of [`File`](crate::File)s.
 //!
+//! The broker installs a [`FileKeys`] on each shard with [`set_file_keys`]. `File::open` asks it
+//! for the cipher of every file, and the file then passes its writes through [`encrypt`] and its
+//! reads through [`decrypt`].
+//!
 //! The keys are a property of the shard, not an argument of `open`, so that no caller can forget
 //! them.
 
@@ -36,7 +40,8 @@ pub fn file_keys() -> Option<Rc<dyn FileKeys>> {
     context::with(|context| context.file_keys.borrow().clone())
 }
 
-/// Encrypts into a copy, because consumers may be reading `plaintext`.
+/// Encrypts the bytes that will be written at file position `pos`. The result is a copy, because
+/// consumers may be reading `plaintext`.
 pub(crate) fn encrypt<'a>(
     cipher: &'a FileCipher,
     pos: u64,

@@ -1,14 +1,17 @@
 //! The thread-per-core runtime: one pinned executor per shard, and all access to the outside world.
 //!
-//! This crate provides executors, timers, tasks, sockets, direct I/O files, cross-shard messaging
-//! (the mesh) and the simulator. It is the lowest layer and knows nothing about Kafka, records,
-//! storage or the broker. Only this crate refers to an engine (`glommio`, `uring`, `epoll`, `sim`),
-//! a socket call or a clock.
+//! A *shard* is a thread that is pinned to one CPU, together with the state that only this thread
+//! uses. [`run`] starts the shards. This crate provides their executors, timers, tasks, sockets,
+//! direct I/O files, cross-shard messaging (the *mesh*) and the simulator. It is the lowest layer
+//! and knows nothing about Kafka, records, storage or the broker.
 //!
-//! Other crates use the concrete types here, which dispatch to the engine through an enum. The free
-//! functions ([`now`], [`spawn`], [`shard`], ...) act on the current shard, and panic outside one.
-//! The current shard is a thread-local, which the simulator sets around each poll and the other
-//! engines set once per thread.
+//! An *engine* is the executor and I/O backend that the shards run on: `glommio`, `uring`, `epoll`
+//! or `sim`. Only this crate refers to an engine, a socket call or a clock. Other crates use the
+//! concrete types here, which dispatch to the engine through an enum.
+//!
+//! The free functions ([`now`], [`spawn`], [`shard`], ...) act on the current shard, and panic
+//! outside one. The current shard is a thread-local, which the simulator sets around each poll and
+//! the other engines set once per thread.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

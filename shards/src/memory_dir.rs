@@ -52,6 +52,8 @@ impl MemoryDir {
             let path = parent.join(format!("{PREFIX}{:016x}", host::random_u64()));
             DirBuilder::new().mode(MODE).create(&path)?;
 
+            // Lock the directory, and then check that it still exists: `remove_stale` in another
+            // process may have deleted it before the lock was taken.
             match try_lock(&path) {
                 Ok(Some(_lock)) if fs::exists(&path)? => return Ok(MemoryDir { path, _lock }),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

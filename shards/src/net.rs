@@ -1,7 +1,9 @@
-//! TCP sockets.
+//! TCP sockets. Each type here is an enum that forwards to the shard's *engine* (I/O backend):
+//! glommio, our native executor on io_uring or epoll, or the simulator.
 //!
-//! An [`Accepted`] socket belongs to no shard and may be sent to any. Once converted into a
-//! [`Stream`], it stays on that shard. Invariant: dropping a socket closes it.
+//! A [`Listener`] returns [`Accepted`] sockets. An `Accepted` socket belongs to no shard and may be
+//! sent to any. Once converted into a [`Stream`], it stays on that shard. Invariant: dropping a
+//! socket closes it.
 
 use std::fmt;
 use std::future::poll_fn;

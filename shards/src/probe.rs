@@ -1,4 +1,6 @@
-//! Read-only probes of the host's capabilities, which need no running shard.
+//! Checks whether this host can run the broker: whether an I/O engine would start, and whether a
+//! directory supports direct I/O and has enough space. The checks need no running shard and leave
+//! no files behind.
 
 use std::io;
 use std::path::Path;

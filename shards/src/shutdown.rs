@@ -1,4 +1,7 @@
 //! A shutdown signal for all shards.
+//!
+//! Tasks on any thread wait in [`Shutdown::triggered`], which puts their wakers on a shared list.
+//! [`Shutdown::trigger`] sets a flag and wakes every task on that list.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

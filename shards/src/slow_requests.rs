@@ -140,8 +140,8 @@ impl SlowRequestLog {
         }
     }
 
-    /// Returns a shard's slow requests, slowest first, and the requests retained for a latency
-    /// breakdown.
+    /// Returns two lists of a shard: its slow requests, slowest first, and the requests of clients
+    /// that asked for a latency breakdown, newest first.
     ///
     /// # Panics
     /// If the process has no such shard.

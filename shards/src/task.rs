@@ -1,7 +1,12 @@
 //! Spawning and controlling tasks on the current shard.
 //!
+//! [`spawn`] wraps a future in `CatchPanic` and hands it to the shard's *engine*: glommio, our
+//! native executor or the simulator. A *client task* ([`spawn_for`]) serves one client, and is
+//! scheduled fairly among the clients' IP addresses.
+//!
 //! Invariant: a panic never propagates out of its task. It is caught, logged with the task's name,
-//! counted, and returned to whoever awaits the task. On embedded shards it also stops all tasks.
+//! counted, and returned to whoever awaits the task. On *embedded* shards, which run inside another
+//! program, a panic also stops all tasks.
 
 use std::any::Any;
 use std::fmt;
@@ -160,8 +165,8 @@ pub fn wake_after_io(cx: &mut Context<'_>) {
     }
 }
 
-/// Returns whether a task may continue to busy-poll. It may not while an I/O worker needs this
-/// shard's CPU, which the worker gets only when the shard sleeps.
+/// Returns whether a task may continue to busy-poll. It may not while a thread that performs this
+/// shard's file I/O needs the shard's CPU. That thread gets the CPU only when the shard sleeps.
 pub(crate) fn may_busy_poll() -> bool {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.may_busy_poll(),
@@ -274,6 +279,7 @@ fn fail_if_embedded(task: &str, payload: &(dyn Any + Send)) {
 
 /// Logs and counts a caught panic. Rethrows the payload that terminates a simulated process.
 pub(crate) fn caught(task: &'static str, payload: Box<dyn Any + Send>) -> TaskPanicked {
+    // `ProcessEnds` is how `fatal` ends a simulated process, so it must reach the simulator.
     if payload.is::<ProcessEnds>() {
         resume_unwind(payload);
     }

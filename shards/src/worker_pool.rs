@@ -1,6 +1,10 @@
 //! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or
 //! password hashing.
 //!
+//! A task awaits [`spawn_blocking`] or [`offload`], each of which has its own small pool, or
+//! [`spawn_blocking_io`], which starts a thread per job. The shards of a process share the pools.
+//! *Embedded* shards, which run inside another program, have their own.
+//!
 //! The job queues are unbounded, so callers must limit how much they submit. A job is skipped if
 //! its future has been dropped by the time it would start.
 
@@ -81,6 +85,7 @@ pub(crate) async fn run_job<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Job),
 ) -> T {
+    // A simulation must stay deterministic, so it runs the work in a task instead of on a thread.
     let is_simulated = matches!(context::current().engine, EngineHandle::Sim(_));
     if is_simulated {
         let task = crate::spawn("worker thread", async move { work() });
@@ -125,7 +130,8 @@ pub(crate) async fn run_job<T: Send + 'static>(
 /// Queues `job` in `pool`, whose threads start on first use.
 fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
     let sender = pool.get_or_init(|| {
-        // The caller is pinned to its shard's CPU, but the main thread is not.
+        // Let the workers use the main thread's CPUs. They would otherwise inherit the affinity of
+        // the caller, which is pinned to its shard's CPU.
         let cpus = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok();
         let threads = cpus.map_or(1, |cpus| (cpus.count() as usize).min(THREADS_MAX));
         start_threads(name, threads, cpus, Priority::Low)

@@ -9,6 +9,15 @@
 //! one page more than requested, and by then small allocations have taken the adjacent space.
 //! Nearly every WAL write would grow the heap, so these buffers are cached too.
 //!
+//! The layout of an allocation decides how [`CachingAllocator`] serves it:
+//!
+//! | Allocation | Served by |
+//! |---|---|
+//! | *small*: up to 2 KiB | the free lists in small.rs |
+//! | *buffer*: up to 2 MiB, and page-aligned or at least 128 KiB | this cache |
+//! | *large buffer*: above 2 MiB, up to 16 MiB | this cache, but never prefaulted |
+//! | any other | the system allocator |
+//!
 //! Invariants:
 //! - A cached buffer comes from the C library's allocator, is page-aligned, and belongs to one
 //!   thread's cache.

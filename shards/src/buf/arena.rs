@@ -1,11 +1,16 @@
 //! An arena that stores copies of many small byte strings in shared chunks.
 //!
-//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. An
-//! [`Arena`] instead copies the useful bytes back to back into chunks that have no such overhead.
+//! The smallest direct I/O buffer is one aligned block of 4 KiB. It costs two to three blocks of
+//! heap, however little of it is used. [`Arena::put`] instead copies the useful bytes back to back
+//! into chunks that have no such overhead.
+//!
+//! Each chunk is *registered*: its address range is in the shard's index of live allocations. Given
+//! a slice, [`allocation_of`](super::allocation_of) finds the chunk there, which tells the caller
+//! how much memory the slice keeps alive.
 //!
 //! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once
-//! all its slices are dropped and the arena has moved on to another chunk. Until then,
-//! [`allocation_of`](super::allocation_of) returns the chunk for each of its slices.
+//! all its slices are dropped and the arena has moved on to another chunk. It stays registered
+//! until then.
 
 use std::fmt;
 use std::sync::Arc;
@@ -104,6 +109,7 @@ impl Arena {
         let is_first = open.is_none();
         let mut chunk = open.unwrap_or_else(|| Chunk::new(self.chunk_bytes));
 
+        // Copy in short steps, which is faster than one long copy; see `COPY_STEP_BYTES`.
         for step in bytes.chunks(COPY_STEP_BYTES) {
             chunk.rest.extend_from_slice(step);
         }

@@ -1,5 +1,9 @@
 //! A pool of small write buffers that are reused once their last write has completed.
 //!
+//! [`BufferPool::gathered`] returns a filled, immutable (*frozen*) buffer and keeps a reference to
+//! it. Once all other references are gone, a later call for the same length overwrites that buffer
+//! instead of allocating.
+//!
 //! Invariant: in a pooled buffer, every byte past the end of its most recent contents is zero, so
 //! reuse has little to clear.
 
@@ -66,6 +70,9 @@ impl BufferPool {
             *zeros_from = filled;
 
             let finished = finish(&mut bytes[..filled]);
+
+            // Readers go through the raw pointer `data`. Derive it again, because the mutable
+            // borrow above has invalidated the old pointer.
             frozen.data = bytes.into();
             return (buf.clone(), finished);
         }
@@ -75,6 +82,7 @@ impl BufferPool {
         let finished = finish(&mut buf[..filled]);
         let buf = buf.freeze();
 
+        // Keep a small buffer for reuse, in place of the oldest if the pool is full.
         if len <= BYTES_MAX {
             self.kept.truncate(COUNT_MAX - 1);
             self.kept.insert(

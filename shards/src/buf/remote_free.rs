@@ -1,7 +1,13 @@
 //! Remote-free lists for memory that only its owning shard may free.
 //!
-//! Each non-simulated shard has a [`RemoteFreeList`]. A buffer dropped on another thread is put on
-//! the list. The owner frees it at its next I/O, or when woken because the list has grown large.
+//! glommio's I/O buffers (the *payloads*) have non-atomic reference counts, but their bytes are
+//! shared with other threads. So each non-simulated shard has a [`RemoteFreeList`]. When another
+//! thread drops the last reference, [`BufferOwner::release`] puts the payload on the owner's list.
+//! The owner frees it at its next I/O, or when woken because the list has grown large.
+//!
+//! The same struct also keeps an index of the shard's live buffers by address. A buffer is
+//! *registered* while it is in that index. The index tells how much memory a given slice keeps
+//! alive.
 //!
 //! Invariants: a payload is dropped only on its owner's thread. Payloads that arrive after the
 //! shard has exited are leaked, because io_uring may still reference them.
@@ -22,7 +28,7 @@ const WAKE_BYTES: usize = 1 << 20;
 
 /// A buffer that must be freed on its owning shard.
 pub(crate) enum Payload {
-    /// A frozen buffer, also referenced by its in-flight writes.
+    /// A buffer that was filled and then made immutable. Its in-flight writes also reference it.
     Written(Rc<DmaBuffer>),
     /// The result of a read, which may be in io_uring registered memory.
     Read(ReadResult),
@@ -237,6 +243,7 @@ impl BufferOwner {
     pub(crate) fn release(&self, payload: Payload) {
         match self {
             BufferOwner::Shard(owner) if !owner.thread.is_current() => owner.put(payload),
+            // On the owning shard, the payload is freed when this function returns.
             BufferOwner::Shard(owner) => owner.unregister_buffer(payload.as_bytes()),
             BufferOwner::Unowned => drop(payload),
         }

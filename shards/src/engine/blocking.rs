@@ -17,7 +17,7 @@ use rustix::thread::CpuSet;
 
 use crate::context;
 
-/// The maximum time that shard shutdown waits for abandoned calls.
+/// The maximum time that shard shutdown waits for calls that are still queued or running.
 const END_MAX: Duration = Duration::from_millis(100);
 
 type Job = Box<dyn FnOnce() + Send>;

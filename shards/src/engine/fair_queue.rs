@@ -54,7 +54,8 @@ struct FlowState<T> {
     last_cost: Nanos,
 }
 
-/// A heap entry, ordered by estimated virtual finish time and then by arrival.
+/// A heap entry, ordered by estimated virtual finish time (`finish_tag`) and then by arrival.
+/// `start_tag` is the virtual time at which the flow's poll starts.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     finish_tag: Nanos,
@@ -100,6 +101,9 @@ impl<T> FairQueue<T> {
 
         let state = &mut self.flows[flow];
         state.ready.push_back(task);
+
+        // A flow that was idle joins the heap now. A flow that is being served rejoins it in
+        // `charge`.
         if state.ready.len() == 1 && !state.is_served {
             self.enqueue(flow);
         }
@@ -134,9 +138,12 @@ impl<T> FairQueue<T> {
         self.flows[flow].ready.pop_front()
     }
 
-    /// Charges the flow (a client IP address) for a task poll that took `elapsed`. The charge is
-    /// capped, so that the other flows run for at most [`DEBT_NANOS_MAX`] in total, or one short
-    /// poll each, before this flow runs again.
+    /// Charges the flow for a task poll that took `elapsed`.
+    ///
+    /// While a flow is ahead of the virtual clock (*in debt*), every other waiting flow may run for
+    /// that long. So the charge is capped at [`DEBT_NANOS_MAX`] divided by the number of flows. For
+    /// example, with 9 other flows waiting, a poll of 50 ms is charged as 2 ms. The cap is never
+    /// below [`POLL_NANOS_MIN`].
     pub(super) fn charge(&mut self, flow: usize, elapsed: Nanos) {
         let others = self.order.len() as u64 + 1;
         let cost = elapsed.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));

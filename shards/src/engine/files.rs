@@ -1,4 +1,8 @@
-//! File operations shared by all non-simulated engines.
+//! File operations shared by all non-simulated engines (I/O backends).
+//!
+//! Each engine has its own reads, writes and syncs. It uses [`Descriptor`] for the remaining calls,
+//! and the functions here to handle short reads and writes. Calls that may block run on the shard's
+//! helper thread.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -53,8 +57,9 @@ pub(super) async fn read_all(
     }
 
     let mut whole = read_once(pos, len).await?;
-    // A short read that ends on a block boundary is either the end of the file or a read that the
-    // kernel split.
+    // Continue after a short read that ends on a block boundary, because the kernel may have split
+    // the read. If the next read is empty, the file ends there. Any other short read has reached
+    // the end of the file.
     while (1..len).contains(&whole.len()) && whole.len().is_multiple_of(BLOCK_BYTES) {
         let next = read_once(pos + whole.len() as u64, len - whole.len()).await?;
         if next.is_empty() {

@@ -1,5 +1,7 @@
-//! Directory operations, run on the shard's blocking thread. A slow call delays other blocking
-//! calls, but never the event loop.
+//! Implements `crate::dir` on a real file system.
+//!
+//! Each function makes ordinary `std::fs` calls on the shard's *blocking thread*, a helper thread
+//! that runs one call at a time. A slow call delays other blocking calls, but never the event loop.
 
 use std::fs;
 use std::io;

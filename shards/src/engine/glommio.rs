@@ -1,11 +1,13 @@
 //! The glommio engine: one glommio executor pinned to each shard's CPU.
 //!
-//! All use of glommio is in this module, except for its buffer types.
+//! All use of glommio is in this module, except for its buffer types. The crate's public functions
+//! (the *facade*) forward to [`Shard`], which [`boot`] creates on each thread.
 //!
 //! glommio runs the tasks and performs the file and socket I/O. This module has its own timers,
 //! blocking calls, wakeups from other threads and sleeping, because glommio's versions cost several
-//! times as many system calls. Start reading at [`event_loop`]. `docs/decisions/glommio-engine.md`
-//! has the measurements.
+//! times as many system calls. One task, the *driver*, runs in every iteration of glommio's loop to
+//! fire those timers and pass on those wakeups. Start reading at [`event_loop`].
+//! `docs/decisions/glommio-engine.md` has the measurements.
 //!
 //! Workarounds for glommio 0.9:
 //! - A panic ends the executor, so every spawn (in the facade) and the shard's thread catch panics.
@@ -71,7 +73,9 @@ struct Inner {
     tasks: Tasks,
     blocking: Blocking,
     devices: Devices,
+    /// The fair scheduling of the tasks that serve clients.
     clients: Rc<ClientTasks>,
+    /// The buffers that other threads have dropped, and that only this thread may free.
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::boot::PollMode,
@@ -80,6 +84,7 @@ struct Inner {
     abandoned: Cell<u64>,
     /// File operations in flight.
     in_flight: Cell<u64>,
+    /// Whether the shard runs inside another program, whose process outlives the shard.
     is_embedded: bool,
 }
 
@@ -204,6 +209,7 @@ impl Shard {
             inner.event_loop.drive(on_iteration).await;
         });
 
+        // The dispatcher decides which client's task runs next when the shard is overloaded.
         self.spawn(
             "client dispatcher",
             Rc::clone(&self.inner.clients).dispatch(),
@@ -260,11 +266,15 @@ impl Shard {
 
     /// Runs a file operation, and tracks it as in flight.
     ///
-    /// On an embedded shard the operation gets its own task, which cannot be cancelled. An
-    /// abandoned operation would leak the executor, which is acceptable only if the process exits
-    /// with its shards.
+    /// If the caller drops the future early, the operation is *abandoned*: the kernel may still use
+    /// its buffer, so the executor is leaked at shutdown. That is acceptable only if the process
+    /// exits with its shards. On an embedded shard, the operation therefore gets its own task,
+    /// which cannot be cancelled.
     async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let in_flight = self.in_flight();
+
+        // Report the operation's requests to the parker, which must not sleep before glommio has
+        // submitted them.
         let operation = parker::noting_requests(operation);
         if !self.inner.is_embedded {
             let output = operation.await;

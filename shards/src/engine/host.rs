@@ -1,4 +1,5 @@
-//! Host services shared by all non-simulated engines: clocks, randomness and process exit.
+//! The clocks, randomness and process exit of a real host. The engines (I/O backends) call these
+//! functions, except for the simulator, which has virtual equivalents.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -65,7 +66,8 @@ pub(crate) fn random_u64() -> u64 {
 
 /// Implements [`crate::fatal()`] for the non-simulated engines.
 pub(crate) fn fatal(reason: &str) -> ! {
-    // Embedded shards must not exit their host's process, so they unwind instead.
+    // Embedded shards run inside another program and must not exit its process. Record the failure
+    // and unwind instead; `unwind_if_failed` does not return here.
     if Embedded::current().is_some() {
         embedded::fail(|| reason.to_owned());
         tracing::error!(reason, "fatal error; stopping the embedded shards");

@@ -1,5 +1,7 @@
-//! Staging memory (memory that survives a process kill) for the non-simulated engines:
-//! memory-mapped files backed by the page cache.
+//! Implements *staging memory*, which survives a process kill, as a shared mapping of a file.
+//!
+//! The broker [`create`]s the file and copies data into the mapping. The data stays in the page
+//! cache if the process is killed, and the next process gets it back with [`read`].
 
 use std::ffi::c_void;
 use std::fs;

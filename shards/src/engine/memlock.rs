@@ -1,4 +1,5 @@
-//! The RLIMIT_MEMLOCK requirements of glommio and io_uring.
+//! Makes sure at startup that RLIMIT_MEMLOCK is high enough for glommio and io_uring, and raises
+//! the limit if it can.
 //!
 //! Registered memory counts against the limit, summed over all of the user's processes. So do the
 //! rings themselves, on kernels before 5.12 and again on recent ones.
@@ -39,6 +40,8 @@ pub(crate) fn ensure(needed_bytes: u64) -> Result<(), BootError> {
 /// Like [`ensure`], but never changes the limit.
 pub(crate) fn check(needed_bytes: u64) -> Result<(), BootError> {
     let current = getrlimit(Resource::Memlock).current;
+
+    // Treat the soft limit as the hard limit, and let every attempt to raise it fail.
     let maximum = current;
     ensure_with(needed_bytes, Rlimit { current, maximum }, |_| false)
 }

@@ -1,9 +1,13 @@
-//! Tailwater's own executor: an event loop over tasks, timers and I/O completions on each shard's
-//! thread.
+//! Tailwater's own (*native*) executor: an event loop over tasks, timers and I/O completions on
+//! each shard's thread.
 //!
 //! The `uring` and `epoll` engines share this executor and differ only in their I/O backend
 //! ([`kernel`]). All use of io_uring and epoll is in this module. For the rationale, see
 //! docs/decisions/uring-engine.md and epoll-engine.md.
+//!
+//! A *client task* serves one client, and shares the CPU fairly with the tasks of other clients.
+//! All tasks of one IP address form a *flow*. Every other task is *internal*, and runs in FIFO
+//! order.
 //!
 //! - [`queue`]: the run queue, and wakeups from other threads.
 //! - scheduler.rs: fair scheduling of client tasks, built on fair_queue.rs.
@@ -67,7 +71,9 @@ struct Inner {
     /// The time until which socket sends and wakeups of other shards are deferred, so that the
     /// system call for the next sleep also submits them. It is set just after this shard wakes up.
     defers_until_nanos: Cell<Option<u64>>,
+    /// The buffers that other threads have dropped, and that only this thread may free.
     free_list: Arc<RemoteFreeList>,
+    /// Times each task poll, and reports the polls that stall the event loop.
     watch: StallDetector,
     /// The scheduling delay of the task being polled, if it is a client task.
     scheduling_delay_nanos: Cell<u64>,
@@ -102,6 +108,7 @@ impl Shard {
             flow,
         };
 
+        // Create the task. async-task calls `RunQueue::schedule` whenever the task is woken.
         let queue = Arc::clone(&inner.queue);
         let meta = TaskMeta {
             name,

@@ -1,4 +1,8 @@
 //! Checks of the kernel and the data directories that run before any executor starts.
+//!
+//! [`rings`] creates a throwaway io_uring and [`direct_io`] opens a throwaway file. Each turns a
+//! failure into a [`BootError`] that names the cause, so that startup can explain it or fall back
+//! to another engine.
 
 use std::fs;
 use std::io;
@@ -22,7 +26,7 @@ const KERNEL_MIN: (u32, u32) = (5, 8);
 const PROBE_RING_ENTRIES: u32 = 8;
 
 /// Checks that this process can create the io_uring instances of `engine` for `shards` shards.
-/// Raises the locked memory limit if necessary, unless the shards are embedded.
+/// Raises the locked memory limit if necessary, unless the shards are embedded in another program.
 pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<(), BootError> {
     let needed_bytes = memlock::needed_bytes(engine, shards);
     if is_embedded {
@@ -44,6 +48,8 @@ pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<
 
 /// Determines why `io_uring_setup` failed with `errno`.
 fn startup_error(errno: Errno) -> BootError {
+    // A permission error comes from this sysctl if the sysctl is set, and otherwise from a seccomp
+    // filter.
     let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     match (errno, disabled.trim()) {
         (Errno::PERM | Errno::ACCESS, "" | "0") => BootError::IoUringForbidden,

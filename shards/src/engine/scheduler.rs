@@ -20,9 +20,9 @@ use super::fair_queue::FairQueue;
 
 pub(super) type Nanos = u64;
 
-/// The most CPU time that other flows (client IP addresses) may use before a flow whose last poll
-/// was long runs again. This penalty is capped because the flow may not be at fault: the machine
-/// can pause in the middle of a poll.
+/// The most CPU time that other flows may use before a flow whose last poll was long runs again.
+/// This penalty is capped because the flow may not be at fault: the machine can pause in the middle
+/// of a poll.
 pub(super) const DEBT_NANOS_MAX: Nanos = 20_000_000;
 
 /// The time slice for client tasks between two I/O polls.
@@ -130,6 +130,7 @@ impl<T> FairScheduler<T> {
 
     /// Returns the next task to poll. The caller must charge its poll before popping again.
     pub(super) fn pop(&mut self) -> Option<T> {
+        // Serve the interactive queue while it has credit left, or while the bulk queue is empty.
         let is_interactive =
             !self.interactive.is_empty() && (self.interactive_credit > 0 || self.bulk.is_empty());
         let queue = if is_interactive {

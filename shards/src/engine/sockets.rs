@@ -1,4 +1,5 @@
-//! TCP socket system calls shared by all non-simulated engines.
+//! The TCP socket system calls that the real engines (I/O backends) share: creating and listening,
+//! queries, and non-blocking sends and receives. Waiting for a socket is left to each engine.
 
 use std::ffi::c_int;
 use std::io::{self, IoSlice};

@@ -86,7 +86,9 @@ impl StallDetector {
         }
         self.sample.set(sample);
 
-        // The heartbeat goes by elapsed time, but the next sample goes by awake time.
+        // Advance the heartbeat, which shows other threads that this shard is not stuck, a
+        // millisecond after the last sample. Take the next sample only after a millisecond of being
+        // awake, so that a mostly idle shard saves the system call.
         if now.saturating_sub(sample.at_nanos) >= SAMPLE_INTERVAL_NANOS {
             busy_time::beat();
         }

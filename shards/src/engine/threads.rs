@@ -37,7 +37,8 @@ pub(crate) trait ThreadEngine: 'static {
     fn prepare(cfg: &RunConfig) -> Result<Self::Prepared, BootError>;
 
     /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits
-    /// for the other shards, and runs `main`. Returns the panic message if `main` panics.
+    /// for the other shards, and runs `main`. Returns the panic message if `main` panics. After a
+    /// startup failure, which it reports through `thread`, it returns `Ok(())`.
     fn run_shard(
         thread: &ShardThread,
         prepared: Arc<Self::Prepared>,
@@ -52,7 +53,8 @@ pub(crate) struct Running {
     /// Receives each shard's result when its thread exits.
     ends: Receiver<Result<(), ShardPanicked>>,
     pub(crate) metrics: ShardMetrics,
-    /// `None` unless the shards are embedded.
+    /// The shards' first fatal error or panic. `None` unless the shards are *embedded*: they run
+    /// inside another program, and all stop when one of them fails.
     pub(crate) failure: Option<Failure>,
 }
 
@@ -115,6 +117,7 @@ impl Running {
             }
         }
 
+        // If every thread is ready, let all of them run `main`.
         let Some(error) = first_error else {
             barrier.decide(true);
             return Ok(Running {
@@ -273,6 +276,8 @@ impl ShardThread {
         main: &Main,
         end: &Sender<Result<(), ShardPanicked>>,
     ) {
+        // Set up the thread: its cache of freed memory, the failure state of embedded shards, and
+        // the measurement of its CPU time.
         let _thread_cache = crate::allocator::enable_thread_cache();
         if let Some(embedded) = self.embedded.clone() {
             embedded.enter(self.id);

@@ -214,6 +214,8 @@ impl Future for Sleep {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
         let timers = &this.timers;
+
+        // A timer that is no longer set has fired. The clock check below then completes the sleep.
         if let Some(timer) = this.timer {
             if timers.renew(timer, cx.waker()) {
                 return Poll::Pending;

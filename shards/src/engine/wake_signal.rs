@@ -1,7 +1,9 @@
 //! The signal by which other threads tell a shard that they have woken one of its tasks.
 //!
-//! Signalling costs one fence and one load if the shard is awake, plus one eventfd write if it is
-//! asleep.
+//! The other thread puts the task into the shard's *inbox*, a queue outside this module, and calls
+//! `publish_work` and then `wake`. The shard calls `prepare_sleep` before it sleeps, and
+//! `take_work` to learn whether it must empty the inbox. Signalling costs one fence and one load if
+//! the shard is awake, plus one eventfd write if it is asleep.
 //!
 //! No wakeup is lost. The waking thread publishes its work, issues a `SeqCst` fence and checks the
 //! sleep flag. The shard sets the sleep flag, issues a `SeqCst` fence and checks for work.
@@ -41,7 +43,8 @@ impl WakeSignal {
     /// Records that a task has been added to the shard's inbox. The caller must then wake the
     /// shard.
     pub(super) fn publish_work(&self) {
-        // A plain store would hide the release of an earlier publisher from `take_work`.
+        // Use a swap, which keeps the release sequence intact. After a plain store, `take_work`
+        // would synchronize only with this thread, and not with a thread that published earlier.
         self.has_work.swap(true, Ordering::Release);
     }
 

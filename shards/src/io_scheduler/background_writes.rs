@@ -15,7 +15,8 @@
 //! | 512 KiB/ms | 128 KiB | 0.25 ms |
 //! | urgent | 1 MiB | none |
 //!
-//! The writers of all shards take turns, as far as their rates allow.
+//! A device has one schedule for the writers of all shards. Each write takes the next free time in
+//! it (a *turn*), unless waiting that long would keep the writer from its rate.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -47,8 +48,8 @@ const CATCH_UP_MS: u64 = 64;
 /// The factor by which a writer with a deadline exceeds the rate that would just meet the deadline.
 const DEADLINE_SPEEDUP: u64 = 4;
 
-/// The WAL headroom below which writes are urgent. A fast device fills this much in a few
-/// milliseconds.
+/// Writes are urgent below this *headroom*: the bytes that can still be appended to the WAL before
+/// appends block. A fast device fills this much in a few milliseconds.
 const HEADROOM_BYTES_MIN: u64 = 2 << 20;
 
 /// How fast a background writer must proceed.
@@ -129,8 +130,8 @@ pub struct WriteStep {
 }
 
 impl WriteStep {
-    /// Returns a step for a range of `range_bytes`. Higher rates first shorten the pause, and then
-    /// enlarge the write.
+    /// Returns the next step of a writer that has `range_bytes` left to write. Higher rates first
+    /// shorten the pause, and then enlarge the write.
     pub(super) fn new(device: Arc<IoDevice>, demand: WriteDemand, range_bytes: u64) -> Self {
         let Some(bytes_per_ms) = demand.bytes_per_ms else {
             return Self {

@@ -1,4 +1,8 @@
-//! I/O classes and their counters. Every file operation names its class.
+//! I/O classes and their counters.
+//!
+//! Every file operation names its [`IoClass`], which says what the operation is for. The I/O
+//! scheduler looks up the class's limits here. They favour the writes that acknowledgements wait
+//! for over all other I/O.
 
 use super::FULL_SHARE;
 

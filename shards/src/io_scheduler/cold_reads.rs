@@ -144,7 +144,9 @@ impl ColdReadQueue {
         self.wal_writes_in_flight.update(|writes| writes + 1);
         let began = poll_began();
 
-        // Track the longest recent interval between WAL writes. A very long pause resets it.
+        // Track the longest recent interval between WAL writes. A very long pause resets it. For
+        // example, after an interval of 300 ms, writes every 100 ms lower the value to 200 ms and
+        // then to 100 ms.
         if let Some(previous) = self.last_wal_write_began.replace(Some(began)) {
             let interval = nanos_between(previous, began);
             let longest = if interval < IDLE_NANOS_MAX {
@@ -175,6 +177,8 @@ impl ColdReadQueue {
         if self.wal_writes_in_flight.get() == 0 {
             self.gap.notify_all();
         }
+
+        // The write may be dropped after its shard has exited. There is no clock then.
         if !in_shard() {
             return;
         }
@@ -183,8 +187,9 @@ impl ColdReadQueue {
         let usual = self.usual_wal_nanos.get();
         let overlapped_read = self.limit.has_read_since(began);
 
-        // Average the writes that no read overlapped. A fast write always counts, because a
-        // continuous reader overlaps every write, and a stale average would never be corrected.
+        // Update the usual duration with the writes that no read overlapped. Include an overlapped
+        // write too if it was faster than usual. A continuous reader overlaps every write, so an
+        // average that is too high would otherwise never be corrected.
         if !overlapped_read || nanos < usual || usual == 0 {
             let average = if usual == 0 { nanos } else { usual };
             self.usual_wal_nanos

@@ -1,12 +1,14 @@
-//! The cost model: an operation uses two resources of its device, which are limited independently.
+//! The I/O scheduler's cost model. A device limits two resources independently: operations per
+//! second (IOPS) and bytes per second. [`Operation::cost`] says how much of each a file operation
+//! takes. For example, a write of 1 MiB costs four operations and 1 MiB.
 
 use std::ops::{Index, IndexMut};
 
 /// The largest transfer that cloud volumes count as one operation.
 pub(crate) const OPERATION_BYTES_MAX: usize = 256 << 10;
 
-/// The rate of WAL writes at which an append waits about as long for the next write as a write
-/// takes on a cloud volume.
+/// The number of WAL writes per second that each shard should get. At this rate, an append waits
+/// for the next write about as long as one write takes on a cloud volume.
 const WAL_WRITES_PER_S_PER_SHARD: f64 = 750.0;
 
 /// Something of which a device provides a limited amount per second.
@@ -108,8 +110,8 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// The cost of syncing a file that has grown: a journal commit, which concurrent syncs partly
-    /// share.
+    /// The cost of syncing a file that has grown: a commit of the file system's journal, which
+    /// concurrent syncs partly share.
     const JOURNAL_COMMIT: Cost = Cost {
         operations: 2,
         bytes: 8 << 10,

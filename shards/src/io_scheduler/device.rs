@@ -1,5 +1,5 @@
-//! The state of one device that all shards share: its budgets, and the measurements from which they
-//! are set.
+//! The state of one device that all shards share: its *budgets* (rate limits on operations and on
+//! bytes), and the measurements from which they are set.
 //!
 //! Each shard counts its completions on its own cache lines ([`IoDevice::record_completion`]). Time
 //! is divided into *windows* of about 100 ms. The first completion after a window's end sums up the
@@ -47,8 +47,8 @@ const QUEUED_NANOS_MIN: u64 = 400_000;
 /// The fraction of its limit from which a resource counts as used up.
 const EXHAUSTED_FROM: f64 = 0.85;
 
-/// The fraction of the bandwidth above which scarce bandwidth stays scarce. Below this fraction,
-/// twice the load fits.
+/// Bandwidth is *scarce* if the device could not write the load twice, once to the WAL and once to
+/// the segments. Scarce bandwidth stays scarce while more than this fraction of it is used.
 const SCARCE_ABOVE: f64 = 0.45;
 
 /// How long bandwidth counts as scarce after the last window that showed it to be scarce.
@@ -120,7 +120,9 @@ struct Estimation {
 #[derive(Debug)]
 pub struct IoDevice {
     pub(super) budgets: PerResource<RateBudget>,
+    /// The time from which the device is free for another background write.
     pub(super) next_turn: NextTurn,
+    /// The limit on concurrent reads of old data.
     pub(super) cold_reads: Arc<ColdReadLimit>,
     /// The counts of the current window, indexed by shard.
     completions: Box<[Completions]>,

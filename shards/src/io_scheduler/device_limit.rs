@@ -1,4 +1,6 @@
-//! Divides a class's limit on in-flight operations among the shards that are using the class.
+//! Divides the limit on in-flight operations of one I/O class, such as reads of old data, among the
+//! shards that are using the class. The I/O scheduler calls [`DeviceLimit::acquire`] before each
+//! operation.
 //!
 //! Each shard has a semaphore with as many permits as the whole device allows operations. The more
 //! shards are busy, the more permits an operation takes. For example, with a limit of 16 and four

@@ -1,9 +1,12 @@
-//! One shard's queues for a device's budgets.
+//! Makes one shard's file operations wait until their device's rate limits allow them.
 //!
-//! [`DeviceQueue::acquire`] reserves an operation's cost in both of the device's
-//! [budgets](super::rate_budget), operations and bytes, and sleeps until both reservations are due.
-//! A WAL write knows its start time at once. Any other operation must check again after each sleep,
-//! because WAL writes postpone its reservations.
+//! A device has two [budgets](super::rate_budget), operations and bytes per second, which all
+//! shards share. A *reservation* is an interval of a budget's time, and is *due* when that interval
+//! begins. [`DeviceQueue::acquire`] reserves an operation's cost in both budgets, and sleeps until
+//! both reservations are due.
+//!
+//! WAL writes have priority. A WAL write knows its start time at once. Any other operation must
+//! check again after each sleep, because WAL writes postpone its reservations.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -108,6 +111,7 @@ impl DeviceQueue {
 
     /// Waits until the device's budgets allow an operation, and takes its cost from them.
     pub(super) async fn acquire(&self, class: IoClass, cost: Cost) {
+        // An operation without a cost, such as a sync of the WAL, need not wait.
         if cost == Cost::default() {
             return;
         }
@@ -121,6 +125,7 @@ impl DeviceQueue {
     /// Waits for a WAL write's reservation, and then postpones all other operations by the write's
     /// cost.
     async fn acquire_for_wal(&self, cost: Cost) {
+        // Use up the reservation that was made in advance, or else make one now.
         let reservation = self.reserve_wal_write(cost);
         self.next_wal_write.set(None);
 
@@ -140,6 +145,7 @@ impl DeviceQueue {
 
     /// Waits until an operation other than a WAL write may start.
     async fn acquire_behind_wal(&self, class: IoClass, cost: Cost) {
+        // Limit the reservations that this class holds at once, which gives the class its weight.
         let _permit = self.reservations[class.index()].acquire(1).await;
 
         let budgets = &self.device.budgets;

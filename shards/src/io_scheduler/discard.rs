@@ -29,11 +29,11 @@ const PERIOD_FACTOR: u32 = 4;
 /// The longest pause, which matters after a step during which the disk stalled.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The rate of freeing below which steps grow again, because such slow steps are slow whatever
-/// their size.
+/// The lowest acceptable rate of freeing. Below it, steps grow again although they take too long.
+/// On such a device a step is slow whatever its size.
 const BYTES_PER_S_MIN: f64 = (64 << 20) as f64;
 
-/// One shard's pacing state. The shard's files take turns.
+/// One shard's pacing state. The shard shrinks one file at a time.
 pub(crate) struct DiscardPacer {
     limit: DeviceLimit,
     step_bytes: Cell<u64>,
@@ -61,6 +61,8 @@ impl DiscardPacer {
             return Ok(bytes);
         }
 
+        // Wait for this shard's previous step and pause. The slot also counts this shard as one
+        // that is freeing blocks.
         let _slot = self.limit.acquire(None).await;
         let bytes = bytes_max.min(self.step_bytes.get());
         let began = now();

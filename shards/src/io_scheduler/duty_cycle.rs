@@ -1,9 +1,11 @@
-//! A duty-cycle limiter that throttles an I/O class by pausing after each operation.
+//! A duty-cycle limiter that throttles one class of file I/O by pausing after each operation. The
+//! I/O scheduler calls [`DutyCycle::begin`] before every operation, to slow down background I/O
+//! while acknowledgements are late.
 //!
-//! With a share of a quarter, the class is active a quarter of the time: a 1 ms operation is
-//! followed by a 3 ms pause in which no operation of the class starts. Concurrent operations each
-//! add their fraction of the pause. Unlike a concurrency limit, this throttles sequential and
-//! parallel readers equally.
+//! A class's *share* is the fraction of time in which it may be active, in thousandths. With a
+//! share of 250, a 1 ms operation is followed by a 3 ms pause in which no operation of the class
+//! starts. Concurrent operations each add their fraction of the pause. Unlike a concurrency limit,
+//! this throttles sequential and parallel readers equally.
 
 use std::cell::Cell;
 use std::time::Duration;

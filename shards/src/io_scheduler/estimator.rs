@@ -23,6 +23,12 @@
 //! - A device that completes all that the limits allow is not at a limit of its own, however slow
 //!   it is.
 //!
+//! A device has two *resources*, operations and bytes per second, and a saturated window does not
+//! say which has run out. The estimator *suspects* the one that is closest to its known or typical
+//! limit. The suspicion is *refuted* if limiting that resource does not drain the queue. A window
+//! is *throttled* if operations waited for our own limit, and a *run* is a sequence of consecutive
+//! saturated windows.
+//!
 //! # Example
 //!
 //! A volume allows 3,000 IOPS, and the broker wants more. Two saturated windows complete about
@@ -44,13 +50,13 @@ const TOLERANCE: f64 = 0.04;
 /// The weight of a known limit, relative to a window that confirms it, when the two are averaged.
 const KNOWN_LIMIT_WEIGHT: f64 = 3.0;
 
-/// The fraction of the allowed rate from which the scheduler, and not the device, determines the
-/// rate.
+/// A resource that was used at this fraction of its allowed rate was held back by the scheduler,
+/// and not by the device.
 const PACED_FROM: f64 = 0.98;
 
-/// The relative spread of rates that a run of saturated windows may have, for each window after the
-/// first, and still give a new limit. A shard that is short of CPU time also sees slow operations,
-/// but not at so constant a rate.
+/// How much the rates in a run may differ and still give a new limit, relative to their mean. The
+/// allowance grows by this much with each window after the first. A shard that is short of CPU time
+/// also sees slow operations, but not at so constant a rate.
 const SPREAD_PER_WINDOW: f64 = 0.015;
 
 /// The maximum number of consecutive saturated windows that are compared.
@@ -72,9 +78,10 @@ const SUSPECT_FROM: f64 = 0.8;
 /// fraction of the refuted resource's utilization.
 const AFTER_REFUTATION_FRACTION: f64 = 0.5;
 
-/// A limit is doubtful, and is probed at once, if the other resource may have been the one that ran
-/// out. At saturation that resource must have been above the first fraction of its [`TYPICAL`]
-/// limit, and it must since have fallen below the second fraction of that rate.
+/// A limit is *doubtful* if the other resource may have been the one that ran out. A doubtful limit
+/// is probed at once. Two conditions must hold. At saturation, the other resource was above the
+/// first fraction of its [`TYPICAL`] limit. Since then, it has fallen below the second fraction of
+/// that rate.
 const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
 const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
 
@@ -198,6 +205,7 @@ impl Estimator {
 
     /// Updates the estimates with the measurements of one window.
     pub(super) fn observe(&mut self, window: &Window) {
+        // Track the highest rates that the device has sustained for two windows.
         let last_rates = std::mem::replace(&mut self.last_rates, window.rates);
         for resource in IoResource::ALL {
             let sustained = window.rates[resource].min(last_rates[resource]);
@@ -208,6 +216,7 @@ impl Estimator {
         // The run of saturated windows ends here, unless `measure` continues it.
         let run = std::mem::take(&mut self.run);
 
+        // During a drain, only check whether the queue is gone.
         if let Some(drain) = self.drain.take() {
             if window.is_saturated {
                 self.continue_drain(drain, window);
@@ -237,6 +246,8 @@ impl Estimator {
             return Some(scarcest);
         }
 
+        // The scheduler itself held the scarcest resource back, so that resource cannot explain the
+        // queue. Try the other resource.
         let other = scarcest.other();
         let is_nearly_used_up = self.utilization(window.rates)[other] >= SUSPECT_FROM;
         if is_nearly_used_up && !self.is_paced(other, window) {
@@ -278,11 +289,14 @@ impl Estimator {
             }
             None => steady_rate(&run, resource, STEADY_WINDOWS_MIN),
         };
+
+        // Without a plausible limit, keep the run and wait for the next window.
         let Some(limit) = measured.filter(|limit| *limit >= resource.limit_min() as f64) else {
             self.run = run;
             return;
         };
 
+        // Adopt the limit, and start to drain the queue.
         let mut saturated_at = window.rates;
         saturated_at[resource] = limit;
         self.estimates[resource] = Some(Estimate {

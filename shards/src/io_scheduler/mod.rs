@@ -21,6 +21,9 @@
 //!                                      (100 ms windows)
 //! ```
 //!
+//! A *cold read* is a read of old data. *Background I/O* is all I/O that no acknowledgement waits
+//! for, and its *share* is the fraction of time in which it may run.
+//!
 //! A WAL write can wait only in stage 3, where it has priority. Long background work is divided
 //! into small operations before it gets here (background_writes.rs, discard.rs).
 //!
@@ -132,13 +135,16 @@ pub fn reserve_wal_write(bytes: usize) -> Option<Instant> {
             return None;
         }
 
+        // `true` selects the cost of a WAL operation.
         let cost = Operation::Write(bytes).cost(true);
         let start = queue.reserve_wal_write(cost).start;
         (start > now()).then_some(start)
     })
 }
 
-/// Returns whether the WAL's device lacks the bandwidth to write the current load twice.
+/// Returns whether the WAL's device lacks the bandwidth to write the current load twice. Records
+/// are normally written once to the WAL and once to their segment. While bandwidth is scarce, the
+/// storage layer writes more of them to their segment only.
 pub fn is_wal_bandwidth_scarce() -> bool {
     context::with(|context| {
         let device = &context.io.queue(Volume::Wal).device;
@@ -189,6 +195,7 @@ pub(crate) struct Admitted<'a> {
     operation: Operation,
     cost: Cost,
     began: Instant,
+    /// The guards of stages 2, 4 and 1, in this order. They are held only to be dropped.
     _paced: Option<DutyCycleGuard<'a>>,
     _in_flight: Option<InFlight<'a>>,
     _slot: Option<DeviceSlot<'a>>,
@@ -218,6 +225,7 @@ pub(crate) struct IoScheduler {
     wal: OnceCell<WalVolume>,
     /// Each class's limit on operations in flight, if it has one.
     limits: [Option<DeviceLimit>; IoClass::ALL.len()],
+    /// Each class's pauses.
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     pub(crate) discards: DiscardPacer,
     /// The fraction of time in which background I/O may run, in thousandths.

@@ -19,7 +19,9 @@ pub(super) fn bucket_of(nanos: u64) -> usize {
     let units = nanos >> UNIT_BITS;
 
     // `shift` is the number of doublings above the linear range. Shifting by it keeps the top four
-    // bits of the value, which select the bucket within its power of two.
+    // bits of the value, which select the bucket within its power of two. For example, 10 µs is 39
+    // units (binary 100111). The shift is 2, the top four bits are 9, and the bucket is 2 * 8 + 9 =
+    // 25.
     let shift = (units | PARTS).ilog2() - PARTS_BITS;
     let bucket = u64::from(shift) * PARTS + (units >> shift);
     (bucket as usize).min(BUCKETS - 1)

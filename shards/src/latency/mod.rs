@@ -1,4 +1,9 @@
-//! Per-shard histograms of request latency, in total and by stage.
+//! Per-shard histograms of request latency, in total and by *stage* (a part of request processing,
+//! such as reading the request or fsyncing the WAL).
+//!
+//! A shard calls [`record_latency`] after each request, and readers take a [`Snapshot`]. Each
+//! bucket of the total latency also sums its requests' time per stage. So a reader can tell where
+//! the requests at the 99th percentile spent their time.
 //!
 //! Each histogram cell is an atomic counter that only its shard writes and any thread may read.
 //! Recording is a few plain adds, and reading costs the shard nothing. Request kinds are opaque

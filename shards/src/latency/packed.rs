@@ -1,4 +1,5 @@
-//! A compact encoding of latency snapshots, in which nearly all histogram values are zero.
+//! A compact encoding of latency snapshots, in which nearly all histogram values are zero. The
+//! admin API keeps its history of recent latencies in this form.
 //!
 //! The snapshot's counters are visited in a fixed order. Each nonzero counter is stored as two
 //! varints: the number of zeros before it, and its value. For example, `0 0 5 0 7 0 0` is stored as

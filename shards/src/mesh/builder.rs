@@ -1,5 +1,8 @@
-//! Creates the endpoints of a mesh (request-reply messaging between shards), which are then moved
-//! to their shards.
+//! Creates the endpoints of a *mesh*, which carries requests and replies between shards.
+//!
+//! The starting thread calls [`mesh`] once, and moves each endpoint to its shard. The shard then
+//! *attaches* its endpoint, which starts the task that reads its inbound messages. Messages travel
+//! in *rings*: bounded queues from one shard to another.
 
 use std::fmt;
 use std::rc::Rc;

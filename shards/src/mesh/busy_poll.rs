@@ -1,8 +1,10 @@
-//! Busy-polling for the drain task, which reads a spinning shard's messages from other shards.
+//! Busy-polling for the *drain task*, which reads the messages that other shards put into this
+//! shard's rings (queues). When the task finds no message, it asks [`BusyPoll::poll_again`] whether
+//! to keep polling or to sleep. That depends on the shard's `PollMode`.
 //!
 //! Instead of sleeping, the task stays ready, and every other ready task runs between two of its
 //! polls. This is many times cheaper for both the sending and the receiving shard: no wakeup is
-//! needed, and the engine does not poll for I/O in between. To delay I/O by no more than a few
+//! needed, and the executor does not poll for I/O in between. To delay I/O by no more than a few
 //! microseconds, the task allows an I/O poll after every [`POLLS_PER_IO_POLL`] polls, which
 //! together take about as long as one I/O poll.
 
@@ -58,6 +60,8 @@ impl BusyPoll {
             cx.waker().wake_by_ref();
         } else {
             self.polls = 0;
+
+            // Sleep if a thread that performs this shard's file I/O needs the CPU.
             if !task::may_busy_poll() {
                 return false;
             }

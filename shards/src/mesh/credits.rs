@@ -1,13 +1,14 @@
-//! Credit-based flow control for the requests from one shard to another.
+//! Credit-based flow control for the requests from one shard to another. Requests and replies
+//! travel in two *rings*, bounded queues with one ring for each direction.
 //!
-//! A credit reserves a slot in the request ring, the peer's capacity to handle the request, and a
-//! slot in the return ring for the reply. The credit is released when the reply arrives. So neither
-//! ring ever fills up, and replies never wait.
+//! A sender takes a credit before each request. The credit reserves a slot in the request ring, the
+//! peer's capacity to handle the request, and a slot in the return ring for the reply. The credit
+//! is released when the reply arrives. So neither ring ever fills up, and replies never wait.
 //!
 //! When no credit is free, senders wait in a FIFO queue ([`Credits::take`]). Each waiter has a
 //! *ticket*, a number that determines its place in the queue. The queue's length is the number of
-//! sending tasks, which callers must limit. Some credits can be reserved for urgent requests, which
-//! also go to the front of the queue.
+//! sending tasks, which callers must limit. Some credits can be reserved for *urgent* requests,
+//! such as a cluster's control messages, which also go to the front of the queue.
 //!
 //! The type is single-threaded and lives on the sending shard.
 
@@ -172,7 +173,8 @@ impl Credits {
 pub(super) struct Take<'a> {
     credits: &'a Credits,
     is_urgent: bool,
-    /// The place in the queue, while this future is waiting.
+    /// The place in the queue. `None` until a poll has returned `Pending`, and again once the
+    /// credit has been taken.
     ticket: Option<u64>,
 }
 
@@ -185,7 +187,8 @@ impl Future for Take<'_> {
             return Poll::Ready(Err(CreditsClosed));
         }
 
-        // On the first poll, take a credit at once if possible, and join the queue otherwise.
+        // On the first poll, take a credit at once if possible, and join the queue otherwise. A new
+        // ticket is stored in `self.ticket` only below, if this poll has to return `Pending`.
         let ticket = match self.ticket {
             None if credits.try_take() => return Poll::Ready(Ok(())),
             None => credits.enqueue(cx.waker(), self.is_urgent),
@@ -206,9 +209,12 @@ impl Future for Take<'_> {
             return Poll::Ready(Ok(()));
         }
 
-        // Keep waiting. Count the wait once, and update the waker on later polls.
+        // Keep waiting, and store the ticket for the next poll. `replace` returns the previous
+        // value, which tells whether this is the first poll.
         match self.ticket.replace(ticket) {
+            // This is the first poll, so count the wait. `enqueue` has already stored the waker.
             None => credits.waits.set(credits.waits.get() + 1),
+            // This is a later poll, and its waker may differ from the stored waker.
             Some(_) => credits.renew(ticket, cx.waker()),
         }
         Poll::Pending

@@ -1,4 +1,6 @@
-//! The task that drains a shard's inbound message rings, even while its outbound rings are full.
+//! The task that drains a shard's inbound message rings, even while its outbound rings are full. A
+//! *ring* is a bounded queue from one shard to another. The task passes each request to the shard's
+//! handler, and each reply to the task that awaits it.
 //!
 //! The task works in rounds. A round handles a limited number of messages from each *active* peer,
 //! which is a peer that has sent messages recently (see inbox.rs). After an empty round the task
@@ -57,6 +59,7 @@ impl<Q, A> Drain<Q, A> {
                 handled += self.drain_peer(peer);
                 self.last_sender = Some(sender);
             } else if self.last_sender != Some(sender) {
+                // Stop polling this peer's empty ring. Its next message activates it again.
                 self.endpoint.inbox().deactivate(sender, || peer.has_work());
             }
         }
@@ -76,6 +79,7 @@ impl<Q, A> Drain<Q, A> {
             }
         }
 
+        // The peer has closed its ring, so fail the requests that still wait for it.
         if peer.link.is_finished() {
             self.endpoint.disconnect(peer);
         }
@@ -87,8 +91,9 @@ impl<Q, A> Drain<Q, A> {
         !self.endpoint.active_peers().any(Peer::has_work)
     }
 
-    /// Busy-polls or prepares to sleep after finding no messages. Returns false if a message has
-    /// arrived meanwhile.
+    /// Arranges the next poll after finding no messages: either at once (busy-polling), or when a
+    /// peer wakes this task. Returns true if the task may now return `Pending`, and false if a
+    /// message has arrived meanwhile.
     fn idle(&mut self, cx: &mut Context<'_>) -> bool {
         if self.busy_poll.poll_again(cx) {
             return true;

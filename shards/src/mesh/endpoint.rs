@@ -1,4 +1,9 @@
-//! A shard's mesh endpoint: the single-threaded state shared by its handles and its drain task.
+//! One shard's endpoint of the *mesh*, which carries requests and replies between shards.
+//!
+//! The state is single-threaded. It is shared by the shard's `Mesh` handles, which send, and its
+//! *drain task*, which reads the inbound *rings* (bounded queues, one from each peer). A *credit*
+//! is the right to have one request in flight to a peer. A *reply slot* is the table entry in which
+//! the sender awaits the reply.
 //!
 //! A request takes this path, where `Q` is the type of the request and `A` the type of the reply:
 //!
@@ -62,6 +67,7 @@ type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> MeshReply<A>>;
 pub(super) struct Endpoint<Q, A> {
     pub(super) me: ShardId,
     peers: Vec<Peer<Q, A>>,
+    /// The record of which peers have sent messages, and the means to wake the drain task.
     inbox: Arc<Inbox>,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
@@ -200,6 +206,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
 
     /// Sends a request for which the caller has taken a credit.
     fn send_with_credit(&self, peer: &Peer<Q, A>, request: Q) -> PendingReply<A> {
+        // Register that a reply is expected. The slot travels with the request and returns with the
+        // reply.
         let (slot, reply) = self.replies.expect(peer.link.peer);
         self.push(peer, Message::Request(slot, request));
         reply
@@ -323,6 +331,9 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
             // Log and count the panic. The guard's destructor sends the caller an error.
             Err(payload) => {
                 drop(task::caught(TASK_NAME, payload));
+
+                // If the shard is embedded in another program, the panic stops all its tasks,
+                // including this one.
                 crate::embedded::unwind_if_failed();
             }
         }

@@ -1,4 +1,8 @@
-//! The public handle to a shard's mesh endpoint.
+//! The public handle to the *mesh*, which carries requests of type `Q` and replies of type `A`
+//! between shards.
+//!
+//! Each shard installs one handler with [`Mesh::serve`], and sends requests with [`Mesh::call`] or
+//! [`Mesh::send`]. The methods forward to the shard's endpoint (endpoint.rs).
 
 use std::fmt;
 use std::rc::Rc;
@@ -19,6 +23,7 @@ pub struct Mesh<Q: 'static, A: 'static> {
 /// The state that the clones of a [`Mesh`] share. Dropping it closes the endpoint.
 pub(super) struct Handle<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
+    /// The task that reads this shard's inbound messages. Dropping it cancels the task.
     _drain: Task<()>,
 }
 
@@ -92,6 +97,7 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
 
     /// Sends `request` to `to` and awaits the reply.
     pub async fn call(&self, to: ShardId, request: Q) -> Result<A, MeshClosed> {
+        // The first await queues the request, and the second waits for the reply.
         self.handle.endpoint.send(to, request, false).await.await
     }
 

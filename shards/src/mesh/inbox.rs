@@ -1,4 +1,6 @@
-//! The state through which peers tell a shard that they have sent it messages.
+//! The state through which peers tell a shard that they have sent it messages. The messages
+//! themselves are in *rings*: bounded queues, one from each peer. The shard's *drain task* reads
+//! them.
 //!
 //! A shard polls only the rings of its *active* senders, so receiving a message costs the same with
 //! any number of shards. A sender activates itself after each push, and the receiver deactivates it

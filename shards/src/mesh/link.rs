@@ -1,5 +1,10 @@
-//! A link to one peer shard: an outbound message ring, an inbound message ring, and the peer's
-//! `Inbox`.
+//! A link between two shards: one *ring* (a bounded single-producer, single-consumer queue) in each
+//! direction.
+//!
+//! [`links`] connects every pair of shards at startup. After each push, the sender notifies the
+//! peer's `Inbox`, which records that the ring must be read and wakes the peer if it is asleep. A
+//! ring carries both requests (`Q`) and replies (`A`). A `ReplySlot` is the id that matches a reply
+//! to its request.
 
 use super::inbox::Inbox;
 use super::reply::ReplySlot;

@@ -12,9 +12,9 @@
 //!
 //! Invariants:
 //! - Requests from one shard to another are handled in the order in which they were sent.
-//! - A request takes a credit, which reserves ring slots for it and its reply, so replies never
-//!   wait. Without a credit, [`Mesh::send`] waits, and the backpressure propagates (a connection
-//!   stops reading its socket). No message is dropped.
+//! - A request takes a *credit*, one of a fixed number per peer. The credit reserves ring slots for
+//!   the request and its reply, so replies never wait. Without a credit, [`Mesh::send`] waits, and
+//!   the backpressure propagates (a connection stops reading its socket). No message is dropped.
 //! - A shard always drains its inbound rings. A handler's synchronous part runs in the drain task
 //!   and must be short; anything it awaits runs in a separate task.
 //! - A shard polls only the rings of peers that have sent to it recently; see inbox.rs.

@@ -99,6 +99,8 @@ impl ReadySet {
             let mut bits = word.swap(0, Ordering::AcqRel);
             while bits != 0 {
                 visit(index * 64 + bits.trailing_zeros() as usize);
+
+                // Clear the lowest set bit.
                 bits &= bits - 1;
             }
         }

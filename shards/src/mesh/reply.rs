@@ -1,9 +1,13 @@
-//! The single-threaded table of replies that this shard awaits from all peers.
+//! The single-threaded table of replies that this shard awaits from other shards.
+//!
+//! A sender creates an entry with [`Replies::expect`], and sends its index (the *slot*) with the
+//! request. The reply carries the slot back, and [`Replies::arrive`] stores the reply there and
+//! wakes the [`PendingReply`] future (the *receiver*).
 //!
 //! An entry lives from the send until the reply has arrived (or failed) and its receiver has taken
 //! it or been dropped. Entries are reused, so requests do not allocate here in the steady state.
-//! The table grows to the peak number of outstanding replies. Credits limit those in flight, and
-//! callers limit those that have arrived but are unread.
+//! The table grows to the peak number of outstanding replies. Flow control limits the replies in
+//! flight, and callers limit the replies that have arrived but are unread.
 
 use std::cell::RefCell;
 use std::fmt;

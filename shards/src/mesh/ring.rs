@@ -6,8 +6,8 @@
 //! - Slots in `head..tail` hold an item and belong to the consumer. The others are empty and belong
 //!   to the producer. Each half hands over a slot by storing its own counter with `Release`.
 //!
-//! If the ring is full, `push` returns the item. That never happens in the mesh: every message is
-//! covered by a credit, and there is a slot for each.
+//! If the ring is full, `push` returns the item. That never happens between shards, because flow
+//! control (credits.rs) reserves a slot for every message before it is sent.
 
 use std::cell::Cell;
 use std::mem::MaybeUninit;
@@ -19,7 +19,8 @@ use super::sync::{Arc, AtomicUsize, Ordering, UnsafeCell};
 const CLOSED: usize = 1;
 
 struct Ring<T> {
-    /// Twice the number of items pushed, plus the `CLOSED` flag. Written by the producer.
+    /// The number of items pushed, shifted left by one bit, with the `CLOSED` flag in the lowest
+    /// bit. One load thus reads both. Written by the producer.
     tail: CacheLine<AtomicUsize>,
     /// Number of items popped. Written by the consumer.
     head: CacheLine<AtomicUsize>,

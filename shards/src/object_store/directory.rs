@@ -1,4 +1,8 @@
 //! An object store in a directory, for `file://` URLs.
+//!
+//! Each request becomes a job for a pool of threads, which make the blocking calls in
+//! directory_files.rs. There is one pool per [`Lane`] (request queue), so that urgent requests
+//! never wait behind bulk uploads.
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -79,13 +83,15 @@ impl DirectoryStore {
                 return Err(ObjectError::new(ObjectErrorKind::Unavailable, detail));
             }
 
-            // The queue holds a weak reference, so that a put that times out frees its data at
-            // once.
+            // Give the queued job only a weak reference to the operation. If the caller times out
+            // and drops this future, the data of a put is then freed at once, and the job fails as
+            // interrupted.
             let operation = Arc::new(operation);
             let queued = Arc::downgrade(&operation);
             let files = Arc::clone(&state.files);
             let counted = Arc::clone(&queue.requests);
             let work = move || {
+                // The request counts against the limit until the job ends.
                 let _counted = counted;
                 let operation = queued.upgrade().ok_or(ErrorKind::Interrupted.into());
                 let result = operation.and_then(|operation| operation(&files, &name));

@@ -30,6 +30,7 @@ const LINK_ATTEMPTS: usize = 16;
 #[derive(Debug)]
 pub(super) struct ObjectFiles {
     root: PathBuf,
+    /// Whether `prepare` has created the root and removed stale temporary files.
     is_prepared: AtomicBool,
 }
 
@@ -44,7 +45,8 @@ impl ObjectFiles {
     }
 
     pub(super) fn put(&self, name: &str, data: &[Bytes], mode: PutMode) -> io::Result<()> {
-        // Only a get may report a missing object.
+        // Callers take `NotFound` to mean that the object is missing, which only a get may report.
+        // So turn that error into a generic one.
         self.write(name, data, mode)
             .map_err(hide(ErrorKind::NotFound))
     }
@@ -134,6 +136,7 @@ impl ObjectFiles {
 
     /// Creates the directories of `name`, calls `link` with its path, and makes the result durable.
     fn publish(&self, name: &str, link: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+        // Retry while a concurrent delete keeps removing the directories.
         let mut linked = Err(ErrorKind::NotFound.into());
         for _ in 0..LINK_ATTEMPTS {
             match self.link_in_directories(name, &link) {
@@ -275,6 +278,9 @@ impl ObjectFiles {
             if is_directory {
                 name.push('/');
             }
+
+            // A directory that sorts before `after` can still hold later objects. For example, `a/`
+            // holds `a/c`, which comes after `a/b`.
             if name.as_str() > after || (is_directory && after.starts_with(&name)) {
                 names.push(name);
             }

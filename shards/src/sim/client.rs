@@ -1,4 +1,5 @@
-//! Client tasks, which run in the simulation outside any process.
+//! *Client tasks*: the tasks of a test itself, such as its Kafka clients. They run in the
+//! simulation but outside any simulated process, so they survive kills and power cuts.
 
 use std::cell::RefCell;
 use std::rc::Rc;

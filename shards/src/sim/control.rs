@@ -1,4 +1,9 @@
 //! The test-facing controls of a simulation: running it, ending processes and inspecting its state.
+//!
+//! The `run_*` methods repeat single *steps*, each of which polls one task or fires one event in
+//! virtual time. A *client task* is a task of the test itself, which runs outside any simulated
+//! process. A *cut* is an injected crash. Methods that take no machine act on the first machine.
+//! The `world` holds all simulated state except the tasks.
 
 use std::io;
 use std::path::Path;
@@ -195,6 +200,7 @@ impl Simulation {
     /// change is lost, torn or kept. Clients keep running and see their connections reset a few
     /// seconds later.
     pub fn power_cut(&mut self) {
+        // `false`: the power returns at once.
         self.lose_power(MachineId::FIRST, false);
     }
 
@@ -202,6 +208,7 @@ impl Simulation {
     /// disk. Until it is powered on, it neither refuses nor resets connections: its peers only see
     /// timeouts.
     pub fn power_off(&mut self, machine: &Machine) {
+        // `true`: the machine stays off.
         self.lose_power(machine.id(), true);
     }
 

@@ -1,4 +1,5 @@
-//! A view of the simulated disk's durable data.
+//! Lets a test check which bytes on the simulated disk would survive a power loss right now, for
+//! example that a record is durable by the time it is acknowledged.
 
 use std::sync::Arc;
 

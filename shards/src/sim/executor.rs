@@ -1,4 +1,6 @@
-//! The simulator's task scheduler, and task cleanup at process exit.
+//! The simulator's task scheduler, and task cleanup at process exit. All shards of all simulated
+//! processes run on one thread, and the simulation's loop takes one task at a time from
+//! [`Ready::next`].
 //!
 //! The next shard is chosen at random among those with a ready task. Within a shard, a newly ready
 //! task may overtake up to `OVERTAKEN_MAX` others, so code cannot rely on any order between tasks.
@@ -159,6 +161,7 @@ impl Ready {
         !self.runnable.is_empty()
     }
 
+    /// Flips a coin, using the scheduler's random stream.
     pub(crate) fn coin(&mut self) -> bool {
         self.rng.coin()
     }

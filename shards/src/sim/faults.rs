@@ -1,4 +1,8 @@
 //! Fault injection for the simulated disk.
+//!
+//! A test uses [`Faults`] to add *rules*, each of which fails or delays the operations that match a
+//! filter. The disk consults [`FaultRules::effect`] whenever an operation is submitted. Other
+//! methods stall or limit the disk, or corrupt a file directly.
 
 use std::io;
 use std::path::Path;

@@ -7,6 +7,11 @@
 //! An operation whose process is killed is *orphaned*. It completes later (possibly after a
 //! restart) or never. Until then it keeps its descriptor open, and so holds the flock. On a power
 //! loss an operation may take effect and then be torn like any unsynced change.
+//!
+//! A *cut* is an injected crash, a kill or a power loss, that a test schedules for the nth
+//! operation that modifies the disk. During a *stall* no operation completes. `CLIENTS` is the
+//! pseudo process of the test's own tasks, whose operations are not counted. The *trace* is a hash
+//! of everything that happens, used to check that two runs are identical.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -175,6 +180,7 @@ impl World {
             return id;
         }
 
+        // Keep the descriptor open, and its lock held, until the operation ends.
         if let Some(fd) = op.fd() {
             self.machine(machine).disk.begin(fd);
         }
@@ -310,6 +316,7 @@ impl World {
         } = op
             && result.is_ok()
         {
+            // The sync covers all changes so far, or with `only` just this write.
             let covers = self.machine(machine).disk.seq();
             let only = self
                 .machine(machine)
@@ -327,6 +334,7 @@ impl World {
             return;
         }
 
+        // Hand the result to the task, unless its future has been dropped.
         self.io_release(machine, &op);
         self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
         if forgotten {

@@ -1,4 +1,7 @@
 //! Simulated machines: each has its own disk, IP address, wall clock and power.
+//!
+//! [`MachineState`] lives in the simulation's shared state. A test holds a [`Machine`] handle, with
+//! which it injects faults, schedules a crash (a *cut*), and inspects or replaces the disk.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,6 +30,7 @@ impl MachineId {
         usize::from(self.0)
     }
 
+    /// Returns the machine's address. Machine 1 has 10.200.0.1.
     pub(crate) fn ip(self) -> IpAddr {
         let [high, low] = self.0.to_be_bytes();
         IpAddr::V4(Ipv4Addr::new(10, 200, high, low))
@@ -51,6 +55,7 @@ impl fmt::Display for MachineId {
 /// The state of a machine that outlives its processes.
 pub(crate) struct MachineState {
     pub(crate) disk: Disk,
+    /// The disk operations in flight, their counts, and any scheduled crash.
     pub(crate) ios: IoState,
     pub(crate) faults: FaultRules,
     /// The staging memory regions, by path. They survive a process kill.

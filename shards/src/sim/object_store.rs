@@ -190,6 +190,8 @@ impl SimObjectStore {
             *counter(&mut store.state().requests) += 1;
             let plan = store.state().plan();
 
+            // Read the contents at the moment when the request takes effect, and deliver the result
+            // later.
             sleep_until(plan.effect_at).await;
             let result = match plan.error {
                 Some(kind) => Err(kind),

@@ -4,6 +4,10 @@
 //! one event, such as a timer or a disk completion. Polls take no virtual time, so the clock moves
 //! to the next event only when no task is ready. After each step, the loop applies any injected
 //! crash and ends the processes whose `main` has returned.
+//!
+//! A *client task* is a task of the test itself. Client tasks run on one shard of the pseudo
+//! process `CLIENTS`, so they survive kills and power cuts. The `world` holds all simulated state
+//! except the tasks, and its `cut` is an injected crash that is now due.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -385,6 +389,9 @@ impl Simulation {
                 CutKind::Kill => self.end(process, ProcessExit::Killed),
                 CutKind::PowerCut => {
                     let machine = self.shared.world(|world| world.machine_of(process));
+
+                    // The first machine gets its power back at once. Any other machine stays off
+                    // until the test powers it on.
                     self.lose_power(machine, machine != MachineId::FIRST);
                 }
             }
@@ -422,6 +429,8 @@ impl Simulation {
             return;
         }
         self.shared.world(|world| world.process_ends(process, exit));
+
+        // Clear any pause of the process's shards, and drop their tasks.
         self.shared.ready().resume(process);
         for key in self.shards_of(process) {
             self.drop_tasks(key);

@@ -1,5 +1,6 @@
 //! A model of a cloud volume, which serves reads and writes in arrival order within limits on IOPS
-//! and bandwidth.
+//! and bandwidth. If a test has set such limits, the simulated disk adds the delay from
+//! [`VolumeModel::transfer`] to each read and write.
 
 use std::time::Duration;
 
@@ -70,6 +71,8 @@ impl VolumeModel {
 /// Appends `units` to a queue that serves `units_per_s` and is busy until `done_nanos`. Returns the
 /// time from now until they are served.
 fn enqueue(done_nanos: &mut u64, now_nanos: u64, units: usize, units_per_s: u64) -> Duration {
+    // An idle queue may start up to `BURST_NANOS` in the past, which allows a short burst without
+    // waiting.
     let start_nanos = now_nanos.saturating_sub(BURST_NANOS).max(*done_nanos);
     *done_nanos = start_nanos + units as u64 * 1_000_000_000 / units_per_s;
     Duration::from_nanos(done_nanos.saturating_sub(now_nanos))

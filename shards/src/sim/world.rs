@@ -23,7 +23,8 @@ use super::trace::{Trace, TraceKind};
 /// The id of one run of a process, counted from 1. Id 0 is the pseudo process of client tasks.
 pub(crate) type ProcessId = u32;
 
-/// The pseudo process of client tasks.
+/// The pseudo process of *client tasks*: the test's own tasks, which run outside any simulated
+/// process.
 pub(crate) const CLIENTS: ProcessId = 0;
 
 /// The wall clock's initial value: 2026-01-01T00:00:00Z.
@@ -91,6 +92,7 @@ pub(crate) struct World {
     /// An injected crash that is now due, with the process whose operation triggered it.
     pub(crate) cut: Option<(ProcessId, CutKind)>,
     pub(crate) net: Net,
+    /// The hash of everything that has happened, used to check that two runs are identical.
     pub(crate) trace: Trace,
     pub(crate) rng: Streams,
 }
@@ -183,6 +185,7 @@ impl World {
 
     /// Returns whether any event other than a timer is pending.
     pub(crate) fn has_pending_io(&self) -> bool {
+        // Every pending timer has exactly one event.
         self.events.len() > self.timers.len()
     }
 
@@ -262,8 +265,8 @@ impl World {
         self.net_process_ends(process, power_fails);
     }
 
-    /// Applies a power loss to a machine's disk and staging memory. All its processes must have
-    /// exited.
+    /// Applies a power loss (a *cut*) to a machine's disk, and to its staging memory, which would
+    /// have survived a process kill. All its processes must have exited.
     pub(crate) fn disk_loses_power(&mut self, machine: MachineId) {
         self.io_power_cut(machine);
         let state = &mut self.machines[machine.index()];

@@ -1,4 +1,8 @@
-//! A memory budget whose waiters can be observed.
+//! A memory budget for the tasks of one shard, whose waiters can be observed.
+//!
+//! A task takes bytes from a *pool* (a semaphore), and returns them by dropping its permit. Unlike
+//! a plain semaphore, the budget also wakes watchers when a task has to wait, so that they can free
+//! memory.
 
 use std::fmt;
 use std::future::Future;

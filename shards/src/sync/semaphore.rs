@@ -1,5 +1,8 @@
 //! A counting semaphore that grants permits in FIFO order or smallest request first.
 //!
+//! A request that cannot be served at once joins a queue. Whoever releases permits *grants* them to
+//! the next waiters and wakes those, so a woken task never has to compete for its permits.
+//!
 //! Invariant: free permits + held permits + permits granted but not yet taken = the total.
 
 use std::cell::{Cell, RefCell};
@@ -142,6 +145,8 @@ impl Inner {
 
         self.free.set(self.free.get() - next.wanted);
         next.granted.set(true);
+
+        // Record that the oldest waiter has been overtaken, so that it eventually gets priority.
         if index > 0 {
             let oldest = &waiters[0];
             oldest.passed.set(oldest.passed.get() + next.wanted);

@@ -1,9 +1,13 @@
-//! Early registration for `membarrier`, which glommio calls before it parks.
+//! Registers the process for membarrier(2) at startup, so that glommio does not stall a shard by
+//! doing so later.
 //!
-//! Our parker does the sleeping, but glommio still takes its first steps towards parking when a
-//! burst of completions preempts it before any task has run. It would register then, and with
-//! several threads that waits for an RCU grace period, which stalls the shard for 5 to 15 ms.
-//! Registering while single-threaded needs no wait, and makes the second registration free.
+//! glommio calls `membarrier` before it puts its thread to sleep, and registers on first use.
+//! Shards normally sleep in our own code instead (parker.rs). But glommio still begins its own way
+//! to sleep when a burst of completions preempts it before any task has run.
+//!
+//! In a process with several threads, registering waits for an RCU grace period, which stalls the
+//! shard for 5 to 15 ms. Registering while single-threaded needs no wait, and makes the second
+//! registration free.
 
 use std::ffi::c_long;
 

@@ -1,9 +1,10 @@
-//! Fair scheduling of client tasks, which glommio itself would run in FIFO order.
+//! Fair scheduling of *client tasks*, which each serve one client. glommio itself would run them in
+//! FIFO order. The tasks of one IP address form a *flow*, and all flows get equal CPU time.
 //!
-//! Each client task is wrapped in a [`ClientTask`]. A woken task runs at once until client tasks
-//! have used up their time slice. From then on, a woken task queues in the [`FairScheduler`]
-//! instead. A dispatcher task lets glommio poll for I/O, and gives the next slice to the queued
-//! tasks, one at a time.
+//! Each client task is wrapped in a [`ClientTask`]. Between two polls for I/O, all client tasks
+//! together have one *time slice*. A woken task runs at once until that slice is used up. From then
+//! on, a woken task queues in the [`FairScheduler`] instead. A *dispatcher* task lets glommio poll
+//! for I/O, and gives the next slice to the queued tasks, one at a time.
 //!
 //! ```text
 //!          woken, but must wait            the dispatcher picks the task
@@ -127,6 +128,8 @@ impl ClientTasks {
         let task = self.scheduler.borrow_mut().pop().expect("a task is queued");
         self.last_poll_nanos.set(0);
 
+        // Wake the task and wait until glommio has polled it. A task that was dropped while it was
+        // queued is only removed from its flow.
         if task.state.get() == TaskState::Dropped {
             self.scheduler.borrow_mut().leave(task.flow);
         } else {
@@ -169,6 +172,8 @@ impl<F: Future + Unpin> Future for ClientTask<F> {
                     return Poll::Pending;
                 }
             }
+            // It is this task's turn. Record how long it waited, and notify the dispatcher, which
+            // continues after this poll.
             TaskState::Dispatched => {
                 this.state.set(TaskState::Idle);
                 tasks.delay.set(began - this.queued_at);

@@ -1,11 +1,13 @@
-//! Prepares glommio for the block devices that hold a shard's files.
+//! Prepares glommio for the block devices that hold a shard's files. To *prepare* a device is to
+//! open the executor's first file on it in a controlled way, in [`Devices::prepare`].
 //!
 //! When an executor opens its first file on a device, glommio does two things that need care:
 //!
 //! - It reads the device's limits from sysfs, and panics if they are missing or no descriptor is
-//!   free. So the devices of the data directories are prepared at startup.
+//!   free. So the devices of the data directories are prepared at startup, after a check of sysfs.
 //! - It tries a polled read (`IORING_SETUP_IOPOLL`). If that succeeds, it busy-polls during every
-//!   later read and write, whatever the poll mode. Some kernels accept polled I/O for any device.
+//!   later read and write, even on a shard that should sleep when idle. Some kernels accept polled
+//!   I/O for any device. So the first file is opened write-only, which makes that read fail.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -65,6 +67,8 @@ impl Devices {
             Err(error) if is_read_only(&error) => Completions::MaybePolled,
             Err(error) => return Err(error),
         };
+
+        // Keep the existing entry if another task has prepared the device meanwhile.
         Ok(*self.known.borrow_mut().entry(device).or_insert(completions))
     }
 }

@@ -78,11 +78,14 @@ impl EventLoop {
 
     /// Runs the driver, which calls `on_iteration` after each poll for I/O. Never completes.
     pub(super) async fn drive(&self, mut on_iteration: impl FnMut()) {
+        // The channel carries no messages. It exists only to make glommio call the hook.
         let (_other_end, channel) = shared_channel::new_bounded::<()>(1);
         let mut connecting = pin!(channel.connect());
         let hook = Waker::from(Arc::new(Hook));
 
         poll_fn(|cx| {
+            // glommio has just polled for I/O. Renew the budget of task polls, and wake the tasks
+            // that can now continue.
             self.task_polls.set(0);
             self.timers.fire(self.stall_detector.begin_polling());
             on_iteration();
@@ -108,6 +111,7 @@ impl EventLoop {
 
     /// Runs the hook: sleeps unless there is work, and then wakes the driver.
     fn park_and_wake_driver(&self, shard: &Shard) {
+        // There is no driver to wake after shutdown, or if the hook has already run.
         let Some(driver) = self.driver.take() else {
             return;
         };

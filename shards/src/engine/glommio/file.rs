@@ -1,4 +1,9 @@
-//! Files on glommio's `DmaFile`: O_DIRECT through io_uring.
+//! Files on glommio's `DmaFile`: O_DIRECT through io_uring. The public `File` forwards to this type
+//! when the shard runs on glommio.
+//!
+//! Every operation goes through `Shard::file_operation`, which counts it as in flight so that
+//! shutdown can wait for it. The *parker* is our code that puts an idle shard to sleep. It must be
+//! told about requests that glommio has queued, and about I/O that glommio has to poll for.
 
 use std::fmt;
 use std::io;
@@ -51,6 +56,8 @@ impl File {
         // This path is valid for as long as `held` is open, which is until the function returns.
         let stable_path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
 
+        // If this is the shard's first file on the device, let glommio inspect the device. The
+        // result says whether glommio may have to poll it for completions.
         let device = rustix::fs::stat(&stable_path)?.st_dev;
         let parker = &shard.inner.event_loop.parker;
         let completions = shard
@@ -59,6 +66,7 @@ impl File {
             .prepare(device, &stable_path, parker)
             .await?;
 
+        // Open the file again, now with O_DIRECT. The first open has created it if necessary.
         let file = {
             let _awake = completions.stay_awake_if_polled(parker);
             options
@@ -128,6 +136,8 @@ impl File {
     }
 
     pub(crate) async fn close(self) {
+        // glommio closes the file only through its last reference, so give up this handle's
+        // reference first.
         let file = Rc::clone(&self.file);
         let shard = self.shard.clone();
         drop(self);
@@ -141,7 +151,8 @@ impl File {
 
 impl Drop for File {
     fn drop(&mut self) {
-        // glommio queues a close when the last handle is dropped.
+        // glommio queues a close when the last handle is dropped. The shard must not sleep before
+        // that request has been submitted.
         parker::note_request();
     }
 }

@@ -1,8 +1,15 @@
 //! TCP sockets on glommio, with added vectored writes.
 //!
 //! Reads and readiness waits use glommio. Writes call `sendmsg` on the descriptor, because glommio
-//! lacks it. Invariant: the `RefCell` around the stream is borrowed only within one poll, so a read
-//! and a write may be in progress at once (glommio keeps a source for each).
+//! lacks it. A [`Listener`] has an *acceptor* task, which accepts connections and queues them for
+//! callers of `accept`.
+//!
+//! Every call into glommio that may queue an io_uring request is reported to the *parker*
+//! (`note_request`, `noting_requests`). The parker puts an idle shard to sleep, and must not do so
+//! while requests are unsubmitted.
+//!
+//! Invariant: the `RefCell` around the stream is borrowed only within one poll, so a read and a
+//! write may be in progress at once (glommio keeps separate state for each).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -40,7 +47,8 @@ const ACCEPTED_MAX: usize = 16;
 pub(crate) struct Listener {
     local: SocketAddr,
     accepted: Rc<AcceptedQueue>,
-    /// A second descriptor of the listening socket.
+    /// A second descriptor of the listening socket, used to shut it down on drop. The acceptor task
+    /// owns the first.
     socket: OwnedFd,
     /// The task that accepts connections while the listener exists.
     _acceptor: TaskHandle<Result<(), TaskPanicked>>,
@@ -110,8 +118,8 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
         }
 
         let accept = accept_one(Rc::clone(&listener));
-        // On an embedded shard, run the accept to completion like a file operation. The process
-        // outlives the shard, so even the last accept must close its socket.
+        // An embedded shard runs inside another program, whose process outlives the shard. So even
+        // the last accept must close its socket: run it to completion, like a file operation.
         let next = if shard.inner.is_embedded {
             shard.file_operation(accept).await
         } else {
@@ -121,7 +129,8 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);
         accepted.filled.notify_one();
-        // Report a persistent error, such as EMFILE, only once per call of `accept`.
+        // After an error, pause until the queue is empty. A persistent error, such as EMFILE, is
+        // then reported only once per call of `accept`.
         while failed && !accepted.queue.borrow().is_empty() {
             accepted.emptied.notified().await;
         }

@@ -1,8 +1,9 @@
-//! Parks an idle shard, so that glommio does not.
+//! Puts an idle shard's thread to sleep (*parks* it), so that glommio does not. The event loop
+//! calls [`Parker::park`] once in every iteration of glommio's loop.
 //!
 //! glommio's own way to sleep takes seven system calls. One of them is `membarrier`, which
-//! interrupts every other running shard. Here a sleep is one `epoll_wait` on glommio's rings, which
-//! are readable while they hold a completion, and on the shard's [`WakeSignal`].
+//! interrupts every other running shard. Here a sleep is one `epoll_wait` on glommio's io_uring
+//! rings, which are readable while they hold a completion, and on the shard's [`WakeSignal`].
 //!
 //! Invariant: the thread sleeps only if glommio has nothing to do. glommio does not expose that, so
 //! each kind of work is tracked on our side:
@@ -14,8 +15,8 @@
 //! | polled I/O in flight, which raises no event | [`Parker::stay_awake`] |
 //! | a timer, a blocking call or a wakeup from another thread | nothing: we use our own instead |
 //!
-//! glommio also leaves its ready tasks when the latency ring gets a completion. That ring is then
-//! readable, which ends the sleep at once.
+//! There is one more case. glommio stops running its ready tasks when its *latency ring*, the ring
+//! for urgent I/O, gets a completion. That ring is then readable, which ends the sleep at once.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -57,7 +58,8 @@ pub(super) fn note_task_woken() {
     IS_TASK_WOKEN.set(true);
 }
 
-/// Records that glommio is running its queue, which it empties before it calls the parker.
+/// Records that glommio is polling a task. glommio empties its run queue before it calls the
+/// parker, so all tasks woken so far will have run by then.
 pub(super) fn note_task_polled() {
     IS_TASK_WOKEN.set(false);
 }
@@ -171,6 +173,9 @@ impl Parker {
         if timeout == Some(Duration::ZERO) {
             return;
         }
+
+        // Tell other threads that they must wake this shard, and sleep unless one of them has just
+        // published work.
         if self.signal.prepare_sleep() {
             self.wait(timeout);
         }

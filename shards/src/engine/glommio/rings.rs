@@ -1,6 +1,8 @@
-//! Finds the io_uring descriptors of an executor, which glommio does not expose.
+//! Finds the io_uring descriptors of a glommio executor, which glommio does not expose. An idle
+//! shard needs them to wait for completions with epoll (parker.rs).
 //!
-//! They are the rings that appear in `/proc/self/fd` while the executor is created.
+//! [`ExecutorWithRings::create`] lists the rings in `/proc/self/fd` before and after it creates the
+//! executor. The new rings belong to the executor.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -300,6 +300,8 @@ impl<F: Future> Future for WithWaker<F> {
             return Poll::Pending;
         }
 
+        // If many tasks have run since the last poll for I/O, postpone this task until after the
+        // next one.
         let event_loop = &registration.tasks.event_loop;
         let cx = &mut Context::from_waker(&registration.waker);
         if event_loop.defer_if_poll_budget_spent(cx) {

@@ -1,4 +1,12 @@
-//! Runs the native executor on a shard's thread.
+//! Starts and stops Tailwater's own (*native*) executor on each shard's thread, with either
+//! io_uring ([`Uring`]) or epoll ([`Epoll`]) as its I/O backend.
+//!
+//! `threads::Running::start` calls `prepare` once, to check the host, and then `run_shard` on every
+//! new thread. The thread creates its backend, waits until all shards are ready, runs the event
+//! loop until the application's `main` ends, and then cancels the remaining tasks.
+//!
+//! A startup failure goes to the starting thread through `report_failure`, and the shard then
+//! returns `Ok(())`. An `Err` holds the message of a panic in `main`.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -54,7 +62,8 @@ impl Prepared {
 /// A newly created I/O backend.
 struct Backend {
     kernel: Kernel,
-    /// Whether the file I/O workers run on the shard's CPU.
+    /// Whether the threads that perform blocking file I/O (the *workers*) run on the shard's CPU. A
+    /// busy-polling shard must then sleep to let them run.
     shares_with_workers: bool,
 }
 
@@ -74,6 +83,7 @@ impl ThreadEngine for Uring {
                 napi::enable_for_ring(uring.as_raw_fd(), busy_poll_us)?;
             }
 
+            // Only a pinned shard that busy-polls takes io_uring's workers onto its own CPU.
             let shares_with_workers = thread.poll != PollMode::Park
                 && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
             Ok(Backend {
@@ -82,6 +92,7 @@ impl ThreadEngine for Uring {
             })
         });
 
+        // io_uring reports an exhausted RLIMIT_MEMLOCK as ENOMEM.
         let shard = shard.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOMEM) => BootError::LockedMemoryUsedUp,
             _ => thread.startup_error(error.to_string()),
@@ -140,6 +151,8 @@ fn run_shard(
     // If the event loop panics, leak the shard, because the kernel may still write to its buffers.
     let leak_guard = ManuallyDrop::new(shard.clone());
     let _entered = context::enter(context);
+
+    // Wait for the other shards, and exit without running `main` if any of them failed to start.
     if !thread.wait_until_all_ready() {
         drop(ManuallyDrop::into_inner(leak_guard));
         return Ok(());
@@ -147,7 +160,7 @@ fn run_shard(
 
     let result = shard.run(thread.id, main);
 
-    // Release the shard only if all of its operations have completed.
+    // Cancel the remaining tasks. Release the shard only if all of its operations have completed.
     if shard.end() {
         drop(ManuallyDrop::into_inner(leak_guard));
     }
@@ -162,6 +175,7 @@ impl Shard {
         prepared: &Prepared,
         make_kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<Backend>,
     ) -> io::Result<Shard> {
+        // Set the origin of the process's monotonic clock, before the timers below read that clock.
         host::begin();
         if let Some(cpu) = thread.cpu {
             pin(cpu)?;

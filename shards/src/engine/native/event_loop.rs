@@ -1,7 +1,9 @@
-//! The event loop: runs ready tasks, polls for I/O and timers, and idles when there is nothing to
-//! do.
+//! The event loop of the native executor ([`Shard::run_until`]): runs ready tasks, polls for I/O
+//! and timers, and idles when there is nothing to do.
 //!
-//! Each iteration has three steps:
+//! A *client task* serves one client, and is scheduled fairly by its *flow* (the client's IP
+//! address). All other tasks, such as the WAL writer, are *internal*. Each iteration has three
+//! steps:
 //! 1. Poll each internal task that was ready at the start, plus some that became ready meanwhile,
 //!    so that a task woken by another need not also wait for an I/O poll.
 //! 2. Poll for I/O.
@@ -60,7 +62,8 @@ const GAP_SMOOTHING: u64 = 8;
 /// An idle gap counts as at most this multiple of the busy-polling time.
 const GAP_SPINS_MAX: u64 = 4;
 
-/// The traffic statistics that drive adaptive busy-polling.
+/// The traffic statistics that drive adaptive busy-polling. An *idle gap* is the time from when the
+/// shard runs out of work until it has work again.
 #[derive(Default)]
 pub(super) struct AdaptiveSpin {
     /// The moving average of recent idle gaps, in nanoseconds.
@@ -104,6 +107,8 @@ impl Shard {
                 return;
             }
 
+            // Step 2: take the tasks that other threads have woken, and poll for I/O. The poll may
+            // block only if no task is ready or has yielded.
             self.inner.queue.drain_inbox();
             if self.inner.queue.is_empty() && self.inner.after_io_poll.borrow().is_empty() {
                 self.idle();
@@ -285,6 +290,7 @@ impl Shard {
                     self.sleep();
                 }
             }
+            // Busy-poll only if recent idle gaps were short enough for that to pay off.
             PollMode::Adaptive { spin } => {
                 let began = host::now_nanos();
                 let budget = self.inner.spinning.budget(spin);
@@ -392,6 +398,8 @@ impl Shard {
             drop(inner.queue.with_local(|local| local.scheduler.drain()));
         }
 
+        // Wait for the kernel and for the helper thread. Then drop the tasks that were woken
+        // meanwhile, and the buffers that other threads have handed back.
         let is_done = self.drain();
         inner.blocking.end();
         for runnable in inner.queue.close() {

@@ -1,5 +1,9 @@
-//! O_DIRECT files on the native executor. Calls without an asynchronous form use the blocking
-//! thread.
+//! O_DIRECT files on Tailwater's own (*native*) executor. The public `File` forwards to this type
+//! on the `uring` and `epoll` engines.
+//!
+//! Each method builds an [`Op`], which owns the buffer and a reference to the descriptor while the
+//! kernel uses them, and awaits it through [`run`]. Calls without an asynchronous form use the
+//! *blocking thread*, the shard's helper thread.
 
 use std::cell::Cell;
 use std::ffi::CString;
@@ -81,6 +85,8 @@ impl File {
         } else {
             0
         };
+
+        // tmpfs rejects O_DIRECT before Linux 6.6.
         let is_on_tmpfs = crate::context::with(|context| context.tmpfs.get().is_some());
         let direct = if is_on_tmpfs { 0 } else { libc::O_DIRECT };
         let flags = access | create | direct | libc::O_CLOEXEC;
@@ -134,6 +140,7 @@ impl File {
         buf: &SharedBuf,
         written: impl FnOnce(u64),
     ) -> io::Result<()> {
+        // Only the epoll backend can write and sync in one operation, on one of its disk threads.
         if !self.operations.kernel().writes_and_syncs_at_once() {
             self.write(pos, buf).await?;
             written(host::now_nanos());

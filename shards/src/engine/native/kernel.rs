@@ -1,7 +1,12 @@
 //! The I/O backend of a shard: submits operations, collects completions and sleeps.
 //!
-//! An operation is submitted with its id and its [`Op`], whose resources must stay in place until
-//! the last [`Completion`] has been taken. An abandoned operation still produces a completion.
+//! Both backends follow io_uring's model. [`Kernel::begin`] queues an operation, *entering* the
+//! kernel submits the queued operations and may wait, and [`Kernel::take_completions`] collects the
+//! results.
+//!
+//! An operation is submitted with its id (`number`) and its [`Op`], whose resources must stay in
+//! place until the last [`Completion`] has been taken. An operation whose future was dropped still
+//! produces a completion.
 //!
 //! - [`uring`]: all I/O goes through io_uring.
 //! - [`epoll`]: for hosts without io_uring. epoll watches sockets, and threads do the file I/O

@@ -1,11 +1,13 @@
-//! TCP sockets on the native executor.
+//! TCP sockets on Tailwater's own (*native*) executor. The public socket types forward to these on
+//! the `uring` and `epoll` engines.
 //!
-//! With io_uring, small messages are batched through the ring, many per system call ([`in_ring`]).
-//! All other data uses non-blocking system calls and readiness polling. A stream remembers whether
-//! its last read emptied the socket, and then waits for new data instead of making a system call
-//! that would find none.
+//! With io_uring, messages of up to 2 KiB are batched through the ring, many per system call
+//! ([`in_ring`]). All other data uses non-blocking system calls and readiness polling. A *one-shot*
+//! poll completes once, and a *multishot* poll reports events until it is cancelled.
 //!
-//! The kernel never holds a caller's buffer, so dropping a future loses no data.
+//! A stream remembers whether its last read emptied (*drained*) the socket, and then waits for new
+//! data instead of making a system call that would find none. The kernel never holds a caller's
+//! buffer, so dropping a future loses no data.
 //!
 //! Invariants: a receive is submitted only after a read has found no data, so a connection that
 //! does not read leaves its bytes in the socket. A send completes before further bytes are sent.
@@ -81,6 +83,7 @@ impl WritableWait {
         let watching = operation.get_or_insert_with(|| socket.watch(WRITABLE));
         let result = loop {
             match ready!(watching.poll_event(cx)) {
+                // Only the peer's FIN was reported, so keep waiting.
                 OpEvent::Events(events) if events & WRITABLE_OR_ERROR == 0 => {}
                 OpEvent::Events(_) => break Ok(()),
                 OpEvent::End(finished) => break to_io_result(finished.result).map(drop),
@@ -136,6 +139,8 @@ impl Arrivals {
     /// Returns `Ready` when there may be data to read.
     #[inline]
     fn poll(&mut self, stream: &Stream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // There is no need to wait if the socket may hold more data, or if received bytes are still
+        // unread.
         if !self.is_drained || !self.received.is_empty() {
             return Poll::Ready(Ok(()));
         }
@@ -358,7 +363,8 @@ impl Stream {
         if let Some(in_ring) = &self.in_ring {
             ready!(in_ring.poll_flush(cx))?;
 
-            // Queue a small write in the ring, unless the socket buffer may be full.
+            // Queue a small write in the ring, unless the socket buffer may be full: after a large
+            // write, or while a write waits for space.
             let count = bufs.iter().map(|buf| buf.len()).sum();
             let may_be_full = self.was_large.replace(count > SMALL_BYTES_MAX)
                 || self.writes.operation.borrow().is_some();

@@ -32,6 +32,7 @@ const WORKER_SUSPECT_NANOS: u64 = 300_000;
 /// Counts of in-flight file operations.
 #[derive(Default)]
 struct InFlightFileOps {
+    /// The number of all file operations in flight.
     all: Cell<usize>,
     /// The number of operations that always run on a worker thread.
     for_workers: Cell<usize>,
@@ -62,6 +63,9 @@ impl InFlightFileOps {
         }
     }
 
+    /// Returns whether a worker thread (io_uring's, or a disk thread of the epoll backend) may be
+    /// waiting for a CPU. That is so if an operation always runs on a worker, or if no operation
+    /// has completed for [`WORKER_SUSPECT_NANOS`].
     fn need_worker(&self, now_nanos: u64) -> bool {
         if self.all.get() == 0 {
             return false;
@@ -280,6 +284,7 @@ impl InFlightOp {
                 let op = entries.remove(index).op;
                 Poll::Ready(OpEvent::End(FinishedOp { result, op }))
             }
+            // There is no event, and the stored waker is still the right one.
             OpState::Pending {
                 waker: Some(waker),
                 events: 0,

@@ -1,8 +1,9 @@
-//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by
-//! [`FairScheduler`].
+//! A shard's run queue. A *client task* serves one client, and [`FairScheduler`] schedules it by
+//! its *flow* (the client's IP address). All other tasks are *internal*, and run in FIFO order.
 //!
-//! On the shard's own thread, a woken task goes into the local queue without locking. From another
-//! thread it goes into the inbox, and the shard is then woken through its [`WakeSignal`].
+//! async-task calls [`RunQueue::schedule`] when a task is woken. On the shard's own thread, the
+//! task goes into the local queue without locking. From another thread it goes into the *inbox*, a
+//! locked list, and the shard is then woken through its [`WakeSignal`].
 //!
 //! Invariants: only the owning thread accesses the local queue, runs a task or drops its future. A
 //! task woken after shutdown is leaked.
@@ -132,6 +133,8 @@ impl RunQueue {
             }
         }
 
+        // If the calling thread is a shard that is about to call `io_uring_enter`, that call
+        // carries the wakeup too. Otherwise, write the eventfd now.
         if !super::Shard::try_defer_wake(&self) {
             self.signal.wake();
         }

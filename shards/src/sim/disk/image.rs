@@ -109,8 +109,9 @@ pub(crate) struct FileImage {
 /// The effect of a power loss on one unsynced change.
 #[derive(Clone, Copy)]
 enum CrashOutcome {
-    Lost,
     /// The change does not reach the disk.
+    Lost,
+    /// The whole change reaches the disk.
     Kept,
     /// Each block of a write is kept or lost as a whole.
     TornByBlock,
@@ -372,8 +373,8 @@ impl FileImage {
         })
     }
 
-    /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable
-    /// contents become the visible ones.
+    /// Applies a power loss (a *cut*). Each unsynced change gets a random outcome, and the
+    /// resulting durable contents become the visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.recover_weak_blocks(rng);
 
@@ -430,6 +431,8 @@ impl FileImage {
                 }
             }
             CrashOutcome::TornBySector => {
+                // Mix the sectors of the old and the new block, unless a newer change is already
+                // durable there.
                 let old = self.durable.get(&index);
                 if old.is_some_and(|durable| durable.seq > seq) {
                     return;
@@ -465,6 +468,9 @@ impl FileImage {
     /// kept in part, or kept.
     fn cut_growth(&mut self, bytes: u64, seq: u64, rng: &mut Rng) {
         let old = self.durable_bytes;
+
+        // In two of five cases the length is lost, in one it grows by only some of the blocks, and
+        // otherwise it is kept.
         match rng.range(0..5) {
             0 | 1 => {}
             2 if bytes > old => {

@@ -288,6 +288,8 @@ impl Disk {
     fn create_file(&mut self, dir: Ino, name: &str) -> Ino {
         let ino = self.new_ino();
         let seq = self.next_seq();
+
+        // `false`: the new entry is not a directory.
         self.names.link(seq, dir, name, ino, false);
         self.files.insert(
             ino,
@@ -364,6 +366,8 @@ impl Disk {
                     let (dir, name) = self.names.parent(&prefix)?;
                     let ino = self.new_ino();
                     let seq = self.next_seq();
+
+                    // `true`: the new entry is a directory.
                     self.names.link(seq, dir, &name, ino, true);
                 }
             }
@@ -441,6 +445,8 @@ impl Disk {
             .descriptors
             .get(&fd)
             .ok_or_else(|| error(Errno::BADF))?;
+
+        // Take the lock if it is free, and then check who holds it.
         Ok(*self.locks.entry(descriptor.ino).or_insert(fd) == fd)
     }
 
@@ -524,6 +530,8 @@ impl Disk {
         self.descriptors.clear();
         self.locks.clear();
 
+        // Decide which unsynced directory changes survive, and then which unsynced changes of each
+        // file.
         self.names.cut(rng);
         let named = self.names.named();
         for (ino, file) in &mut self.files {

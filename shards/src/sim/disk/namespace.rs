@@ -150,6 +150,8 @@ impl Namespace {
     /// Returns the parent directory of `path` and the last component.
     pub(crate) fn parent(&self, path: &Path) -> io::Result<(Ino, String)> {
         let mut names = components(path)?;
+
+        // The root has no parent, and cannot be removed or renamed.
         let last = names.pop().ok_or_else(|| error(Errno::BUSY))?;
         let dir = names
             .into_iter()
@@ -265,9 +267,12 @@ impl Namespace {
         }
     }
 
-    /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the
-    /// same name become durable too, because a journal never holds a later change without the
-    /// earlier one.
+    /// Makes the changes to `dir` durable, up to and including sequence number `covered`.
+    ///
+    /// Earlier changes to the same name become durable too, because a file system's journal never
+    /// holds a later change without the earlier one. For example, `a/x` is renamed to `b/x`, and
+    /// then a new `a/x` is created. A sync of `a` makes the new file durable, and with it the
+    /// rename, although `b` has not been synced.
     pub(crate) fn sync(&mut self, dir: Ino, covered: u64) {
         let Some(dir_changes) = self.by_dir.get_mut(&dir) else {
             return;

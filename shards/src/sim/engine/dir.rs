@@ -1,4 +1,5 @@
-//! The simulated engine's directory operations.
+//! Implements `crate::dir` in the simulator. Each function submits an [`Op`] to the simulated disk
+//! of the current machine, which performs it after a random latency in virtual time.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -70,6 +71,8 @@ pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
 }
 
 pub(crate) async fn sync(path: &Path) -> io::Result<()> {
+    // The sync covers only the changes that are complete now, so record the disk's current sequence
+    // number.
     let covers = Shard::current().on_machine(|machine| machine.disk.seq());
     run(Op::SyncDir {
         path: path.to_owned(),
@@ -79,6 +82,7 @@ pub(crate) async fn sync(path: &Path) -> io::Result<()> {
 }
 
 async fn sync_file(path: &Path) -> io::Result<()> {
+    // Open the existing file (`create_new` is false) for writing.
     File::open(path, false, true).await?.sync().await
 }
 

@@ -1,4 +1,5 @@
-//! The simulated engine: files.
+//! Implements `crate::File` in the simulator. Each method submits an [`Op`] to the simulated disk
+//! of the current machine, which performs it after a random latency in virtual time.
 
 use std::io;
 use std::path::Path;
@@ -82,6 +83,8 @@ impl File {
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
+        // The sync covers only the writes that are complete now, so record the disk's current
+        // sequence number.
         let covers = self
             .descriptor
             .shard
@@ -145,5 +148,6 @@ impl File {
         .await
     }
 
+    /// Closes this handle. Dropping the last handle closes the descriptor, which takes no time.
     pub(crate) async fn close(self) {}
 }

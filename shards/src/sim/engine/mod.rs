@@ -1,4 +1,6 @@
-//! The simulated engine. See `crate::engine` for the interface that it implements.
+//! The simulated *engine*: the backend behind this crate's clocks, timers, tasks, files and sockets
+//! when a shard runs in the simulator. Each call acts on the simulation's shared state (the
+//! *world*) instead of the kernel. See `crate::engine` for the interface that it implements.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,7 @@
-//! The simulated engine: sockets.
+//! Implements this crate's TCP sockets in the simulator. Each type holds only an id, and forwards
+//! its calls to the simulated network in the simulation's shared state (the *world*).
+//!
+//! A connection has two *sides*, `CONNECTING` (0) and `ACCEPTING` (1), so `1 - side` is the peer.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,6 +1,7 @@
-//! Simulated staging memory, which survives a process kill. A power loss destroys it, unless its
-//! directory is on the disk; then each page keeps either its current or its previous contents.
-//! Writes take no time and never fail.
+//! Simulates *staging memory*: a memory-mapped file whose contents survive a process kill.
+//!
+//! A power loss (a *cut*) destroys it, unless its directory is on the disk; then each page keeps
+//! either its current or its previous contents. Writes take no time and never fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -82,6 +83,7 @@ pub(crate) fn create(path: &Path, bytes: usize) -> io::Result<Staged> {
             return Err(io::ErrorKind::AlreadyExists);
         }
 
+        // A directory that is not on the simulated disk stands for a tmpfs.
         let on_disk = path.parent().is_some_and(|dir| machine.disk.has(dir));
         let memory = Memory {
             bytes: vec![0; bytes],

@@ -89,7 +89,9 @@ impl SocketEnd {
         self.machine.map_or(Party::Clients, Party::Machine)
     }
 
-    /// Returns the parties that include this endpoint.
+    /// Returns the *parties* (the units that a network partition separates) that include this
+    /// endpoint: its machine and its process. The test's own client tasks have neither, and form
+    /// one party.
     pub(super) fn parties(&self) -> [Party; 2] {
         match self.machine {
             Some(machine) => [

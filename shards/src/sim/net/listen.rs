@@ -4,6 +4,10 @@
 //! endpoints and sends the attempt. After a delay, [`World::net_opening_arrives`] puts the
 //! connection into a listener's backlog or refuses it. After another delay,
 //! [`World::net_opening_ends`] gives the result to the connecting task.
+//!
+//! A network partition separates *parties*: machines, processes or the test's own *client tasks*
+//! (the pseudo process `CLIENTS`). An endpoint belongs to both its machine and its process, so the
+//! partition checks take pairs of parties. A single party is passed twice.
 
 use std::collections::VecDeque;
 use std::io;

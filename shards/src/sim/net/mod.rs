@@ -4,6 +4,11 @@
 //! inbox until it is read. Each direction buffers at most `BUFFERED_BYTES_MAX` bytes, in flight and
 //! in the inbox; then the writer blocks. Segments in a partitioned direction are held until the
 //! partition heals. Invariant: bytes arrive in order, at most once, and unmodified.
+//!
+//! The sockets call [`World::net_write`] and [`World::net_read`], and the simulation's loop calls
+//! [`World::handle_net_event`] when a segment is due. An *opening* is a connection attempt. A
+//! [`Party`] is a machine, a process or the test's own client tasks, and a *split* is a network
+//! partition in one direction between two parties.
 
 mod endpoint;
 mod listen;
@@ -156,7 +161,8 @@ impl Default for Net {
     }
 }
 
-/// Returns whether `pairs` contains a pair of any party in `from` and any party in `to`.
+/// Returns whether `pairs` contains a pair of any party in `from` and any party in `to`. Each array
+/// holds the two parties of one endpoint: its machine and its process.
 fn contains_any(pairs: &BTreeSet<(Party, Party)>, from: [Party; 2], to: [Party; 2]) -> bool {
     let contains = |from: &Party| to.iter().any(|to| pairs.contains(&(*from, *to)));
     !pairs.is_empty() && from.iter().any(contains)

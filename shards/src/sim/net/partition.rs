@@ -1,4 +1,7 @@
-//! Network partitions and other network settings.
+//! The handle with which a test controls the simulated network: partitions, delays and host names.
+//!
+//! A partition only records a blocked direction. The network *holds* the segments and connection
+//! attempts that come due in that direction, and healing schedules them again.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -143,6 +146,7 @@ impl World {
         for state in self.net.conns.values_mut() {
             if connects(state, a, b) || connects(state, b, a) {
                 for end in &mut state.ends {
+                    // Chance decides whether the bytes that have already arrived stay readable.
                     end.abort(self.rng.net.coin());
                     wakers.extend(end.take_wakers());
                 }

@@ -34,6 +34,7 @@ const STACK_BYTES: usize = 64 << 10;
 
 /// An operation queued for a disk thread.
 struct Job {
+    /// The operation's id, which its completion carries back.
     number: u64,
     call: Call,
 }

@@ -1,5 +1,10 @@
 //! The epoll backend: epoll for sockets, and a thread pool for files.
 //!
+//! It imitates io_uring for the event loop. [`Epoll::begin`] records a socket wait as an
+//! *interest*, `enter_and_wait` turns epoll's events into completions of the matching interests,
+//! and `take_completions` returns them. A one-shot wait completes once, and a *multishot* watch
+//! reports events until it is cancelled.
+//!
 //! A socket is registered on its first wait and stays registered until it is closed. Registration
 //! is edge-triggered: an event is reported again only when more data arrives or a new wait rearms
 //! it. So starting a wait costs a system call, but repeated events of a multishot watch cost none.
@@ -34,6 +39,7 @@ const ALWAYS_REPORTED: u32 = EventFlags::ERR.union(EventFlags::HUP).bits();
 
 /// An operation that is waiting for events on a socket.
 struct Interest {
+    /// The operation's id, which its completions carry back.
     number: u64,
     events: u32,
     /// Whether the operation is multishot and stays registered after an event.

@@ -269,6 +269,7 @@ impl Ring {
             let result = entry.result();
             let has_more = cqueue::more(entry.flags());
             match entry.user_data() {
+                // The top bit is 0, so this is the id of an operation in the operation table.
                 number @ ..RECEIVE => batch.push(Completion {
                     number,
                     result,
@@ -277,6 +278,8 @@ impl Ring {
                 // The kernel has ended the multishot poll, so start another.
                 WAKE_TOKEN if !has_more => self.arm_wake_poll(),
                 WAKE_TOKEN | IGNORED_TOKEN => {}
+                // A socket's send or receive. The shift below removes the tag and restores the
+                // address.
                 number => {
                     self.sockets.update(|sockets| sockets - 1);
                     // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such

@@ -1,5 +1,9 @@
-//! Small socket messages through io_uring: at most one receive and one send in flight, of up to
+//! Sends and receives small socket messages through io_uring, so that one system call serves many
+//! connections. A socket has at most one receive and one send in flight, of up to
 //! [`SMALL_BYTES_MAX`] each.
+//!
+//! The stream starts them with [`RingSocket::poll_receive`] and [`RingSocket::send`]. The ring
+//! reports their completions to [`RingSocket::received`] and [`RingSocket::sent`].
 //!
 //! The ring holds a reference to the socket for each operation until it completes. Shutting the
 //! socket down completes both. A successful send does not wake the shard.
