@@ -1,4 +1,8 @@
 //! Acknowledgement levels, and their requirements for the local log and the followers.
+//!
+//! A produce request or a coordinator passes an [`Acks`] when it waits for its records. Every
+//! append goes to the shard's write-ahead log (WAL), where it is first *written* and then *durable*
+//! (fsynced). Unlike Kafka, acks=all waits for the fsync, unless the topic sets `write.caching`.
 
 use tailwater_storage::{Log, WalWait};
 

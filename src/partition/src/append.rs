@@ -2,6 +2,18 @@
 //!
 //! An append is synchronous: it assigns offsets and fixes the order. The caller then
 //! [waits](Partition::wait_committed) for the end offset before it acknowledges anything.
+//!
+//! Local terms:
+//!
+//! - A *mirror* topic copies a topic of another cluster, and rejects local writes.
+//! - A *frozen* topic is read-only, so that its clients can switch to another cluster.
+//! - A *diskless* partition also appends each batch to the *journal*, which uploads it to object
+//!   storage.
+//! - A *guard* is the time at which the broker began to verify a transaction with its coordinator
+//!   (KIP-890). A later marker expires the guard, because the transaction may have ended.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, TxnMarker};
@@ -73,9 +85,11 @@ impl Partition {
         if header.has_producer_id() {
             let mut producers = self.producers();
             let sequence = match producers.check(header, now_ms, producer_expiration_ms) {
-                // The gap follows a batch that was rejected with a transient error, so return a
-                // retriable error too. On an out-of-order error librdkafka would raise its epoch,
-                // and then duplicate the batches of any partition that a failover left in doubt.
+                // An earlier batch of this producer was rejected with a transient error, which
+                // explains the gap in the sequence. Return a retriable error for this batch too. On
+                // an out-of-order error, librdkafka would bump its epoch and send its
+                // unacknowledged batches again. Any of them that a failed leader had already stored
+                // would then be duplicated.
                 Err(ProducerError::OutOfOrderSequence { .. })
                     if (self.log().is_replicated() || self.is_diskless())
                         && producers.follows_rejection(header.producer_id) =>
@@ -97,6 +111,8 @@ impl Partition {
                 });
             }
 
+            // A batch with an expired guard will be retried, so record it like any transient
+            // rejection.
             if let Some(verification) = transaction {
                 let checked = self
                     .check_copied_markers(verification.guard)
@@ -108,6 +124,8 @@ impl Partition {
             }
         }
 
+        // Apply the topic's restrictions. They follow the duplicate check, so that the retry of a
+        // batch that is already in the log still succeeds.
         if self.topic().config.is_frozen {
             self.check_frozen_append(header)?;
         }
@@ -117,6 +135,7 @@ impl Partition {
             return Err(PartitionError::Full(limit));
         }
 
+        // Append the batch. If storage is full, the producer will retry it.
         let durability = if self.write_caching() {
             Durability::Cached
         } else {
@@ -160,6 +179,8 @@ impl Partition {
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader_with_isr()?;
         let appended = self.append_to_log(batch, header, Durability::Durable, now_ms)?;
+
+        // Track the open transaction, which holds back the last stable offset.
         if header.attributes.is_transactional() {
             let never_expires = i64::MAX;
             self.producers()
@@ -181,6 +202,8 @@ impl Partition {
     ) -> Result<AppendedBatch, PartitionError> {
         self.check_leader_with_isr()?;
 
+        // A read-only or overfull log does not store a marker that ends no transaction here. Report
+        // success, so that the coordinator can complete the transaction.
         if self.skips_marker(marker) {
             let end_offset = self.log_end();
             return Ok(AppendedBatch {
@@ -190,6 +213,9 @@ impl Partition {
             });
         }
 
+        // Fence a stale marker. If the transaction has already ended here, `check_marker` returns
+        // the offset of the existing marker. Only a cluster's metadata has a state for the
+        // partition.
         let is_in_cluster = self.topic().state(self.tp().partition).is_some();
         if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
             return Ok(AppendedBatch {
@@ -222,6 +248,7 @@ impl Partition {
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;
 
+        // End the transaction in the producer state, and index it if it was aborted.
         let aborted = self.producers().end(marker, appended.base_offset, now_ms);
         self.producers()
             .invalidate_guards(marker, || now().as_nanos());
@@ -251,7 +278,8 @@ impl Partition {
         self.is_leader() && self.producers().has_open_transaction(producer_id, epoch)
     }
 
-    /// Rejects a guard that was taken before this replica, as a follower, copied its last marker.
+    /// Rejects a guard that is older than the last marker that this replica copied as a follower.
+    /// That marker may have ended the guard's transaction.
     fn check_copied_markers(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
         if guard.taken_ns < self.guards_valid_from_ns.get()
             && !mutant::is_injected(Mutant::VerificationGuardIgnored)
@@ -277,6 +305,8 @@ impl Partition {
 
     fn check_leader_with_isr(&self) -> Result<(), PartitionError> {
         self.check_leader()?;
+
+        // `true` lets the broker's own batches use the journal space that is reserved for markers.
         self.check_journal_room(true)?;
         if self.is_below_min_isr() {
             Err(PartitionError::NotEnoughReplicas)
@@ -306,6 +336,9 @@ impl Partition {
         }
 
         self.record_append(appended.end_offset(), bytes);
+
+        // A large batch takes longer to replicate, so give the followers more time before they
+        // count as stalled.
         if bytes >= LARGE_BATCH_BYTES
             && let Some(replica) = self.replica()
         {

@@ -31,6 +31,8 @@ impl Partition {
         upto: i64,
     ) -> Result<Option<BatchTime>, PartitionError> {
         while from < upto {
+            // A size limit of 1 byte returns exactly one batch, because the first batch may exceed
+            // the limit.
             let read = self.log().read(from, upto, 1, BATCH_BYTES_MAX).await?;
             if read.oversized_batch_bytes > 0 {
                 let bytes = read.oversized_batch_bytes;
@@ -42,6 +44,7 @@ impl Partition {
                 break;
             }
 
+            // The header may span several buffers, so copy it together.
             let bytes = read.slices.iter().flat_map(|slice| slice.iter().copied());
             let header = BatchHeader::parse(&bytes.take(HEADER_BYTES).collect::<Vec<_>>())
                 .map_err(|error| PartitionError::Storage(error.to_string()))?;

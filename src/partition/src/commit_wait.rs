@@ -4,6 +4,13 @@
 //! log to write or fsync the records. If the acknowledgement level requires it, the future then
 //! waits for the high watermark, which covers the in-sync followers or the journal of a diskless
 //! partition.
+//!
+//! The *WAL* is the shard's write-ahead log, which writes the appends of many partitions together
+//! as one *WAL batch*. A *diskless* partition commits its records by uploading them to object
+//! storage, in a shared log called the *journal*.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -47,7 +54,8 @@ impl Partition {
             other => other,
         });
         let acks = match acks {
-            // The local log of a diskless partition does not survive a restart.
+            // The local log of a diskless partition does not survive a restart, so even acks=1 must
+            // wait for the journal.
             Acks::Leader
                 if self.is_diskless() && !mutant::is_injected(Mutant::AckOneBeforeJournal) =>
             {
@@ -75,8 +83,9 @@ pub struct CommitWait {
     partition: Rc<Partition>,
     end_offset: i64,
     acks: Acks,
-    /// The partition's leadership when the wait began. Once it changes, `end_offset` may be reused
-    /// for another leader's records.
+    /// A number that identifies the partition's leadership when the wait began, or `None` if the
+    /// replica was a follower. Once it changes, `end_offset` may be reused for another leader's
+    /// records.
     leadership: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
@@ -151,10 +160,12 @@ impl CommitWait {
 
         let log = self.partition.log();
         let level = self.acks.local_level(self.partition.write_caching());
+
+        // The wait is over if `acks` needs nothing from the log, or the log has reached the level.
         let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
             if let Some((_, wait)) = &mut self.log_wait {
-                // The wait for a batch that bypassed the WAL learns of its WAL batch only in a
-                // poll.
+                // Poll once more, only so that `wal_batch_times` has a result. A large append that
+                // bypassed the WAL learns which WAL batch covers it only in a poll.
                 _ = Pin::new(wait).poll(&mut Context::from_waker(Waker::noop()));
             }
             return Poll::Ready(Ok(()));
@@ -189,6 +200,8 @@ impl CommitWait {
         }
 
         let is_below_min_isr = partition.is_below_min_isr();
+
+        // A standalone broker has no followers to wait for.
         let Some(mut replica) = partition.replica() else {
             return Poll::Ready(Ok(()));
         };
@@ -234,7 +247,8 @@ impl Future for CommitWait {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if self.poll_log(cx)?.is_pending() {
-            // The WAL wakes its waiters periodically, which saves a timer per request.
+            // The WAL wakes its waiters every `WAKE_INTERVAL`, so a distant deadline needs no timer
+            // yet. That saves a timer per request.
             return self
                 .poll_deadline(cx, Some(2 * WalWait::WAKE_INTERVAL))
                 .map(Err);

@@ -1,12 +1,24 @@
-//! A diskless partition's use of its shard's journal. See docs/decisions/diskless.md.
+//! The state of a *diskless* partition, which commits its records in the *bucket* (object storage)
+//! instead of on followers. See docs/decisions/diskless.md.
 //!
-//! The leader appends each batch to its local log and to the journal, which uploads it to the
-//! bucket. Once the journal has committed a batch, the leader asks the controller to record a
-//! *mark* that covers the batch, and only then advances the high watermark.
+//! A produced batch is committed in three steps:
 //!
-//! The partition is *recovering* after it is opened and after each leadership ends, until a
-//! [takeover](crate::take_over) has replaced its log with the bucket's records. It serves no
-//! requests while it is recovering.
+//! 1. The leader appends the batch to its local log and to the *journal*. The journal collects the
+//!    batches of all the shard's diskless partitions, and uploads them together. One partition's
+//!    part of the journal is its *stream*.
+//! 2. After the upload, the leader asks the controller to record a *mark*: the offset up to which
+//!    the bucket must have the partition's records. Marks let a later leader detect lost objects.
+//! 3. When the controller has accepted the mark, the leader advances the high watermark to it.
+//!
+//! Later, the partition's *tiering task* uploads whole segments, and lists them in the partition's
+//! *manifest* in the bucket.
+//!
+//! The partition is *recovering* after it is opened and after each leadership ends, and serves no
+//! requests then. Recovery ends with a [*takeover*](crate::take_over), which fences the previous
+//! leader and replaces the local log with the bucket's records.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -26,11 +38,12 @@ use crate::{MarkQueue, Partition, PartitionError, PartitionQueue};
 pub(crate) struct Diskless {
     /// `None` while the partition is recovering.
     pub(crate) stream: RefCell<Option<Rc<JournalStream>>>,
-    /// The takeover's writer, until the tiering task takes it.
+    /// The manifest writer that the takeover opened, until the tiering task takes it.
     pub(crate) writer: RefCell<Option<ManifestWriter>>,
     /// The tasks that wait for the high watermark.
     pub(crate) waiters: RefCell<CommitWaiters>,
-    /// The highest high watermark before a takeover, which the bucket's records must reach.
+    /// The highest high watermark that this replica had before a takeover. If the bucket's records
+    /// end below it, the takeover reports a loss.
     pub(crate) known_committed_end: Cell<i64>,
     /// Whether the last takeover failed because the bucket lacks records.
     pub(crate) is_damaged: Cell<bool>,
@@ -65,7 +78,8 @@ impl Diskless {
             .is_some_and(|stream| stream.journal().is_stalled())
     }
 
-    /// Fails while no controller responds to the shard's marks.
+    /// Fails while no controller responds to the shard's marks. This broker may have been replaced
+    /// as the leader, so the error sends clients to look for the current one.
     pub(crate) fn check_marks_progress(&self) -> Result<(), PartitionError> {
         if self.marks.get().is_some_and(|marks| marks.is_stalled.get()) {
             Err(PartitionError::WrongRole)
@@ -174,8 +188,8 @@ impl Partition {
         self.diskless.as_ref()?.stream()
     }
 
-    /// Checks that the journal, if there is one, accepts a batch. Producers leave room for
-    /// transaction markers.
+    /// Checks that the journal, if there is one, has room for a batch. Transaction markers may fill
+    /// the journal to twice its limit, so that transactions can end while producers are rejected.
     #[inline]
     pub(crate) fn check_journal_room(&self, is_marker: bool) -> Result<(), PartitionError> {
         let Some(diskless) = &self.diskless else {
@@ -227,6 +241,8 @@ impl Partition {
             "another leader has taken over the diskless partition"
         );
         self.leave_journal();
+
+        // A replica leads only while it has an `isr`, so this ends the leadership.
         if let Some(mut replica) = self.replica() {
             replica.isr = None;
         }
@@ -243,8 +259,9 @@ impl Partition {
         }
     }
 
-    /// Waits until the manifest of a diskless partition has the log start offset `offset`, which
-    /// the next leader adopts.
+    /// Waits until the manifest of a diskless partition has the log start offset `offset`. Until
+    /// then, the next leader would restore the deleted records. `leadership` is the value of
+    /// [`Self::leadership`] when the records were deleted.
     pub(crate) async fn wait_manifest_log_start(
         &self,
         offset: i64,

@@ -1,5 +1,12 @@
 //! A follower's operations: appending the leader's batches unchanged, and truncating on divergence.
-//! Cluster followers use them, and so do mirror partitions, whose leader is in the source cluster.
+//!
+//! The replica fetcher passes each fetched batch to [`Partition::append_as_follower`]. If the
+//! leader reports a divergence instead, [`Partition::truncation_for`] decides how much to remove,
+//! and [`Partition::truncate`] removes it and rewinds the producer state. A *mirror* partition,
+//! which copies a partition of another cluster (its *source*), uses the same operations.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
@@ -29,7 +36,8 @@ impl Partition {
     }
 
     /// Announces that a fetch has returned batches of `bytes` in total, which are about to be
-    /// appended. Storage then writes a large run of small batches only once.
+    /// appended. Storage can then write a large run of small batches directly to the segment,
+    /// instead of to the write-ahead log first.
     pub fn expect_appends(&self, bytes: usize) {
         self.log().expect_appends(bytes);
     }
@@ -63,8 +71,8 @@ impl Partition {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
         }
 
-        // A marker may end a transaction that is being verified, so expire the existing
-        // verification guards.
+        // A marker may end a transaction that is being verified with its coordinator (KIP-890), so
+        // expire all verifications that began before now.
         if header.attributes.is_control() {
             let now_ns = tailwater_shards::now().as_nanos();
             self.guards_valid_from_ns.set(now_ns + 1);
@@ -112,6 +120,8 @@ impl Partition {
     pub fn truncation_for(&self, epoch: i32, end: i64, leader_compacts: bool) -> Truncation {
         let log = self.log();
         let log_end = self.log_end();
+
+        // The logs agree up to the end of `epoch` here or on the leader, whichever is lower.
         let (local_epoch, local_end) = log.epoch_end(epoch, log_end).unwrap_or((epoch, log_end));
         let offset = local_end.min(end);
 
@@ -133,9 +143,11 @@ impl Partition {
         }
     }
 
-    /// Durably truncates the log, and awaits `announce` before serving reads again, so that
-    /// consumers see the new leader epoch and validate their position (KIP-320). Not cancellation
-    /// safe.
+    /// Durably truncates the log. Not cancellation safe.
+    ///
+    /// Reads are rejected until the truncation and then the caller's `announce` future have
+    /// completed. `announce` can publish a new leader epoch, so that consumers validate their
+    /// position (KIP-320) before they read again.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not a follower. If the disk is full or the log is
@@ -155,13 +167,17 @@ impl Partition {
         result
     }
 
-    /// Makes a new leader forget the producers whose batches it adopted from another cluster's
-    /// bucket.
+    /// Makes a new leader forget the producers of another cluster. This applies after a *reset* (a
+    /// recorded break in the partition's history) in which the log adopted that cluster's records
+    /// from object storage. This cluster may assign the same producer IDs again.
     pub(crate) fn forget_adopted_producers(&self) {
         let reset = self
             .replica()
             .filter(|replica| replica.context.image().settings().has_remote_storage())
             .and_then(|replica| replica.state.reset);
+
+        // The adopted records are those before the reset's epoch. No abort markers follow them,
+        // hence the 0.
         if let Some(reset) = reset.filter(|reset| reset.adopts_bucket)
             && let Some((_, end)) = self
                 .log()
@@ -242,8 +258,9 @@ impl Partition {
         Ok(producers)
     }
 
-    /// Installs the rebuilt `producers` after a truncation to `end`, keeping the idle producers
-    /// that the rebuild did not reach.
+    /// Installs the rebuilt `producers` after a truncation to `end`. The rebuild reads only the
+    /// last part of the log, so producers that wrote only before that part are taken from the old
+    /// state.
     fn on_truncated(&self, mut producers: ProducerStates, end: i64) {
         let before = std::mem::take(&mut *self.producers());
         if end > self.log_start() {

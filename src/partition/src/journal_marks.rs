@@ -1,5 +1,13 @@
-//! A diskless leader's part in recording [`JournalMark`]s, by which a takeover detects that the
-//! bucket has lost records.
+//! How the leader of a diskless partition records marks with the controller.
+//!
+//! A *diskless* partition commits its records by uploading them to object storage (the *bucket*),
+//! in a log called the *journal*. A *mark* ([`JournalMark`]) is an entry in the cluster's metadata
+//! which says "the bucket has this partition's records up to this offset". A new leader loads the
+//! records from the bucket in a *takeover*, and knows that records were lost if they end below the
+//! mark.
+//!
+//! After each upload, the partition joins the shard's [`MarkQueue`]. A broker task sends
+//! [`Partition::next_mark`] to the controller, and then calls [`Partition::confirm_mark`].
 //!
 //! # Invariants
 //!
@@ -33,8 +41,8 @@ pub trait MarkStore {
 pub struct MarkQueue {
     /// The partitions whose journal has committed more than their mark covers.
     pub partitions: PartitionQueue,
-    /// Whether the controller does not respond. Writes then fail as on a former leader, which this
-    /// broker may be.
+    /// Whether the controller does not respond. This broker may then have been replaced as the
+    /// leader, so writes fail as they do on a former leader.
     pub is_stalled: Cell<bool>,
 }
 
@@ -51,8 +59,9 @@ impl Partition {
             partition: self.tp().partition,
             leader_epoch: self.leader_epoch(),
             mark: JournalMark {
-                // A manifest session commits two manifests at its start. The first only fences the
-                // previous leader, and the second names the journal.
+                // The mark also names the oldest manifest (the partition's index in the bucket)
+                // that leads to these records. A takeover commits two manifests. Number `session`
+                // only fences the previous leader, and the next one names this leader's journal.
                 manifest: stream.entry().session + 1,
                 end_offset: stream.committed_end(),
             },
@@ -62,6 +71,7 @@ impl Partition {
 
     /// Lets the high watermark reach an accepted mark, unless another takeover has begun since.
     pub fn confirm_mark(&self, accepted: &JournalMarkUpdate) {
+        // The leader epoch and the manifest number together identify a takeover.
         let takeover = |update: &JournalMarkUpdate| (update.leader_epoch, update.mark.manifest);
         if let (Some(diskless), Some(next)) = (&self.diskless, self.next_mark())
             && takeover(&next) == takeover(accepted)

@@ -4,6 +4,13 @@
 //! of its decisions. A leader only proposes ISR changes: the broker sends
 //! [`Partition::isr_proposal`] to the controller, and passes the response to
 //! [`Partition::apply_committed_isr`]. The rules for proposals are in the `isr` module.
+//!
+//! A replica leads exactly while its `replica.isr` is `Some`. Being elected is not always enough: a
+//! replica that may lack records must first read the *bucket* (object storage). That is always so
+//! for a *diskless* partition, whose local log is only a cache of the bucket.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use tailwater_metadata::PartitionState;
 use tailwater_metadata::cluster_request::IsrChange;
@@ -47,6 +54,10 @@ impl Partition {
         }
 
         let before = std::mem::replace(&mut replica.state, state.clone());
+
+        // Remember whether this log is known to be current, which spares it the comparison with the
+        // bucket when it is elected. Sharing the ISR with another replica shows that. A new *reset*
+        // (a break in the history, such as an unclean election) voids what was known.
         replica.has_been_in_sync = (replica.has_been_in_sync && before.reset == state.reset)
             || (state.isr.len() > 1 && state.isr.contains(&replica.context.broker_id()));
 
@@ -119,8 +130,9 @@ impl Partition {
             return false;
         }
 
-        // The start of the epoch need not be durable before serving, because no process leads twice
-        // in one epoch.
+        // Begin the epoch in the log, unless the topic mirrors another cluster and uses that
+        // cluster's epochs. The start of the epoch need not be durable before serving, because no
+        // process leads twice in one epoch.
         if self.topic().followed().is_none()
             && let Err(error) = self.log().begin_epoch(state.leader_epoch)
         {
@@ -134,10 +146,11 @@ impl Partition {
         replica.has_been_in_sync = true;
         drop(replica);
 
-        // End the transactions and producers that this cluster's coordinators do not know.
+        // If the log has records from another cluster, abort their open transactions and forget
+        // their producers. This cluster's coordinators do not know them.
         self.forget_adopted_producers();
         self.try_take_over_from_source();
-        // The tiering task retries after a failure.
+        // Ignore a failure, because the task that uploads segments calls this function again.
         drop(self.abort_lost_transactions());
         true
     }
@@ -205,8 +218,8 @@ impl Partition {
     /// Two kinds of state are ignored until the image brings them:
     ///
     /// - A state with a new leader epoch, so that roles and coordinators change together.
-    /// - A state with eligible leader replicas, which may be due to a higher `min.insync.replicas`
-    ///   than this broker knows.
+    /// - A state with eligible leader replicas (ELR, KIP-966). An ELR means that the ISR is below
+    ///   `min.insync.replicas`, and this broker may not have learned of a raised minimum yet.
     pub fn apply_committed_isr(&self, state: &PartitionState) {
         let is_same_epoch = self.replica().is_some_and(|replica| {
             (replica.state.leader, replica.state.leader_epoch) == (state.leader, state.leader_epoch)
@@ -259,6 +272,7 @@ impl Partition {
     /// the journal has no room.
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
+        // `false` says that the batch is no transaction marker, which would get extra room.
         self.check_journal_room(false)?;
 
         let Some(replica) = self.replica() else {
@@ -268,6 +282,8 @@ impl Partition {
             return Ok(());
         };
 
+        // Send the client to another broker if one has probably been elected, or is about to be
+        // because this broker is shutting down.
         let context = &replica.context;
         let members = &replica.state.isr;
         if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {

@@ -31,6 +31,11 @@
 //! }
 //! ```
 //!
+//! Besides Kafka's replicated and tiered (KIP-405) partitions, there are two other kinds. A
+//! *diskless* partition commits its records in the *bucket* (object storage) instead of on
+//! followers. A *mirror* copies a partition of another cluster. A *shard* is one of the broker's
+//! per-core threads.
+//!
 //! # Invariants
 //!
 //! - Log start offset <= last stable offset <= high watermark <= log end offset. Only truncation

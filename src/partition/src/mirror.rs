@@ -1,10 +1,19 @@
-//! The leader of a partition in a cluster link: mirroring, the takeover after a promotion, and the
-//! freeze before a switchover.
+//! The leader of a partition that is copied from or to another cluster.
 //!
-//! A mirroring leader is a follower of the source cluster and a leader to everyone else. It begins
-//! no epoch in its log and writes no batch of its own. When the topic is promoted,
-//! [`Partition::take_over_if_promoted`] begins a local epoch, aborts the source's open transactions
-//! and forgets the source's producers.
+//! A *mirror* topic copies a topic of another cluster, its *source*. The mirror's leader is a
+//! follower of the source and a leader to everyone else. It begins no epoch in its log and writes
+//! no batch of its own.
+//!
+//! *Promotion* turns a mirror into an ordinary, writable topic.
+//! [`Partition::take_over_if_promoted`] then begins a local epoch, aborts the source's open
+//! transactions and forgets the source's producers. The *handover* is the offset at which the
+//! source's records end.
+//!
+//! In a planned *switchover* to the other cluster, the source topic is first *frozen*: it accepts
+//! only the batches of transactions that are already open, so that the mirror can catch up.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use tailwater_metadata::Handover;
 use tailwater_record::{BatchHeader, TxnMarker};
@@ -19,8 +28,9 @@ impl Partition {
         self.is_leader() && self.topic().followed().is_some()
     }
 
-    /// Returns whether this is a mirror without records. Its first batch may start below its log
-    /// start offset, which a manifest must therefore not record yet.
+    /// Returns whether this is a mirror without records. The source sends whole batches, so the
+    /// first batch may start below the log start offset, which then moves down. Tiered storage must
+    /// not record the log start offset before that.
     pub(crate) fn may_restart_lower(&self) -> bool {
         self.is_mirroring()
             && self.log_start() == self.log_end()
@@ -60,6 +70,8 @@ impl Partition {
         };
         let index = self.tp().partition;
         let source_epoch = origin.epoch(index);
+
+        // A negative epoch means that no epoch of the source is recorded for this partition.
         if source_epoch < 0 || !self.is_leader() || self.is_mirroring() {
             return Ok(None);
         }
@@ -102,8 +114,9 @@ impl Partition {
         let offset = log
             .epoch_end(source_epoch, end)
             .map_or(end, |(_, offset)| offset);
-        // Retention raises the start of the first local epoch, and an unclean election can lower
-        // it.
+        // Use the recorded handover if it is lower, because retention raises the start of the first
+        // local epoch. Use the log's offset if that is lower, as it can be after an unclean
+        // election.
         let offset = recorded.map_or(offset, |handover| handover.offset.min(offset));
 
         // Abort the open transactions. Their coordinator is in the source cluster, and will never
@@ -115,7 +128,8 @@ impl Partition {
             }
         }
 
-        // Until the handover is recorded, only abort markers follow `offset`.
+        // Count the abort markers at `offset`, which belong to the source's producers too. Until
+        // the handover is recorded, nothing else follows `offset`.
         let markers = i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX);
         let aborted = recorded.map_or(markers, |handover| handover.aborted);
         if !mutant::is_injected(Mutant::SourceProducersKept) {
@@ -152,9 +166,8 @@ impl Partition {
         }
     }
 
-    /// Returns whether a marker is skipped because it ends no local transaction and would extend a
-    /// read-only or full log. Skipping a marker expires the verification guards, as appending it
-    /// would.
+    /// Returns whether a transaction marker is not appended. A mirror skips all local markers. A
+    /// frozen or overfull log skips a marker whose producer has no open transaction here.
     pub(crate) fn skips_marker(&self, marker: &TxnMarker) -> bool {
         let is_open_here = || {
             let open_transactions = self.producers().aborts();
@@ -164,6 +177,9 @@ impl Partition {
         };
         let skips = self.topic().mirror().is_some()
             || ((self.topic().config.is_frozen || self.is_out_of_marker_room()) && !is_open_here());
+
+        // The marker's transaction has ended all the same. Expire the verifications that began
+        // before now (KIP-890), so that a late batch cannot reopen the transaction.
         if skips {
             self.guards_valid_from_ns.set(now().as_nanos() + 1);
         }

@@ -1,4 +1,15 @@
 //! Offset lookups and record deletion: ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
+//!
+//! The broker's handlers call these functions on the partition's shard. Local terms:
+//!
+//! - The *bucket* is the object store of tiered storage, and a *manifest* lists a partition's
+//!   segments there.
+//! - A *survivor* is a replica that serves reads although no leader can be elected, because the
+//!   metadata quorum is lost.
+//! - The *low watermark* is, as in Kafka, the lowest log start offset among the live replicas.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::rc::Rc;
 
@@ -273,6 +284,8 @@ impl Partition {
         let partition = Rc::clone(self);
         let leadership = self.leadership();
 
+        // Wait until no failover can bring the records back: the new log start offset must be on
+        // the local disk, in the manifest (for a diskless partition only) and on the followers.
         Ok(async move {
             if !mutant::is_injected(Mutant::LogStartAckedEarly) {
                 durable.await?;
@@ -292,6 +305,7 @@ impl Partition {
         target: i64,
         leadership: Option<u32>,
     ) -> Result<i64, PartitionError> {
+        // A standalone broker has no followers, so nothing limits the result.
         let Some(context) = self.replica().map(|replica| Rc::clone(&replica.context)) else {
             return Ok(i64::MAX);
         };

@@ -5,6 +5,19 @@
 //! log has stored, lowers it to what the journal and the in-sync followers have, and wakes the
 //! fetches and commit waits that the new high watermark satisfies. The other modules of this crate
 //! add the operations on [`Partition`].
+//!
+//! Local terms:
+//!
+//! - A *shard* is one of the broker's per-core threads. Its logs share one write-ahead log (*WAL*).
+//! - A *diskless* partition commits its records by uploading them to the *bucket* (object storage),
+//!   in a log called the *journal*.
+//! - A *mirror* topic copies a topic of another cluster, its *source*, until it is *promoted* to an
+//!   ordinary topic.
+//! - A *watcher* is a fetch that waits for this partition to change.
+//! - The *tail snapshot* is a copy of the offsets and newest batches that other shards can read.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
@@ -90,7 +103,7 @@ pub struct Partition {
     lifecycle: Cell<Lifecycle>,
     role: RefCell<RoleState>,
     /// `None` unless the partition is diskless. A mere copy of a diskless partition, as in a
-    /// restore or on a read-only broker, has `None` too.
+    /// restore or on a read-only broker, has `None` too, because it writes no journal.
     pub(crate) diskless: Option<Box<Diskless>>,
     /// The number of leader epochs that have ended while the partition was open.
     ended_epochs: Cell<u32>,
@@ -101,8 +114,8 @@ pub struct Partition {
     /// The batches above the high watermark, in offset order.
     uncommitted: RefCell<VecDeque<UncommittedBatch>>,
     producers: RefCell<ProducerStates>,
-    /// The monotonic time from which verification guards are valid: just after the last marker that
-    /// was copied.
+    /// The monotonic time just after the last transaction marker that was copied from a leader. A
+    /// verification with the transaction coordinator (KIP-890) that began earlier must be repeated.
     pub(crate) guards_valid_from_ns: Cell<u64>,
     /// The end offset of the last transactional batch or marker. A follower acknowledges
     /// transactional batches and markers only once they are durable, even with `write.caching`.
@@ -165,6 +178,8 @@ impl Partition {
             tp: log.topic_partition(),
             diskless: (topic.config.is_diskless && !matches!(role, Role::Mirror))
                 .then(|| Diskless::new(log.recovered_high_watermark())),
+            // A read-only broker must load a partition's list of segments from the bucket before it
+            // serves the partition.
             is_readable: Cell::new(!topic.is_bucket_view() || log.remote().is_some()),
             write_caching: Cell::new(is_write_cached(&topic)),
             topic: RefCell::new(topic),
@@ -269,9 +284,13 @@ impl Partition {
             let before = self.high_watermark().0;
             let is_adopting = replica.is_waiting_to_lead()
                 && replica.state.reset.is_some_and(|reset| reset.adopts_bucket);
-            // Report the loss of committed records. None were lost if the log had no committed
-            // records: an empty log restarts lower when its leader sends the batch that contains
-            // the log start offset.
+            // Report the loss of committed records. These cases are no such loss, or are reported
+            // elsewhere:
+            //
+            // - The log had no committed records. An empty log restarts lower when its leader sends
+            //   the batch that contains the log start offset.
+            // - The log is being replaced by the bucket's records, because the controller has
+            //   ordered that (`is_adopting`) or because the partition is diskless.
             if end < before
                 && self.notified_log_start.get() < before
                 && !is_adopting
@@ -637,6 +656,7 @@ impl Partition {
             return self.wake_all();
         }
 
+        // Advance the high watermark, which never moves back here, and then the last stable offset.
         let log_start = self.log_start();
         let before = self.high_watermark().0;
         let high_watermark = self.committed_end().max(log_start).max(before);
@@ -702,6 +722,7 @@ fn is_write_cached(topic: &Topic) -> bool {
 struct Observer(Weak<Partition>);
 
 impl LogObserver for Observer {
+    /// Called when one of the log's offsets has changed, as after a write or an fsync.
     fn moved(&self) {
         if let Some(partition) = self.0.upgrade() {
             partition.advance();
@@ -725,6 +746,8 @@ impl LogObserver for Observer {
         partition.map_or(0, |partition| partition.last_stable_offset().0)
     }
 
+    /// Returns the high watermark to store in the checkpoint, or `None` if the local log alone
+    /// determines it, as on a standalone broker.
     fn high_watermark(&self) -> Option<i64> {
         let partition = self.0.upgrade()?;
         let is_in_cluster = partition.topic().state(partition.tp.partition).is_some();

@@ -32,8 +32,9 @@ impl Partition {
         }
     }
 
-    /// Returns the end of `leader_epoch` if that is committed. Otherwise the epoch counts as open,
-    /// so that no consumer rewinds.
+    /// Responds to OffsetForLeaderEpoch on a survivor. Returns the end of `leader_epoch` if it is
+    /// below the high watermark. Otherwise the end offset is `i64::MAX`, so that no consumer
+    /// concludes that the log was truncated and rewinds.
     pub(crate) fn epoch_end_on_survivor(&self, leader_epoch: i32) -> EpochEnd {
         let end = self.log().epoch_end(leader_epoch, self.log_end());
         let committed = end.filter(|(_, end)| *end < self.high_watermark().0);

@@ -4,6 +4,9 @@
 //! A fetch has two steps. [`Partition::validate_fetch`] checks the consumer's position and returns
 //! the [`ReadRange`] that the consumer may see. [`Partition::try_read`] then reads that range from
 //! memory, or [`Partition::read`] from disk.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{
@@ -108,6 +111,10 @@ impl Partition {
     ) -> Result<FetchStart, PartitionError> {
         self.check_readable()?;
         self.check_epoch(position.current_leader_epoch)?;
+
+        // A leader that is cut off from both the controller and its followers has probably been
+        // replaced, so send the consumer away. The exception is a *survivor*, which keeps serving
+        // because no other leader can be elected.
         if self.is_isolated() && !self.is_survivor() {
             return Err(PartitionError::WrongRole);
         }
@@ -137,6 +144,8 @@ impl Partition {
         if !(log_start..=end).contains(&offset) {
             return Err(out_of_range());
         }
+
+        // Skip any offsets for which tiered storage is known to have no records.
         let from = self.skip_remote_gaps(offset);
         Ok(self.fetch_start(from, self.visible_end(isolation), isolation))
     }
@@ -166,10 +175,12 @@ impl Partition {
         let log = self.log();
         let read = match log.try_read(range.from, range.upto, bytes_max, first_batch_bytes_max) {
             Some(read) => read,
+            // With no room for any batch, the result is empty whatever the disk holds.
             None if bytes_max == 0 && first_batch_bytes_max == 0 => Ok(Read::default()),
             None => return None,
         };
 
+        // The index of aborted transactions may need the disk too.
         let aborted = match &read {
             Ok(read) if range.isolation == Isolation::ReadCommitted => {
                 log.try_aborted(range.from, read.next)?

@@ -1,4 +1,9 @@
 //! The maximum of recent durations, in constant space.
+//!
+//! The leader uses it to adapt its timeouts to recent stalls of followers and to large batches.
+//! Only two samples are kept: the largest, and the largest since then. For example, after 900 ms at
+//! second 0 and 200 ms at second 10, the maximum is 900 ms until second 30, then 200 ms until
+//! second 40, and then zero.
 
 use std::time::Duration;
 

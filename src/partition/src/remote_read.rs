@@ -1,9 +1,13 @@
-//! Reads of the records that only the bucket has: those between the log start offset and the local
-//! log start offset.
+//! Reads of the records that only tiered storage (the *bucket*) has: those between the log start
+//! offset and the local log start offset.
 //!
 //! The shard's [`RemoteReader`] downloads and caches the data. A fetch never waits inside
 //! [`Partition::try_read_remote`]; the download wakes the fetch, which then tries again. Timestamp
 //! lookups search both the bucket and the local log in [`Partition::list_remote_offset`].
+//!
+//! A *manifest* is the object that lists a partition's remote segments. A [`Timeline`] counts the
+//! log's truncations. Offsets are reused after a truncation, so whatever was read or cached in an
+//! earlier timeline is discarded.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -23,8 +27,9 @@ use crate::{
 pub(crate) type RemoteLogSlot = RefCell<Option<(Timeline, Rc<RemoteLog>)>>;
 
 impl Partition {
-    /// Sets whether a read-only broker serves this partition. A new one starts unreadable, because
-    /// consumers would reset their offsets if it appeared empty until its manifest is loaded.
+    /// Sets whether a read-only broker, which serves another cluster's bucket, serves this
+    /// partition. A new partition starts unreadable. It would appear empty until its manifest is
+    /// loaded, and consumers would reset their offsets.
     pub fn set_readable(&self, is_readable: bool) {
         if self.is_readable.replace(is_readable) != is_readable {
             self.wake_all();
@@ -98,6 +103,7 @@ impl Partition {
     pub fn needs_remote_lookup(&self, spec: OffsetSpec) -> bool {
         let timestamp = match spec {
             OffsetSpec::Timestamp(timestamp) => timestamp,
+            // Any remote record with a timestamp may have the largest one.
             OffsetSpec::MaxTimestamp => 0,
             _ => return false,
         };
@@ -132,8 +138,9 @@ impl Partition {
             // Search the local log first.
             let mut local = local().await;
             if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
-                // An open transaction may hide the local record with the largest timestamp, which
-                // still competes.
+                // The local search found nothing visible, but an open transaction may hide the
+                // local record with the largest timestamp. That record must still be compared with
+                // the remote ones.
                 let hidden = self.log().max_timestamp(self.high_watermark().0).await;
                 local = hidden.map(OffsetFound::from).map_err(PartitionError::from);
             }
@@ -167,8 +174,9 @@ impl Partition {
         }
     }
 
-    /// Returns the record in `offsets` that takes precedence over the local result, whose timestamp
-    /// is given.
+    /// Searches the remote `offsets` for a record that takes precedence over the local result,
+    /// whose timestamp is `local_timestamp`. In a search by timestamp any remote match does,
+    /// because its offset is lower.
     async fn search_remote(
         self: &Rc<Self>,
         reader: &RemoteReader,

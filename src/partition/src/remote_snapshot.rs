@@ -1,8 +1,12 @@
-//! The copy of a compacted partition in the bucket, which exists for disaster recovery only.
+//! The *snapshot* of a compacted partition: a copy in the *bucket* (object storage) that exists for
+//! disaster recovery only.
 //!
-//! The leader calls [`RemoteSnapshot::update`] periodically. An update is either *incremental*,
-//! appending the new records to the snapshot, or *full*, replacing the snapshot with a copy of the
-//! log in one manifest commit.
+//! A snapshot consists of uploaded segments and a *manifest*, the object that lists them. Each new
+//! leader first *fences* the earlier leaders, by writing a manifest that keeps them from committing
+//! another. It then calls [`RemoteSnapshot::update`] periodically. An update is either
+//! *incremental*, appending the new records to the snapshot, or *full*, replacing the snapshot with
+//! a copy of the log in one manifest commit. A periodic *sweep* deletes the objects that no
+//! manifest lists.
 //!
 //! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end
 //! offset. An update is therefore incremental only if compaction has removed none of the new
@@ -37,8 +41,8 @@ pub struct RemoteSnapshot {
     /// The time until which the snapshot is not replaced, because it is the only copy of a lost
     /// log.
     kept_until: Option<Instant>,
-    /// Whether the snapshot has records that the log has discarded. After a fork, the snapshot's
-    /// leader epochs alone do not show this.
+    /// Whether the snapshot has records that the log has discarded. Leader epochs alone may not
+    /// show this, because two copies of a cluster can write different records in the same epoch.
     is_discarded: bool,
 }
 
@@ -55,8 +59,8 @@ impl RemoteSnapshot {
 
         // Check again that this broker should write a snapshot, because the request took time.
         partition.check_serves_as_leader()?;
-        // The fence empties a tiered manifest, and the topic may have become tiered during the
-        // request.
+        // Check that the topic has not become tiered during the request. Fencing as a snapshot
+        // writer would drop the tiered segments from the manifest.
         if !partition.topic().config.compact || partition.remote_summary().is_some() {
             return Err(PartitionError::WrongRole.into());
         }
@@ -81,6 +85,8 @@ impl RemoteSnapshot {
         let writer =
             ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
 
+        // If the log has restarted from nothing, the snapshot is the only copy of the old records.
+        // Give the operator time to save them.
         let is_only_copy =
             partition.log().is_replicated() && is_of_lost_log(writer.manifest(), partition.log());
         let kept_until =
@@ -117,6 +123,7 @@ impl RemoteSnapshot {
     /// # Errors
     /// Fails if a bucket request or a local read fails, or the leader epoch ends.
     pub async fn update(&mut self) -> Result<(), TieringError> {
+        // Report the problem on every call until the time is up, and leave the snapshot alone.
         if let Some(until) = self.kept_until.filter(|until| now() < *until) {
             count(Counter::RemoteSnapshotErrors);
             tracing::error!(
@@ -184,7 +191,9 @@ impl RemoteSnapshot {
             return Ok(None);
         }
 
-        // Choose between no update, an incremental update and a full copy.
+        // Choose between no update, an incremental update and a full copy. An incremental update
+        // needs every new record. `cleaned_end` shows what local compaction may have removed, but
+        // records that were copied from an earlier leader must be counted.
         let is_reusable = !self.is_discarded
             && is_prefix(manifest, log, end)
             && manifest.bytes() <= GROWTH_MAX * log.bytes();
@@ -215,6 +224,7 @@ impl RemoteSnapshot {
             from = upto;
         }
 
+        // A full update drops all existing segments, by cutting from offset 0.
         let cut_from = (!is_incremental).then_some(0);
         Ok(Some(ManifestEdit {
             log_start,

@@ -5,6 +5,10 @@
 //! context's [`PartitionQueue`]s. The context also runs the shard's single timer for ISR checks, on
 //! a clock that stops while the shard is paused, so that a leader does not blame its followers for
 //! its own pause.
+//!
+//! A follower *stalls* when it alone holds back the high watermark. It is removed from the ISR
+//! after `replica.stall.time.max.ms`, the *stall limit*, which is separate from Kafka's
+//! `replica.lag.time.max.ms`.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
@@ -97,14 +101,15 @@ pub struct ReplicaContext {
     /// The replicas that became the leader later than their state was applied, because a truncation
     /// was running.
     pub deferred_leaders: PartitionQueue,
-    /// The elected replicas that wait for
+    /// The elected replicas that must compare their log with tiered storage before they lead, in
     /// [`check_bucket_and_lead`](crate::Partition::check_bucket_and_lead).
     pub unchecked_leaders: PartitionQueue,
     /// Notified when the low watermark of any partition may have changed.
     pub(crate) low_watermark_changed: Notify,
     broker_id: i32,
     image: RefCell<Arc<MetadataImage>>,
-    /// While the controller is unreachable, the brokers that are still in contact.
+    /// While the controller is unreachable, the brokers that are still in contact. `None` while the
+    /// controller is reachable.
     reachable_peers: RefCell<Option<BrokerIds>>,
     peer_status: RefCell<PeerStatus>,
     is_handing_over: Cell<bool>,
@@ -198,7 +203,8 @@ impl ReplicaContext {
     pub async fn due_isr_checks(&self) -> Vec<TopicPartition> {
         loop {
             let next = self.isr_checks.borrow().first().map(|(at, _)| *at);
-            // Several short sleeps reveal a pause that would fit into one long sleep.
+            // Sleep for only a quarter of the remaining time. A pause is noticed only if it makes
+            // the timer late, so a pause in the middle of one long sleep would be missed.
             let sleep = next.map(|at| {
                 (at.saturating_sub(self.clock()) / 4).clamp(TIMER_SLEEP_MIN, TIMER_SLEEP_MAX)
             });

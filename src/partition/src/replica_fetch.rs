@@ -1,5 +1,17 @@
-//! Fetches that involve followers: a leader's checks of a follower's fetch, the position that a
-//! follower fetches from, and consumers that read from a follower (KIP-392).
+//! The checks of fetches that involve a follower, on both ends of the connection.
+//!
+//! On the leader, the broker calls [`Partition::validate_replica_fetch`] for each partition in a
+//! follower's fetch. As in Kafka, such a fetch does two things: it asks for the records from its
+//! offset on, and it *acknowledges* that the follower has stored all records below that offset. The
+//! leader first checks that the follower's log is a prefix of its own, by comparing leader epochs
+//! (KIP-595). It then records the acknowledgement, which may advance the high watermark.
+//!
+//! On a follower, [`Partition::stored_end`] and [`Partition::last_fetched_epoch`] give the position
+//! to report to the leader, and [`Partition::validate_fetch_on_follower`] checks the fetch of a
+//! consumer that reads from this replica (KIP-392).
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -11,9 +23,16 @@ use crate::{
 
 /// The leader's side.
 impl Partition {
-    /// Checks a follower's fetch, and determines what it may read: records above the high watermark
-    /// too. `acknowledgement` is recorded only if the follower's log is a prefix of this one.
-    /// Records below `sent_end` are skipped.
+    /// Checks a follower's fetch, and returns the offsets that it may read. Unlike a consumer, a
+    /// follower also reads above the high watermark.
+    ///
+    /// `acknowledgement` is the progress that the follower reports, or `None` if there is no new
+    /// report. It is recorded only if the follower's log is a prefix of this one.
+    ///
+    /// `sent_end` is set for a *pipelined* fetch, which the follower sends before it has stored the
+    /// previous response. It is the offset at which the previous responses ended. For example, with
+    /// fetch offset 100 and `sent_end` 150, the follower acknowledges the records below 100, is
+    /// still storing 100 to 149, and is sent the records from 150 on.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not led here, if the fetch does not name the
@@ -27,6 +46,8 @@ impl Partition {
         sent_end: Option<i64>,
     ) -> Result<FetchStart, PartitionError> {
         self.check_available()?;
+
+        // A consumer may pass epoch -1 to skip the epoch check, but a follower may not.
         let got = position.current_leader_epoch;
         let current = self.leader_epoch();
         if got < 0 {
@@ -37,10 +58,13 @@ impl Partition {
             return Err(PartitionError::WrongRole);
         }
 
-        // Compare the follower's log with this one.
+        // Compare the follower's log with this one. A follower with an empty log has no last epoch
+        // to compare, so the leader must decide whether to trust its offset.
         let is_trusted = position.last_fetched_epoch < 0
             && self.trusts_empty_log(follower_id, position.offset, acknowledgement);
         let divergence = self.follower_divergence(position, is_trusted)?;
+
+        // The follower needs records that only remote storage still has (KIP-405).
         if divergence.is_none() && position.offset < self.local_log_start() {
             let log_start = self.log_start();
             return Err(PartitionError::OffsetMovedToTieredStorage { log_start });
@@ -53,6 +77,8 @@ impl Partition {
         if is_prefix && let Some(acknowledgement) = acknowledgement {
             self.record_follower_fetch(acknowledgement)?;
         }
+
+        // Tell a diverging follower where to truncate, and send it no records.
         if let Some(end) = divergence
             && !mutant::is_injected(Mutant::FollowerDoesNotTruncate)
         {
@@ -64,12 +90,20 @@ impl Partition {
         Ok(self.fetch_start(from, upto, Isolation::ReadUncommitted))
     }
 
-    /// Returns whether a follower's log is empty at `offset`, and the records below `offset` are
-    /// known to have been deleted from this partition's history.
+    /// Returns whether a follower with an empty log may continue at `offset`, although this leader
+    /// may still have records below that offset.
     ///
-    /// This holds for a member of the ISR or of the eligible leader replicas (ELR), which got its
-    /// log start offset from a former leader with no unclean election since. Such a follower must
-    /// not restart at a lower offset, because it could then be elected and reuse offsets.
+    /// For example:
+    ///
+    /// 1. Leader A handles DeleteRecords up to offset 100, the end of its log.
+    /// 2. Follower B learns of the deletion. Its log is now empty, and starts at 100.
+    /// 3. A fails, and C is elected. C has not learned of the deletion, so its log starts at 0.
+    /// 4. B fetches from C at offset 100.
+    ///
+    /// If C rejected the fetch, B would restart its log at 0. B could be elected before it has
+    /// caught up, and would then reuse offsets below 100. C therefore trusts a member of the ISR or
+    /// of the eligible leader replicas (ELR, KIP-966). Membership shows that there has been no
+    /// unclean election since B learned its log start offset.
     fn trusts_empty_log(
         &self,
         follower_id: i32,
@@ -79,14 +113,15 @@ impl Partition {
         let is_eligible = self.replica().is_some_and(|replica| {
             replica.state.isr.contains(&follower_id) || replica.state.elr.contains(&follower_id)
         });
-        // The same holds if this leader has already accepted the empty log. The follower may be
-        // proposed for the ISR because of that offset, so it must keep the offset.
+        // Also keep trusting an empty log that this leader has accepted before. The follower may
+        // have been proposed for the ISR because of that offset, so it must keep the offset.
         let was_accepted = self.followers().iter().any(|follower| {
             follower.broker_id == follower_id
                 && follower.log_start == offset
                 && follower.end_offset == offset
         });
 
+        // The follower's log is empty if it starts at the fetch offset.
         match acknowledgement {
             Some(fetch) => fetch.log_start == offset && (is_eligible || was_accepted),
             None => was_accepted,
@@ -127,6 +162,8 @@ impl Partition {
             };
         }
 
+        // Find where the follower's last epoch ends in this log. The logs diverge if this log lacks
+        // that epoch, or if the follower has more records in it.
         let (leader_epoch, end_offset) = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
         let diverges = leader_epoch < last_epoch || end_offset < offset;
         Ok(diverges.then_some(EpochEnd {
@@ -144,8 +181,8 @@ impl Partition {
         }
     }
 
-    /// Returns the in-sync follower among `candidates` that has `offset` and the most records, if
-    /// any.
+    /// Chooses the follower from which a consumer at `offset` should read (KIP-392). Among the
+    /// `candidates` that are in sync and have `offset`, it is the one with the longest log.
     pub fn preferred_read_replica(&self, candidates: &[i32], offset: i64) -> Option<i32> {
         let followers = self.followers().into_iter().filter(|follower| {
             follower.is_in_sync
@@ -159,9 +196,13 @@ impl Partition {
 
 /// The follower's side.
 impl Partition {
-    /// Returns the offset below which this replica may acknowledge records to its leader: its
-    /// durable end, or its written end with `write.caching` unless a transactional batch is
-    /// unsynced.
+    /// Returns the offset below which this follower may acknowledge records to its leader.
+    ///
+    /// | `write.caching` | a transactional batch awaits its fsync | the records must be |
+    /// |---|---|---|
+    /// | off | either | fsynced |
+    /// | on | yes | fsynced |
+    /// | on | no | written to the write-ahead log |
     pub fn stored_end(&self) -> i64 {
         if mutant::is_injected(Mutant::FollowerAcksBeforeSync) {
             self.log_end()
@@ -172,6 +213,8 @@ impl Partition {
 
     /// Returns the level that records must reach before this follower acknowledges them.
     fn stored_level(&self) -> DurabilityLevel {
+        // Transactional batches must be fsynced even with `write.caching`. `transactional_end` is
+        // the end offset of the last one, and can be above the log end after a truncation.
         let must_sync =
             self.log().durable_offset().0 < self.transactional_end.get().min(self.log_end());
         DurabilityLevel::of_acks_all(self.write_caching() && !must_sync)
@@ -207,9 +250,12 @@ impl Partition {
         Ok(self.log().wait_durable(self.log_end()).await?)
     }
 
-    /// Returns the epoch with which the leader checks this log for divergence, or -1 if there is
-    /// none. An epoch in which this replica led without appending is left out if possible, because
-    /// no other replica knows it, and removing it would cost a truncation.
+    /// Returns the epoch that this follower sends in its fetches, so that the leader can check for
+    /// divergence. Returns -1 if the log has no epoch.
+    ///
+    /// The epoch of the last record is preferred to the log's last epoch. They differ if this
+    /// replica was the leader and appended nothing. No other replica knows that empty epoch, so
+    /// reporting it would cause a needless truncation.
     pub fn last_fetched_epoch(&self) -> i32 {
         let of_last_record = self.log().epoch_at(self.log_end() - 1);
         of_last_record.or(self.last_epoch()).unwrap_or(-1)

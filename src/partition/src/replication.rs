@@ -105,7 +105,8 @@ impl Partition {
         Some(self.replica()?.state.clone())
     }
 
-    /// Returns whether all replicas are in sync, according to metadata that is current.
+    /// Returns whether all replicas are in sync. Returns `false` without a controller, because the
+    /// known ISR may then be stale.
     pub(crate) fn is_fully_replicated(&self) -> bool {
         self.replica().is_none_or(|replica| {
             let state = &replica.state;
@@ -114,6 +115,7 @@ impl Partition {
         })
     }
 
+    /// Returns whether the committed records are known to exist outside this replica too.
     pub(crate) fn has_other_in_sync_replica(&self) -> bool {
         self.replica().is_some_and(|replica| {
             let context = &replica.context;
@@ -124,11 +126,16 @@ impl Partition {
         })
     }
 
-    /// Returns whether this is an incomplete copy of a compacted log that must be discarded before
-    /// `next` is applied.
+    /// Returns whether this replica is still building its copy of a compacted log, and must start
+    /// again because `next` gives it another leader to copy from.
     ///
-    /// Tombstones are kept only while a replica is out of sync. The new leader may have removed one
-    /// before this copy began, while the previous leader still had the record that it deletes.
+    /// Tombstones are kept only while a replica is out of sync, so the new leader may have removed
+    /// one before this copy began. For example:
+    ///
+    /// 1. Replica B compacts away a record and its tombstone. Leader A still has both.
+    /// 2. This replica is added, and copies the record from A, but not yet the tombstone.
+    /// 3. B becomes the leader. This replica would never get the tombstone, and the key would
+    ///    reappear.
     pub fn must_copy_again(&self, next: &PartitionState) -> bool {
         let Some(replica) = self.replica() else {
             return false;
@@ -140,8 +147,9 @@ impl Partition {
             || next.adding_replicas.contains(&id))
             && !next.isr.contains(&id)
             && !next.elr.contains(&id);
-        // Within a leader epoch, the leader could still add this replica to the ISR because of an
-        // earlier fetch.
+        // Discard the log only at a new leader epoch. Within an epoch, the leader could still add
+        // this replica to the ISR because of an earlier fetch. A changed `reset` (a break in the
+        // history, such as an unclean election) counts like a new leader.
         let has_new_source = next.leader_epoch > state.leader_epoch
             && ![NO_LEADER, id].contains(&next.leader)
             && (next.leader != state.leader || next.reset != state.reset);

@@ -1,4 +1,9 @@
 //! A replica's role, which decides what besides the local log limits the high watermark.
+//!
+//! The broker chooses the [`Role`] when it opens a partition. Only a replica in a cluster has
+//! further state, the [`Replica`], which switches between leading and following. The partition
+//! calls [`Replica::advance`] after every event that may commit records. The *bucket* is the object
+//! store of tiered storage.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -79,8 +84,9 @@ pub(crate) struct Replica {
     /// The last leader epoch in which this replica has compared its log with the bucket before
     /// leading. The bucket has no records before epoch 0.
     pub(crate) bucket_checked_epoch: i32,
-    /// Whether this replica has led or has shared the ISR with another, since it was opened and
-    /// since the last reset.
+    /// Whether this replica's log is known to be current: the replica has led, or has shared the
+    /// ISR with another. It is cleared by a restart, and by a break in the partition's history such
+    /// as an unclean election.
     pub(crate) has_been_in_sync: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
@@ -91,6 +97,7 @@ impl Replica {
     fn new(context: Rc<ReplicaContext>) -> Self {
         Self {
             context,
+            // A placeholder without a leader. Its epoch of -1 makes any real state newer.
             state: PartitionState {
                 partition_epoch: -1,
                 ..PartitionState::new(BrokerIds::new(), BrokerIds::new(), -1)

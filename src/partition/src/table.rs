@@ -36,6 +36,8 @@ impl PartitionTable {
 
     #[cold]
     fn error_for_missing(&self, tp: TopicPartition) -> PartitionError {
+        // On a cluster node, the partition may be on another broker if its topic exists, or if the
+        // node has no cluster metadata yet.
         let may_exist = self.context.as_ref().is_some_and(|context| {
             let image = context.image();
             image.cluster().is_none() || image.topic_by_id(tp.topic).is_some()

@@ -4,6 +4,10 @@
 //! Without the snapshot, each record costs such a consumer two cross-shard requests, each of which
 //! wakes both shards: one to read the record and one to learn that there are no more.
 //!
+//! A *shard* is one of the broker's per-core threads, and each partition has one *owning* shard.
+//! Whenever the high watermark advances, the owner calls [`TailPublisher::publish`]. A fetch on
+//! another shard tries [`TailSnapshotCell::read`] before it sends a request to the owner.
+//!
 //! # Invariants
 //!
 //! - The owning shard publishes a snapshot before it signals a watch or acknowledges a record.
@@ -123,6 +127,7 @@ impl TailPublisher {
     /// Publishes the partition's current offsets, after `bytes` bytes from offset `from` have
     /// become visible.
     pub(crate) fn publish(&self, partition: &Partition, from: i64, bytes: u64) {
+        // Skip the work if only this publisher still holds the cell.
         let Some(cell) = self.0.get().filter(|cell| Arc::strong_count(cell) > 1) else {
             return self.invalidate();
         };

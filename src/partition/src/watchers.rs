@@ -52,6 +52,8 @@ impl Watchers {
     pub(crate) fn add(&mut self, set: u64, marker: ReadyMarker, in_session: bool) {
         if in_session {
             self.remove(set);
+        // Other fetches leave dead watchers behind. Remove them whenever the list has doubled,
+        // which keeps the cost per watcher constant.
         } else if self.watchers.len() >= self.sweep_at.max(SWEEP_MIN) {
             self.watchers.retain(|watcher| !watcher.marker.is_dead());
             self.sweep_at = self.watchers.len() * 2;
@@ -107,7 +109,8 @@ impl Watchers {
             || high_watermark_moved && followers.wakes_on_high_watermark;
         if wakes || high_watermark_moved {
             for watcher in &followers.watchers {
-                // A follower's fetch waits for one byte.
+                // A follower's fetch waits for one byte. Reporting 1 therefore wakes it, while
+                // reporting 0 only flags the partition for the next response.
                 watcher.marker.mark(u64::from(wakes));
             }
         }

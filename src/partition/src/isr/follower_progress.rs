@@ -1,9 +1,14 @@
 //! A leader's view of one follower: its offsets, its lag and its membership in the ISR.
 //!
-//! A *stall* is a period of at least `replica.stall.time.max.ms` in which the follower is behind
-//! all other members. Short, occasional stalls are *jitter*, and raise the follower's limit for a
-//! fast removal. Long or repeated stalls mean that the follower is *slow*, and delay its
-//! readmission after a fast removal.
+//! The leader calls [`FollowerProgress::measure_lag`] after every event, and removes the follower
+//! from the ISR at one of two deadlines. The first is Kafka's `replica.lag.time.max.ms`. The second
+//! is for a *stall*: a period of at least `replica.stall.time.max.ms` in which the follower is
+//! behind all other members, and so delays every acks=all write. Removal for a stall is a *fast
+//! removal*.
+//!
+//! Short, occasional stalls are *jitter*, and raise the follower's limit for a fast removal. After
+//! a stall of 300 ms, for example, the next one may last 600 ms. Long or repeated stalls mean that
+//! the follower is *slow*, and delay its *readmission* to the ISR after a fast removal.
 
 use std::time::Duration;
 
@@ -109,6 +114,8 @@ impl FollowerProgress {
         self.membership == Membership::InSync
     }
 
+    /// Returns whether the controller may have this follower in the ISR (the *maximal ISR* of
+    /// KIP-497).
     pub(super) fn is_in_maximal_isr(&self) -> bool {
         matches!(self.membership, Membership::Proposed | Membership::InSync)
     }
@@ -223,6 +230,9 @@ impl FollowerProgress {
 
 /// Ends `lag` if `end_offset` has reached its target, and starts another if `end_offset` is below
 /// `target`. Returns the duration of the lag that ended.
+///
+/// A lag keeps the target that it began with. If the follower is at 10 when the leader reaches 20,
+/// the lag ends when the follower reaches 20, even if the leader is at 30 by then.
 fn track(lag: &mut Option<Lag>, end_offset: i64, target: i64, now: Duration) -> Option<Duration> {
     let ended = lag.take_if(|lag| end_offset >= lag.target.min(target));
     if lag.is_none() && end_offset < target {

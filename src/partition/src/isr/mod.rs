@@ -22,6 +22,9 @@
 //! - It *stalls*: it alone has held back the high watermark for `replica.stall.time.max.ms`. This
 //!   *fast removal* must leave `min.insync.replicas` and a majority of the replicas in the ISR.
 //!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
+//!
 //! # Invariant
 //!
 //! The high watermark waits for every follower that the controller may have in the ISR, because the
@@ -328,8 +331,9 @@ impl Isr {
     /// Returns the lowest end offset among the leader and the awaited followers, but never less
     /// than the current high watermark.
     fn high_watermark(&self, inputs: &IsrInputs<'_>) -> i64 {
-        // Hold the high watermark while the ISR is too small. The eligible leader replicas have
-        // only the records that were committed when it became too small.
+        // Hold the high watermark while the ISR is too small. Replicas that leave such an ISR stay
+        // eligible as leaders (KIP-966), and they have only the records that were committed by
+        // then.
         if self.is_below_min() && !mutant::is_injected(Mutant::HighWatermarkAdvancesBelowMinIsr) {
             return inputs.high_watermark;
         }
@@ -380,6 +384,8 @@ impl Isr {
         let is_eligible =
             can_propose && is_active && follower.retry_at <= now && is_readmitted && !is_lagging;
 
+        // The first matching rule applies. A follower that has all required records is proposed. A
+        // follower that is only close makes the high watermark wait for it, for a limited time.
         follower.membership = match follower.membership {
             _ if !is_eligible => Membership::OutOfSync,
             _ if follower.end_offset >= required_end => Membership::Proposed,

@@ -17,6 +17,9 @@
 //! evicted producer is unknown again: its next batch is accepted, but a duplicate of an old one is
 //! not detected. The last [`REJECTED_MAX`] rejected first batches are tracked in memory only,
 //! because a restart closes all connections anyway.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 mod replay;
 mod transactions;
@@ -88,7 +91,8 @@ struct RejectedFirstBatch {
     base_sequence: i32,
 }
 
-/// A producer that got a transient error for a batch.
+/// A producer that got a transient error for a batch. Its batches behind that one will arrive out
+/// of order through no fault of its own.
 #[derive(Clone, Copy, Debug)]
 struct InterruptedProducer {
     id: i64,
@@ -121,7 +125,7 @@ pub(crate) struct ProducerStates {
     transactions: PartitionTransactions,
     /// The producer count at which expired producers are swept next.
     sweep_at: usize,
-    /// Present only for a replica.
+    /// The earlier states with which a truncation is undone. Present only in a cluster.
     undo: Option<Box<UndoLog>>,
 }
 
@@ -238,8 +242,8 @@ impl ProducerStates {
         });
     }
 
-    /// Counts a batch that is out of order. Returns whether it can have been in flight behind a
-    /// [rejected](Self::rejected) one.
+    /// Returns whether an out-of-order batch can have been in flight behind a
+    /// [rejected](Self::rejected) one. At most four batches can, so each call uses up one of them.
     pub(crate) fn follows_rejection(&mut self, producer_id: i64) -> bool {
         for producer in &mut self.interrupted {
             if producer.id == producer_id && producer.batches_in_flight > 0 {
@@ -298,8 +302,8 @@ impl ProducerStates {
         self.save_for_undo(id, appended.last_offset);
         let producer = self.known(id, epoch, now_ms);
 
-        // A sequence gap within an epoch means that the producer expired in between; replay sees
-        // both sides of the gap.
+        // Forget the earlier batches after a new epoch or a sequence gap. A replay of the log finds
+        // such a gap if the producer expired, and then continued at another sequence.
         let continues = producer.batches.is_empty()
             || follows(producer.last_sequence(), appended.base_sequence);
         if producer.epoch != epoch || !continues {

@@ -1,5 +1,9 @@
-//! Rebuilds producer state from batches that were already validated, by an earlier run or by a
-//! mirror topic's source.
+//! Rebuilds producer state from batches that were already validated, by an earlier run of this
+//! broker or by the leader that this replica copies.
+//!
+//! [`ProducerStates::recover`] runs when a partition is opened, and [`ProducerStates::copy`] for
+//! each batch that a follower appends. Neither checks sequences. The other functions adjust the
+//! state after a truncation, or after records were taken over from another cluster.
 
 use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
 use tailwater_record::{EndTxnMarker, TxnMarker};
@@ -40,8 +44,8 @@ impl ProducerStates {
         Ok((states, aborted))
     }
 
-    /// Records a mirrored batch, enforcing the producer limit. Returns the transaction that it
-    /// aborts, if any.
+    /// Records a batch that was copied from another log, enforcing the producer limit. Returns the
+    /// transaction that it aborts, if any.
     pub(crate) fn copy(
         &mut self,
         batch: &BatchSummary,
@@ -80,6 +84,8 @@ impl ProducerStates {
             let had_batches = !producer.batches.is_empty();
             producer.batches.retain(|batch| batch.last_offset < end);
             producer.open_from = producer.open_from.filter(|first| *first < end);
+
+            // Forget a producer that has lost all its batches, because its sequence is now unknown.
             !had_batches || !producer.batches.is_empty() || producer.open_from.is_some()
         });
         self.transactions.truncate_to(end);
@@ -133,12 +139,16 @@ impl ProducerStates {
         self.transactions.open.range(..offset).map(abort).collect()
     }
 
-    /// Forgets the batches below offset `end` of the producers whose IDs this cluster can allocate
-    /// too. Those batches came from another Tailwater cluster, and a local producer's batch could
-    /// be mistaken for a duplicate of them. The `aborted` markers that a promotion wrote at `end`
-    /// are forgotten too.
+    /// Forgets the producers of another Tailwater cluster, whose records this log has copied below
+    /// offset `end`. This cluster can allocate the same producer IDs, and a local producer's batch
+    /// could then be mistaken for a duplicate.
+    ///
+    /// `aborted` is the number of abort markers that were written from `end` on, to end the other
+    /// cluster's transactions. Those markers are forgotten too.
     pub(crate) fn forget_mirrored(&mut self, end: i64, aborted: i32) {
         self.producers.retain(|id, producer| {
+            // Keep a producer whose transaction is still open, or whose ID is too low to collide.
+            // Tailwater allocates IDs from `PRODUCER_IDS_PER_GENERATION` up.
             if *id < PRODUCER_IDS_PER_GENERATION
                 || producer.open_from.is_some_and(|first| first < end)
             {
@@ -155,9 +165,11 @@ impl ProducerStates {
 }
 
 impl Producer {
-    /// Adds the batches of `before` that precede both this replayed producer's batches and offset
-    /// `end`. Returns `false` if the producer has batches below `end` but neither state has one, so
-    /// that its sequence is unknown.
+    /// Completes this producer, which a partial replay has rebuilt, with the older batches from
+    /// `before`, its state before the truncation to `end`.
+    ///
+    /// Returns `false` if the producer's sequence is unknown: neither state has a batch below
+    /// `end`, and yet the first batch in `before` does not start at sequence 0.
     fn take_earlier_batches(&mut self, before: &Self, end: i64) -> bool {
         if before.epoch != self.epoch {
             return true;

@@ -11,6 +11,13 @@
 //!   verification guard of KIP-890, see [`TxnVerification`]);
 //! - a marker is rejected if its coordinator epoch is stale, and is not appended if the partition
 //!   has a marker of the same or a later [decision](TxnMarker::decision_end).
+//!
+//! A *decision* is the coordinator's record that a transaction commits or aborts. A marker's
+//! `decision_end` is the offset after that record in the coordinator's log, so it orders the
+//! markers of one coordinator. It is 0 in a marker from an administrator or from another log.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +39,8 @@ pub(super) struct PartitionTransactions {
     /// Maps the first offset of each ended transaction whose marker may not be visible yet to the
     /// marker's offset.
     ending: BTreeMap<i64, i64>,
-    /// The latest write time (Unix ms) of any producer that was evicted after one of its
-    /// transactions had ended.
+    /// The latest write time (Unix ms) of any evicted producer that had a marker here. A
+    /// transaction that was verified before this time may have ended without leaving a trace.
     forgotten_ms: Option<i64>,
 }
 
@@ -162,6 +169,8 @@ impl ProducerStates {
                 // in this partition. Make the client retry, so that the batch is verified again.
                 return Err(ProducerError::VerificationExpired);
             }
+
+            // If sequences start at 0, any other sequence means that an earlier batch is missing.
             return if verification.begins_at_zero && header.base_sequence != 0 {
                 Err(ProducerError::OutOfOrderSequence {
                     producer_id: header.producer_id,
@@ -213,7 +222,8 @@ impl ProducerStates {
         };
 
         // Check the producer epoch. A marker that bumps the epoch must have a higher one, unless it
-        // is a retry.
+        // is a retry. The same epoch counts as a retry if no transaction is open, or if the epoch
+        // is `i16::MAX` and cannot go higher.
         let is_retry = marker.producer_epoch == producer.epoch
             && (producer.open_from.is_none() || marker.producer_epoch == i16::MAX);
         if marker.producer_epoch < producer.epoch
@@ -243,6 +253,8 @@ impl ProducerStates {
             });
         }
 
+        // The transaction has already ended if this coordinator has written a marker for the same
+        // or a later decision.
         let is_duplicate = is_from_coordinator
             && marker.coordinator_epoch == last.coordinator_epoch
             && marker.decision_end <= last.decision_end;

@@ -3,6 +3,12 @@
 //! After an election, a replica usually truncates a few recent batches. Restoring their producers'
 //! earlier state avoids a replay of the log, which remains the fallback when the information does
 //! not reach back far enough. Producers that were evicted meanwhile stay evicted.
+//!
+//! Before each batch or marker changes a producer, [`ProducerStates::save_for_undo`] saves a copy
+//! of that producer. A truncation restores the copies with [`ProducerStates::roll_back`].
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::collections::VecDeque;
 
@@ -21,6 +27,7 @@ struct UndoEntry {
     /// The last offset of the batch or marker.
     offset: i64,
     producer_id: i64,
+    /// `None` if the producer was unknown.
     before: Option<Producer>,
 }
 

@@ -1,5 +1,12 @@
-//! Replaces a log by the remote records: for a new replica, a leader that has lost its log, and a
-//! restore.
+//! *Attaching*: replacing a local log by one that consists only of the remote records.
+//!
+//! A new replica, a leader that has lost its log, and a restore all start this way, so that they
+//! need not download the segments. The *manifest*, the object in the bucket that lists a
+//! partition's remote segments, supplies the offsets and leader epochs. Only the producer state is
+//! downloaded. The log then continues at the end of the remote records.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count, wall_clock_ms};
@@ -40,6 +47,8 @@ impl Partition {
         let manifest = bucket.load_manifest(self.tp()).await?;
         self.check_version(version)?;
 
+        // Use the manifest only if the current leader wrote it, and if it reaches beyond both this
+        // log and the leader's log start offset.
         let manifest = manifest.filter(|manifest| {
             manifest.leader_epoch == version.leader_epoch
                 && self.is_extended_by(manifest)
@@ -60,9 +69,11 @@ impl Partition {
         Ok(())
     }
 
-    /// Aborts the open transactions that have remote records. Such a transaction had ended before
-    /// the upload, so its marker was lost with a former leader's log, and no coordinator will write
-    /// the marker again.
+    /// Aborts the open transactions that have remote records.
+    ///
+    /// Only records below the last stable offset are uploaded, so such a transaction had already
+    /// ended. If it looks open here, its marker was lost with a former leader's log, and no
+    /// coordinator will write the marker again.
     pub(crate) fn abort_lost_transactions(&self) -> Result<(), PartitionError> {
         let summary = self.remote_summary();
         let remote_end = summary
@@ -91,6 +102,8 @@ impl Partition {
     /// cluster, or from before a recovery of the quorum. The transaction coordinators of those
     /// records are gone.
     fn adopted_journal_end(&self) -> Option<i64> {
+        // A `reset` is a recorded break in the partition's history. With `adopts_bucket`, the
+        // records before its leader epoch were taken from the bucket.
         let reset = self.replica()?.state.reset;
         let reset = reset.filter(|reset| reset.adopts_bucket && self.is_diskless())?;
         let last_epoch = reset.leader_epoch.saturating_sub(1);

@@ -1,4 +1,7 @@
-//! Iteration over the batch headers of a read.
+//! Iteration over the batch headers of a log read.
+//!
+//! A read returns its bytes in several slices, and a batch may span them. Uploads use
+//! [`BatchHeaders`] to track producer state without copying the records.
 
 use bytes::{Buf, Bytes};
 use tailwater_record::{BatchHeader, HEADER_BYTES};

@@ -1,14 +1,27 @@
-//! Compares an elected replica's log with the bucket before it leads, if the log may be the older
-//! of the two.
+//! Compares an elected replica's log with tiered storage (the *bucket*) before it leads, if the log
+//! may be the older of the two.
 //!
-//! Uploaded records are committed, so a leader lacks them only after a
-//! [`LogReset`](tailwater_metadata::LogReset), or because its cluster runs on a copy of older
-//! disks. Such a leader must neither delete the remote records nor reuse their offsets.
+//! Uploaded records are committed, so a leader normally has them all. If it does not, it must
+//! neither delete the remote records nor reuse their offsets. There are two possible causes:
+//!
+//! - A *reset* ([`LogReset`](tailwater_metadata::LogReset)): a break in the history that the
+//!   controller has recorded, such as an unclean election. A reset that *adopts the bucket* says
+//!   that the bucket's records replace the log's. Any other reset discards the bucket's records.
+//! - A *conflict*: the cluster runs on a copy of older disks, and another copy of the cluster has
+//!   written to the bucket since.
 //!
 //! [`Partition::pending_bucket_check`] decides whether a newly elected replica needs the
 //! comparison. If so, the broker calls [`Partition::check_bucket_and_lead`], which has three
 //! outcomes: the replica leads with its own log, it first replaces its log with the bucket's
 //! records, or it reports a conflict to the controller.
+//!
+//! The comparison uses the partition's *manifest*, the object that lists its remote segments and
+//! leader epochs. Its segments are either *tiered*, or the *snapshot* (backup) of a compacted
+//! topic. Throughout, `upto` is the *unforked end*: the log end offset, or the start of the first
+//! epoch in which the two copies of a cluster wrote different records.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,6 +56,10 @@ impl Partition {
         let topic = self.topic();
         let conflict = image.settings().bucket_conflict;
         let is_alone = state.isr.len() == 1;
+
+        // No check is needed if it has been done in this epoch, if the partition is diskless (it
+        // always loads its log from the bucket), or if the operator has left the bucket to another
+        // copy of the cluster (`Detached`).
         if state.leader_epoch <= replica.bucket_checked_epoch
             || self.is_diskless()
             || conflict == BucketConflict::Detached
@@ -52,8 +69,8 @@ impl Partition {
         }
 
         // An empty log that is alone in the ISR may have lost its records, and appending to it
-        // would make all remote records diverge. The exception is a single replica that has
-        // recorded a manifest.
+        // would make all remote records diverge. The exception is a partition's only replica if its
+        // log still names a manifest, which a lost log would not.
         let is_only_writer = state.replicas.len() == 1 && self.remote_summary().is_some();
         let is_empty = self.log_start() == self.log_end();
         if topic.config.remote_storage_enable && is_empty && is_alone && !is_only_writer {
@@ -64,6 +81,8 @@ impl Partition {
             return None;
         }
 
+        // The check is required if the cluster is known to have a conflict, or if a reset has
+        // adopted the bucket and this log has nothing from after that reset.
         let is_adopting = state.reset.is_some_and(|reset| {
             reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
         });
@@ -219,12 +238,14 @@ impl Partition {
         let reset = replica.state.reset;
         drop(replica);
 
+        // A conflict can be recorded only in a cluster's metadata.
         let is_recordable = image.cluster().is_some();
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
         let is_empty = self.log_start() == self.log_end();
 
         // This replica has not led in the current epoch yet, so only an earlier epoch can have
-        // written the manifest.
+        // written the manifest. Report a new conflict to the caller. If the controller already
+        // knows of a conflict, keep the local log.
         if let Err(conflict) = self.check_history(manifest, upto, self.leader_epoch() - 1) {
             return match image.settings().bucket_conflict {
                 // Without recorded resets, an empty log counts as a lost one.
@@ -257,8 +278,9 @@ impl Partition {
         writer_epoch_max: i32,
     ) -> Result<bool, TieringError> {
         let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
-        // A log that was restored from a snapshot ends before it if compaction had removed the last
-        // batches.
+        // A log that was restored from a snapshot ends before the snapshot if compaction had
+        // removed the last batches. That is no conflict. A restore is recognized by its jump in the
+        // leader epoch, of at least `LEADER_EPOCH_GAP`.
         let is_restored_by = |epoch: i32| {
             manifest.kind == ManifestKind::Snapshot
                 && epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP
@@ -319,8 +341,9 @@ impl Partition {
         let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
             self.common_end_with(manifest, upto)
         } else {
-            // A replica of a compacted log does not know the epochs whose records were removed
-            // before it copied them.
+            // The epoch lists cannot be compared, because a replica of a compacted log does not
+            // know the epochs whose records were removed before it copied them. Instead, take the
+            // start of the first local epoch that is later than all of the manifest's.
             let last_epoch = manifest.epochs.last().map_or(i32::MAX, |(epoch, _)| *epoch);
             let later = self
                 .leader_epochs()

@@ -1,4 +1,12 @@
-//! The follower's side of tiering: local retention of what the leader has uploaded.
+//! The follower's side of tiered storage: deleting the local segments that the leader has uploaded.
+//!
+//! The broker calls [`FollowerTiering::maintain`] periodically. A follower learns what is uploaded
+//! by reading the partition's *manifest*, the object in the bucket that lists the remote segments.
+//! It checks that those segments match its own log, *records* the manifest in the log's state, and
+//! then applies local retention.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::time::Duration;
 
@@ -68,8 +76,8 @@ impl FollowerTiering {
     }
 }
 
-/// Acts on the latest manifest. Neither the recorded manifest nor the topic's configuration
-/// justifies a deletion by itself, because a follower's view of both can be old.
+/// Loads the latest manifest, and deletes what it allows. A follower's recorded manifest and its
+/// view of the topic's configuration can both be old, so neither justifies a deletion by itself.
 async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), TieringError> {
     let log = partition.log();
     let version = partition.version();
@@ -89,6 +97,8 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
         return Ok(());
     };
 
+    // The topic is no longer tiered. Forget the remote records once the leader has removed them
+    // from the manifest.
     if matches!(
         partition.tiering_mode(),
         TieringMode::Delete | TieringMode::Compacted

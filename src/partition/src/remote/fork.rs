@@ -4,6 +4,14 @@
 //! same disks restart into the same epoch numbers, and then write different records. Every startup
 //! begins a new epoch, so an epoch is either shared or forked as a whole, and comparing one of its
 //! batches tells which.
+//!
+//! For example, a cluster is in epoch 4 when its disks are copied. The original goes on to write
+//! offsets 100 to 199 in epoch 5, and uploads them to the *bucket* (tiered storage). The copy
+//! starts, and writes other records at 100 to 149, also in epoch 5. The epochs agree, but the
+//! batches at offset 149 differ, so [`Partition::unforked_end`] returns 100.
+//!
+//! A *manifest* lists the bucket's segments and epochs. The *recorded* manifest is the last one
+//! that was found to match this log.
 
 use tailwater_record::BatchHeader;
 use tailwater_storage::CompactionPause;
@@ -54,6 +62,8 @@ impl Partition {
                 return Ok(upto);
             };
 
+            // Stop at an epoch that is known to match, or whose last common batch has been deleted
+            // on either side.
             let is_recorded = *start < recorded_end && recorded_end > self.log_start();
             let is_comparable = end > manifest.log_start.max(self.local_log_start());
             if is_recorded

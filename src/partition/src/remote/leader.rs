@@ -1,9 +1,17 @@
-//! The leader's side of tiering: uploads, local and total retention, and sweeps.
+//! The leader's side of tiered storage: uploads, local and total retention, and sweeps.
 //!
 //! The broker's tiering task owns one [`LeaderTiering`] for each leader epoch. It calls
-//! [`LeaderTiering::maintain`] periodically, which starts a manifest session if necessary and
-//! applies retention, and [`LeaderTiering::upload`] for each closed segment. A *sweep* lists the
-//! partition's objects and deletes the orphaned ones, such as the remains of a failed upload.
+//! [`LeaderTiering::maintain`] periodically, and [`LeaderTiering::upload`] for each closed segment.
+//!
+//! - The *manifest* is the object in the bucket that lists the partition's remote segments. Each
+//!   change *commits* a new version. The local log *records* the last version that it relies on.
+//! - A leader starts a *session* by committing a manifest that *fences* the earlier writers. It
+//!   then *reconciles* the manifest with its log, by dropping the segments that do not match.
+//! - A *sweep* lists the partition's objects and deletes the orphaned ones, such as the remains of
+//!   a failed upload.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -102,9 +110,12 @@ impl LeaderTiering {
             return Ok(partition.log().sync_remote().await?);
         }
 
-        // The remaining steps write to the bucket. The fence must not wait for the high watermark:
-        // below `min.insync.replicas`, the high watermark waits for followers that may need this
+        // The remaining steps write to the bucket. They do not wait for the high watermark: below
+        // `min.insync.replicas`, the high watermark waits for followers, and those may need this
         // epoch's manifest to catch up.
+        //
+        // Write nothing for a log that has never had a record, or for an empty mirror whose log
+        // start offset may still move down.
         if !may_write || partition.may_restart_lower() || partition.log_end() == 0 {
             return Ok(());
         }
@@ -152,6 +163,8 @@ impl LeaderTiering {
             partition.apply_local_retention().await?;
         }
 
+        // Abandon the segment if tiering was turned off or its records were deleted during the
+        // upload. The early sweep removes its objects.
         if partition.tiering_mode() != TieringMode::Copy || upto <= partition.log_start() {
             return Ok(());
         }
@@ -191,7 +204,8 @@ impl LeaderTiering {
             return Ok(writer);
         }
 
-        // A diskless partition's takeover has already started the session.
+        // A diskless partition has already started its session, when it loaded its log from the
+        // bucket.
         if let Some(stream) = self.partition.journal_stream() {
             self.partition.check_version(self.version)?;
             let writer = Box::pin(self.partition.diskless_writer(&stream, self.version)).await?;
@@ -219,8 +233,8 @@ impl LeaderTiering {
             session: &mut self.session,
         };
         let result = Box::pin(reconciliation.run(latest)).await;
-        // A bucket that only rejects requests still has what was uploaded, so local retention can
-        // go on.
+        // If only a request failed, keep `is_reconciled` as it is. The bucket still has what was
+        // uploaded, so local retention can go on.
         if !matches!(result, Err(TieringError::Remote(_))) {
             self.is_reconciled = result.is_ok() && mode != TieringMode::Delete;
         }
@@ -237,6 +251,7 @@ impl LeaderTiering {
     ) -> Result<(), TieringError> {
         let partition = Rc::clone(&self.partition);
         if mode == TieringMode::Delete {
+            // Drop all segments, by cutting the manifest at offset 0.
             if writer.manifest().segment_count() > 0 && partition.tiering_mode() == mode {
                 partition
                     .commit_manifest(writer, self.version, Some(0), Vec::new())
@@ -267,7 +282,8 @@ impl LeaderTiering {
     }
 
     /// Returns the log start offset that `retention.ms` and `retention.bytes` call for among the
-    /// remote segments. Storage applies them to a log that is entirely local.
+    /// remote segments, or 0 if nothing is to be deleted. If the log is entirely local, storage
+    /// applies these limits instead.
     async fn retained_from(&mut self, manifest: &Manifest) -> Result<i64, TieringError> {
         let partition = &self.partition;
         let tp = self.partition.tp();
@@ -283,7 +299,8 @@ impl LeaderTiering {
             (retention_ms >= 0).then(|| wall_clock_ms().saturating_sub(retention_ms));
 
         // Wait until a pending DeleteRecords has reached the manifest, so that it can remove a
-        // corrupt page first.
+        // corrupt page first. A *page* is an object that lists older segments, and the manifest
+        // keeps only its totals.
         let is_trimmed = manifest.log_start == partition.log_start();
         let has_limit = deletes && (excess_bytes > 0 || expired_before_ms.is_some());
         if !has_limit || !is_trimmed || !partition.log().has_remote_only_records() {

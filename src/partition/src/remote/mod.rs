@@ -16,6 +16,11 @@
 //! - `producers` loads the producer state that `upload` and `attach` need.
 //! - `fork` detects a leader epoch in which the log and the bucket have different records.
 //!
+//! The *bucket* is the object store. A *diskless* partition commits new records to a *journal* in
+//! the bucket instead of to followers. A compacted topic is not tiered; a separate task backs it up
+//! to the bucket as a *snapshot*. This file has the types and the local steps that the modules
+//! share.
+//!
 //! # Invariants
 //!
 //! - An upload stores the objects, then the manifest, then the checkpoint, and only then deletes
@@ -64,7 +69,8 @@ pub enum TieringError {
         /// The number of the manifest that the log has recorded.
         expected: u64,
     },
-    /// The journals of a diskless partition end below its mark.
+    /// The journals of a diskless partition end below its *mark*: the offset up to which the
+    /// controller has recorded that they have records.
     #[error(
         "the bucket lacks the records from offset {found_end} up to {committed_end}; put the \
          journal objects back, or give them up with unclean.leader.election.enable=true"
@@ -155,8 +161,9 @@ enum TieringMode {
     Compacted,
 }
 
-/// The leader epoch, role and timeline on which a decision was based. They can change during any
-/// request.
+/// The leader epoch, role and timeline (the count of truncations) on which a decision was based.
+/// They can change during any request to the bucket, so callers take the version before a request,
+/// and call [`Partition::check_version`] after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReplicaVersion {
     leader_epoch: i32,

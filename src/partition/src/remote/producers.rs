@@ -2,6 +2,10 @@
 //!
 //! Each remote segment is stored with the producer state at its end. If that object is missing or
 //! corrupt, the state is rebuilt from the previous segment's state and the segment's batches.
+//!
+//! A replica that starts at the end of the remote records needs this state to detect duplicates,
+//! and an upload needs it to compute the next segment's state. The *manifest* is the object that
+//! lists the remote segments.
 
 use bytes::Bytes;
 use tailwater_shards::{YieldBudget, wall_clock_ms};
@@ -15,8 +19,8 @@ use crate::producer_state::ProducerStates;
 
 impl Partition {
     /// Loads the producer state at the end of the manifest, and rebuilds it if its object is
-    /// missing or corrupt. With `is_replica`, it can be rolled back. A snapshot has no producer
-    /// state.
+    /// missing or corrupt. With `is_replica`, the state keeps undo information for truncations. The
+    /// backup of a compacted topic has no producer state, so its result is empty.
     pub(super) async fn load_producers(
         &self,
         bucket: &Bucket,

@@ -1,9 +1,23 @@
-//! Compares a manifest with the log, and makes a new leader the manifest's only writer.
+//! Compares tiered storage with a new leader's log, and makes that leader the only writer.
 //!
-//! [`Reconciliation::run`] has three steps. It checks, without writing, that this cluster wrote the
-//! latest manifest and that no remote records are lost. It then fences the earlier writers. Finally
-//! it repairs the differences, so that the remote segments are a prefix of the log. Throughout,
-//! `kept_end` is the end of the remote segments that match the log, or `None` if no segment does.
+//! A partition's *manifests* are numbered objects in the bucket, and the latest one lists the
+//! remote segments. A writer's *session* begins with a *fence*: a manifest that keeps all earlier
+//! writers from committing another. The session is identified by that manifest's number. The
+//! *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//!
+//! [`Reconciliation::run`] has three steps:
+//!
+//! 1. It checks, without writing, that this cluster wrote the latest manifest (which is otherwise
+//!    *foreign*), and that no remote records are lost.
+//! 2. It fences the earlier writers.
+//! 3. It repairs the differences, so that the remote segments are a prefix of the log.
+//!
+//! Throughout, `kept_end` is the end of the remote segments that match the log, or `None` if no
+//! segment does. For example, with segments 0-99 and 100-199, and a log that diverges at 150 after
+//! an unclean election, `kept_end` is 100 and the second segment is dropped.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::rc::Rc;
 
@@ -229,10 +243,12 @@ impl Reconciliation<'_> {
         let epoch = self.version.leader_epoch;
         let is_standalone = self.is_standalone();
         let recorded = self.partition.remote_summary();
-        // A session with only its fence does not count as another writer: it may be this replica's
-        // own, after a fence that seemed to fail but took effect.
+        // Another writer has been active if the manifest's session is not this replica's last one.
+        // A manifest that is only a fence (`session == number`) does not count: it may be this
+        // replica's own, after a fence that seemed to fail but took effect.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
-        // A standalone mirror keeps its leader epoch over a restart.
+        // A standalone broker that mirrors another cluster keeps its leader epoch over a restart,
+        // so the other session may be its own.
         let is_other_session =
             is_other_session && !(is_standalone && self.partition.is_mirroring());
 
@@ -289,8 +305,9 @@ impl Reconciliation<'_> {
             );
         }
 
-        // The remote segments end before the local log starts. They are not worth keeping if they
-        // belong to another period of tiering.
+        // If the remote segments end before the local log starts, there is a gap between them. Keep
+        // them only if they are from the same period of tiering as the manifest that the log relied
+        // on.
         if kept_end.is_some_and(|end| end < local_start)
             && self.was_replaced_since(&manifest, recorded).await?
         {

@@ -1,14 +1,20 @@
-//! The takeover with which every new leader of a diskless partition begins, also after a restart.
-//! See docs/decisions/diskless.md.
+//! The *takeover*, with which every new leader of a diskless partition begins, also after a
+//! restart. See docs/decisions/diskless.md.
 //!
-//! The partition's records are in the bucket: the older ones in the segments that its manifest
-//! lists, and the newer ones in the journals of earlier leaders. The previous leader may still be
-//! running and writing. In [`take_over`], the new leader takes these steps:
+//! A *diskless* partition keeps its records in the *bucket* (object storage), and its local log is
+//! only a cache. The older records are in segments, which the partition's latest *manifest* lists.
+//! The newer ones are in *journals*: the logs of small objects to which earlier leaders uploaded
+//! each batch before they acknowledged it. The *mark* ([`JournalMark`]), which the controller
+//! stores, is the offset up to which records may have been acknowledged.
 //!
-//! 1. It commits a manifest in its leader epoch, after which no earlier leader can commit one.
+//! The previous leader may still be running and writing. In [`take_over`], the new leader takes
+//! these steps:
+//!
+//! 1. It commits a manifest in its leader epoch, after which no earlier leader can commit one. That
+//!    manifest's number identifies the new leader's *session*.
 //! 2. It replaces its local log with the manifest's segments.
 //! 3. It fences the previous leader's journal, and then replays all journals. The replay must reach
-//!    the partition's [`JournalMark`], the offset up to which records may have been acknowledged.
+//!    the mark.
 //! 4. It commits a second manifest, which closes the old journals where the replay ended, and names
 //!    its own journal.
 //! 5. If the replay did not end exactly at the mark, it has the controller record a new mark. Then
@@ -24,13 +30,16 @@
 //!                              |<---------------- A's journal ---------------->|
 //! ```
 //!
-//! B attaches the segments up to 100 and replays A's journal. A acknowledges a batch only if it
-//! finds no fence after storing it, so the replay finds at least all acknowledged records. Suppose
-//! that it ends at 160. B closes A's journal at 160, which excludes the batches that A stored too
-//! late, raises the mark to 160, and appends from there.
+//! B adopts the segments up to 100 and replays A's journal. A acknowledges a batch only if it finds
+//! no fence after storing it, so the replay finds at least all acknowledged records. Suppose that
+//! it ends at 160. B closes A's journal at 160, which excludes the batches that A stored too late,
+//! raises the mark to 160, and appends from there.
 //!
 //! Had the replay ended at 140, below the mark, the bucket would have lost acknowledged records.
 //! The takeover then fails, unless the topic allows unclean leader elections.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -205,8 +214,8 @@ impl<'a> Takeover<'a> {
         let fence = |latest| ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Tiered);
         let mut writer = fence(latest).await?;
         if writer.manifest().number < expected {
-            // Skip the numbers of the lost manifests. Journals still have sections of the lost
-            // sessions, so those numbers must not be used again.
+            // Skip the numbers of the lost manifests. Journals still have batches that are labelled
+            // with the lost sessions, so those numbers must not be used again.
             let skipped = Manifest {
                 number: expected,
                 ..Manifest::clone(writer.manifest())
@@ -344,12 +353,17 @@ impl<'a> Takeover<'a> {
         let manifest = Rc::clone(self.writer.manifest());
         drop(partition.log().begin_epoch(manifest.leader_epoch)?);
         partition.log().set_remote(summary_of(&manifest));
+
+        // Expire the transaction verifications (KIP-890) that began before now, because the
+        // replayed markers may have ended their transactions.
         partition.guards_valid_from_ns.set(now().as_nanos());
 
         diskless.set_manifest_log_start(manifest.log_start);
         diskless.is_damaged.set(false);
         diskless.marked_end.set(stream.committed_end());
         diskless.stream.replace(Some(stream));
+
+        // No client waits for this writer's later requests, so give them low priority.
         self.writer.set_lane(Lane::Bulk);
         diskless.writer.replace(Some(self.writer));
 
@@ -432,8 +446,8 @@ impl Partition {
         };
         let leader_epoch = self.leader_epoch();
 
-        // A manifest of this epoch may come from this broker's earlier attempt if it is only a
-        // fence, or if it names this journal.
+        // A manifest of this epoch may come from this broker's earlier attempt if it is the first
+        // of its session (step 1), or if it names this shard's journal (step 4).
         let may_be_own = latest.session == latest.number
             || latest
                 .journals

@@ -1,4 +1,10 @@
-//! Copies a range of the log to the bucket as one remote segment.
+//! Copies a range of the log to tiered storage (the *bucket*) as one remote segment.
+//!
+//! [`Partition::upload_segment`] streams the batches, and stores them with their aborted
+//! transactions and the producer state at their end. The segment becomes part of the log only when
+//! the caller *commits* it to the *manifest*, the object that lists the remote segments. A periodic
+//! *sweep* deletes uncommitted objects. The same code uploads *snapshots*, the backups of compacted
+//! topics.
 
 use bytes::Bytes;
 use tailwater_shards::{wall_clock_ms, yield_now};
