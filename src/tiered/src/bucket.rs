@@ -1,11 +1,17 @@
-//! One shard's handle to a cluster's objects.
+//! One shard's handle to a cluster's objects in the object store.
 //!
 //! [`Bucket`] sits between the raw requests of [`Client`] and the rest of the crate. It gives each
-//! object its name, finds the topic's key, seals or verifies the [`envelope`], and decodes
-//! manifests, pages and indexes.
+//! object its name, finds the topic's encryption key, adds or verifies the [`envelope`], and
+//! decodes the contents.
 //!
-//! A segment's records are stored in *pieces*, each of which is one object, and each piece is
-//! sealed in *chunks*. [`Bucket::read_range`] downloads the whole chunks that overlap a range.
+//! - A partition's latest *manifest* lists its segments. Older segments are listed in *pages*,
+//!   which the manifest references.
+//! - A segment's records are stored in *pieces*, each of which is one object.
+//! - Every object is cut into *chunks*. *Sealing* checksums or encrypts each chunk, which gives a
+//!   *frame*. [`Bucket::read_range`] downloads the whole frames that overlap a range.
+//! - A *cluster object*, such as a metadata backup, belongs to no topic. It uses the key of the nil
+//!   topic ID.
+//! - A [`Lane`] is a class of requests with its own priority.
 
 use std::fmt;
 use std::ops::Range;

@@ -3,6 +3,9 @@
 //! A [`Client`] moves stored bytes, and knows nothing about their format. Every request goes
 //! through [`Client::request`]. Before a shard's first put, the client probes that the store
 //! honours create-only puts, because fencing depends on them.
+//!
+//! An object is written as a list of *frames*, the checksummed parts that [`envelope`] produces.
+//! Each [`Lane`], a class of requests with its own priority, has its own client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -260,7 +263,8 @@ impl Client {
         self.get(&name, 0..1).await.map(drop)
     }
 
-    /// Fails if a build before 0.1.0 wrote the probe, which precedes all of a cluster's objects.
+    /// Fails if a development build before 0.1.0 wrote this cluster's objects. The probe object
+    /// shows that, because a cluster writes it before any other.
     pub(crate) async fn check_not_prerelease(&self) -> Result<(), RemoteError> {
         let name = self.names.cluster_object(PROBE_OBJECT);
         let Some(header) = self.get(&name, 0..envelope::HEADER_BYTES as u64).await? else {
@@ -285,8 +289,8 @@ impl Client {
 
         // A rejected put does not say whose object is there. It may be from an earlier attempt
         // whose response was lost, or from a concurrent put that later fails, so read it back.
-        // Comparing one frame at a time keeps a piece from being in memory twice, and is enough
-        // because the last frame is marked as such.
+        // Compare one frame at a time, so that a large object is not in memory twice. A longer
+        // object cannot match, because the last frame is marked as the last.
         let mut position = 0;
         for frame in frames {
             let end = position + frame.len() as u64;

@@ -1,4 +1,9 @@
-//! Settings of remote storage.
+//! The settings of remote storage, which the broker passes to each shard's `Bucket`.
+//!
+//! A *manifest* lists a partition's remote segments, the older ones through *pages*. A segment is
+//! stored as one or more objects, its *pieces*. A *diskless* partition commits new records by
+//! uploading them to its shard's *journal*, and each of its leaders begins with a *takeover*, which
+//! replays the journals.
 
 use std::sync::Arc;
 
@@ -20,8 +25,9 @@ pub struct RemoteConfig {
     pub keys: Option<MasterKeys>,
     /// Whether puts and deletes are rejected.
     pub is_read_only: bool,
-    /// Whether diskless partitions record their marks in the metadata. Only tests turn this off,
-    /// because marks also stop a former leader, and would hide a defect in the fences.
+    /// Whether diskless partitions record *marks* in the metadata: the offsets up to which their
+    /// journals must have records. Only tests turn this off, because marks also stop a former
+    /// leader, and would hide a defect in the fencing of journals.
     pub records_journal_marks: bool,
     /// The cluster that a read-only broker serves. `None` selects the only one in the bucket.
     pub source_cluster_id: Option<uuid::Uuid>,

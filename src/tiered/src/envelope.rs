@@ -1,5 +1,9 @@
-//! The envelope of every object: a sequence of frames, each with one checksummed or encrypted chunk
-//! of the contents.
+//! The envelope in which every object is stored in the bucket, so that corruption and tampering are
+//! detected.
+//!
+//! [`seal`] cuts an object's contents into *chunks*, and wraps each in a *frame* with a checksum or
+//! with encryption. [`open`] verifies the frames and returns the contents. A frame has one of two
+//! layouts, where `!` is the bitwise complement:
 //!
 //! ```text
 //! unencrypted: "TWOB" version 0 !version !0            chunk  CRC-32C
@@ -8,7 +12,8 @@
 //!
 //! Every frame repeats the header and the salt, so a ranged read needs no second request. The
 //! complements distinguish corruption from a newer version or a missing key. The CRC and the tag
-//! also cover the object's name, the chunk's number and whether it is the last.
+//! also cover the object's name, the chunk's number and whether it is the last, so frames cannot be
+//! swapped or cut off unnoticed.
 
 use bytes::{Bytes, BytesMut};
 use tailwater_encryption::{DataKey, ObjectCipher, TAG_BYTES};

@@ -1,4 +1,8 @@
 //! The index of a remote segment: sparse offsets and timestamps, and aborted transactions.
+//!
+//! An upload selects the entries with an [`IndexBuilder`], and stores the index as an object beside
+//! the segment's records. A reader uses it to turn an offset or a timestamp into a byte range to
+//! download.
 
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::yield_now;
@@ -30,7 +34,7 @@ pub struct IndexEntry {
 /// The index of a remote segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentIndex {
-    /// The first batch, and then about one batch per chunk, in order.
+    /// The first batch, and then about one batch per 256 KiB, in order.
     pub entries: Vec<IndexEntry>,
     /// All aborted transactions that overlap the segment, including those whose marker is in a
     /// later segment.

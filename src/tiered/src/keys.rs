@@ -1,9 +1,11 @@
-//! Topic keys, which the bucket stores wrapped by the master key. The nil topic ID names the key of
-//! cluster objects.
+//! The keys that encrypt each topic's objects in the bucket.
 //!
-//! A topic gets a random key before its first object is written, and each shard caches the
-//! unwrapped keys in a [`KeyCache`]. Rotating the master key only rewraps these small key objects,
-//! and leaves the records as they are.
+//! A topic gets a random key before its first object is written. The bucket stores that key
+//! *wrapped* (encrypted) by the operator's master key, and each shard caches the unwrapped keys in
+//! a [`KeyCache`]. Rotating the master key only rewraps these small key objects, and leaves the
+//! records as they are.
+//!
+//! Objects that belong to no topic, such as metadata backups, use the key of the nil topic ID.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -123,6 +125,7 @@ impl KeyCache {
                 &name,
                 "the key was replaced while it was in use",
             ))),
+            // The key object is gone. Report that, and store the key again.
             None => {
                 let missing = client.report(RemoteError::Missing {
                     object: name.clone(),
@@ -145,8 +148,9 @@ fn check_value(key: &DataKey) -> [u8; TAG_BYTES] {
     ObjectCipher::new(key, &[0; 32], "").seal(0, true, &mut [])
 }
 
-/// Creates a topic's key, unless the topic already has objects. The key of those objects may still
-/// be recovered, and a topic cannot have two keys.
+/// Creates a topic's key, unless the topic already has objects. In that case their key is lost but
+/// may still be recovered, and a topic cannot have two keys. This function then does nothing, and
+/// the caller reports the key as missing.
 async fn create(client: &Client, master: &MasterKeys, topic: Uuid) -> Result<(), RemoteError> {
     let directory = if topic.is_nil() {
         client.names.cluster_object("metadata")

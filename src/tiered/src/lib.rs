@@ -19,6 +19,10 @@
 //! `remote` in `tailwater-partition` decides what to upload and delete, and `remote` and `restore`
 //! in `tailwater-broker` run the tasks. `tailwater-cloud` talks to the providers.
 //!
+//!
+//! The *bucket* is the object store. A *manifest* is a small, numbered object that lists a
+//! partition's segments, the older ones through *pages*. A *diskless* partition acknowledges
+//! records once they are in a *journal*, a series of objects that a shard's partitions share.
 //! ```
 //! # use std::sync::Arc;
 //! # use tailwater_shards::sim::{SimObjectStore, Simulation};

@@ -1,7 +1,9 @@
-//! Manifests and their pages, and the encoding of both.
+//! A partition's *manifest*, the object in the bucket that lists its remote segments, and its
+//! encoding.
 //!
-//! A manifest is rewritten with every commit, so it lists only the newest segments itself. Older
-//! segments move into immutable *pages*, of which the manifest keeps only the totals:
+//! The leader writes a new, numbered manifest for every change, and readers use the latest. To keep
+//! that cheap, a manifest lists only the newest segments itself. Older segments move into immutable
+//! *pages*, and the manifest keeps only each page's totals:
 //!
 //! ```text
 //!   manifest   | page ref | page ref | segment | segment | journal refs
@@ -9,7 +11,9 @@
 //!   pages      256 segments   256 segments
 //! ```
 //!
-//! Together they cover the offsets from the log start to the end offset, without gaps.
+//! Together they cover the offsets from the log start to the end offset, without gaps. A segment's
+//! records are split over objects called *pieces*. Only a *diskless* partition has journal refs,
+//! which point to the *journals* that hold its newest records until they are in a segment.
 
 use tailwater_codec::disk::{Reader, U62_END, Writer};
 use tailwater_record::NO_TIMESTAMP;
@@ -90,7 +94,7 @@ pub struct PageRef {
 pub struct Manifest {
     /// The version, from 1.
     pub number: u64,
-    /// The number of the first manifest of this manifest's writer, with which that writer fenced
+    /// Identifies the writer: the number of the first manifest that it wrote, with which it fenced
     /// its predecessors.
     pub session: u64,
     /// A random value of the writer, so that two writers never produce the same bytes.

@@ -7,6 +7,9 @@
 //!       pages/OBJECT_ID
 //!       segments/BASE_OFFSET-OBJECT_ID/{0.log, 1.log, ..., index, producers}
 //! ```
+//!
+//! A *manifest* lists a partition's segments, the older ones through *pages*. The files `0.log`,
+//! `1.log` and so on are a segment's *pieces*: consecutive parts of its record bytes.
 
 use std::fmt;
 
@@ -21,7 +24,8 @@ const NUMBER_DIGITS: usize = 20;
 /// The identifier of a segment or page within its partition. It is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectId {
-    /// The [session](crate::Manifest::session) of its writer.
+    /// The number of the first manifest of the leader that wrote the object (its
+    /// [session](crate::Manifest::session)).
     pub session: u64,
     /// A counter that starts at a random value in each session.
     pub sequence: u64,

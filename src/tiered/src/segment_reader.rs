@@ -1,4 +1,7 @@
 //! Sequential reads of a whole remote segment, for restore and verification.
+//!
+//! [`SegmentReader::next`] downloads the segment range by range, without any cache. A range can end
+//! inside a batch, so the reader returns the whole batches and keeps the rest for the next call.
 
 use bytes::{Bytes, BytesMut};
 use tailwater_record::{BatchHeader, HEADER_BYTES, batches, crc_is_valid_in_steps};

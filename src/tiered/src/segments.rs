@@ -1,4 +1,8 @@
-//! Searches in a manifest's segments, which load only the pages that they need.
+//! Searches in a partition's remote segments: by offset, in order, and for retention.
+//!
+//! The partition's *manifest* lists only its newest segments itself. The older ones are listed in
+//! *pages*, separate objects for which the manifest has just the offset range and totals. These
+//! functions use the totals to download only the pages that they need.
 
 use std::rc::Rc;
 

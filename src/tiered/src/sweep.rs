@@ -1,8 +1,17 @@
-//! The detection and deletion of a partition's orphaned objects.
+//! The detection and deletion of a partition's orphaned objects, which its leader runs
+//! periodically.
 //!
-//! An orphan is an object that the latest manifest does not reference, such as a part of an upload
-//! that was never committed, or an object whose deletion failed. [`sweep`] lists the partition's
-//! directory and deletes them.
+//! The partition's latest *manifest* references its segments, directly or through *pages*. An
+//! *orphan* is an object that it does not reference, such as a part of an upload that was never
+//! committed, or an object whose deletion failed. [`sweep`] lists the partition's directory and
+//! deletes them.
+//!
+//! Each leader writes in its own *session*, and later leaders have higher session numbers. An
+//! object's name includes its session, so a former leader can tell which objects it must leave
+//! alone.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -1,8 +1,9 @@
-//! The upload of one segment.
+//! The upload of one segment to tiered storage.
 //!
 //! The caller passes batches to [`SegmentUpload::append`], and then calls
 //! [`SegmentUpload::finish`]. The record bytes are cut into *pieces*, each of which becomes one
-//! object, regardless of batch boundaries:
+//! object, regardless of batch boundaries. A piece is cut into *chunks*, and each chunk is *sealed*
+//! (checksummed or encrypted) in a *frame*:
 //!
 //! ```text
 //!   batches   | batch | batch    | batch | batch      |
@@ -13,6 +14,9 @@
 //! Record bytes are copied once, into frames that are sealed in place and handed to the store. The
 //! task yields after each frame. A full piece is put by a task of its own while the caller reads
 //! the next.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -4,6 +4,10 @@
 //! references, and compares the batches with the index and the manifest. A running leader may
 //! delete objects meanwhile, so a missing object counts as a problem only if the latest manifest
 //! still references it.
+//!
+//! A *manifest* lists a partition's segments, the older ones through *pages*. For a diskless
+//! partition it also names the *journals*, shared objects that hold the records after the last
+//! segment. An *orphan* is an object that no manifest references.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -323,8 +327,9 @@ impl PartitionCheck<'_> {
             }
         }
 
-        // A session begins by writing the manifest with its own number. An object of a session
-        // above the latest manifest therefore shows that manifests were lost.
+        // An object's name has its writer's *session*: the number of the first manifest that this
+        // writer stored. A session above the latest manifest's number therefore shows that
+        // manifests were lost.
         let latest_number = self.bucket.latest_manifest_number(self.tp).await?;
         if last_session > latest_number.unwrap_or(0) {
             self.report

@@ -1,4 +1,5 @@
-//! The single writer of a partition's manifests.
+//! The single writer of a partition's *manifests*, the objects in the bucket that list its remote
+//! segments.
 //!
 //! Manifests are numbered, and each is written with a create-only put, so of two writers only one
 //! can write a given number. A new leader takes over by writing the next number, which begins its
@@ -14,7 +15,11 @@
 //! [`publish`] therefore lists the manifests after each put.
 //!
 //! A commit writes new objects first, then the manifest, and deletes dropped objects last. A crash
-//! at any point leaves orphans at worst.
+//! at any point leaves unreferenced objects at worst, which a later *sweep* deletes. To keep the
+//! manifest small, a commit moves the older segments' entries into separate objects called *pages*.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -307,7 +312,8 @@ impl ManifestWriter {
             }
         }
 
-        // Drop the journals whose records are now all in segments.
+        // Drop the journals (which hold a diskless partition's newest records) whose records are
+        // now all in segments.
         let end_offset = next.end_offset();
         next.journals.retain(|entry| entry.reaches(end_offset));
         next.validate().map_err(RemoteError::invalid)?;
@@ -328,6 +334,8 @@ impl ManifestWriter {
             |segment: &mut RemoteSegment| segment.end_offset <= start || segment.end_offset > end;
         let mut dropped = Dropped::default();
         for page in std::mem::take(&mut manifest.pages) {
+            // The page is either entirely outside the kept range, entirely inside it, or crosses
+            // one of its ends.
             if page.end_offset <= start || page.base_offset >= end {
                 dropped.pages.push(page);
             } else if start <= page.base_offset.max(manifest.log_start) && page.end_offset <= end {

@@ -1,5 +1,11 @@
-//! Fences, with which new leaders stop a journal's writer from committing more batches of their
-//! partitions.
+//! Fences, with which a new leader of a diskless partition stops the old leader from acknowledging
+//! more batches.
+//!
+//! The old leader uploads batches to its *journal*, a series of objects in the bucket, and labels
+//! them with its *session*, a number that grows with each leader of the partition. A *fence* is a
+//! small object that lists partitions with the sessions that have ended. The new leader writes one
+//! with [`store`]. The journal's writer calls [`Fences::refresh`] after every upload, and
+//! acknowledges only the batches whose session is not fenced.
 //!
 //! A journal's fences are numbered from 0 without gaps, so one get of the next number shows that
 //! there is no new one.

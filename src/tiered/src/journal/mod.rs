@@ -1,9 +1,14 @@
 //! Journals: the objects that hold the newest batches of diskless partitions. See
 //! docs/decisions/diskless.md.
 //!
-//! Each shard writes one [`Journal`]. Its objects are numbered, and each has one *section* for
-//! every partition with new batches. A manifest's [`JournalRef`]s say which sections continue its
-//! segments.
+//! A *diskless* partition acknowledges a batch once it is in the bucket. To save requests, each
+//! shard uploads the batches of all its partitions together, as one [`Journal`]. The journal's
+//! objects are numbered, and each has one *section* for every partition with new batches.
+//!
+//! A partition's *manifest* lists its segments, and then one *entry* ([`JournalRef`]) for each
+//! leader whose sections continue them. Sections are labelled with their leader's *session*, a
+//! number that grows with each new leader. A *fence* is a small object with which a new leader
+//! tells the journal's writer that a session has ended.
 //!
 //! # Taking over
 //!
@@ -140,6 +145,7 @@ where
     }
 }
 
+/// Sleeps for a random time between 50% and 150% of [`RETRY_PAUSE`].
 async fn pause() {
     sleep(RETRY_PAUSE / 100 * (50 + (random_u64() % 100) as u32)).await;
 }

@@ -1,12 +1,17 @@
-//! The format of a journal's objects.
+//! The format of a journal's objects, with their encoder and their reader.
+//!
+//! A *journal* is the series of objects to which a shard uploads the new batches of its diskless
+//! partitions. Each object has one *section* of batches for every partition, and an index that says
+//! where the sections are, so that a reader can download only those that it needs:
 //!
 //! ```text
 //! index size (u32)  index  section  section ...
 //! ```
 //!
-//! The index and each section have an [envelope](crate::envelope) of their own. The index uses the
-//! cluster's key, and a section its topic's, so deleting a topic's key also makes its sections
-//! unreadable.
+//! The index and each section are *sealed* (checksummed or encrypted) in an
+//! [envelope](crate::envelope) of their own. The index uses the cluster's key, which is that of the
+//! nil topic ID. A section uses its topic's key, so deleting that key also makes the topic's
+//! sections unreadable.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -39,7 +44,8 @@ const HEAD_BYTES: u64 = 64 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct Section {
     pub(super) tp: TopicPartition,
-    /// See [`JournalRef::session`](super::JournalRef::session).
+    /// Identifies the leader that wrote the batches. See
+    /// [`JournalRef::session`](super::JournalRef::session).
     pub(super) session: u64,
     pub(super) offsets: Range<i64>,
     /// An offset below which the partition's records had been committed when this section was
@@ -50,7 +56,8 @@ pub(super) struct Section {
 }
 
 impl Section {
-    /// Returns the name to which the section's envelope is bound.
+    /// Returns the name that the section's checksum or tag covers, so that it cannot pass for
+    /// another section. No object has this name.
     fn envelope_name(&self, object: &str) -> String {
         let tp = self.tp;
         let session = self.session;

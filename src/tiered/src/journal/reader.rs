@@ -1,8 +1,17 @@
-//! Reads the batches that follow the segments of many partitions, with one pass over each journal.
+//! Reads the newest batches of diskless partitions from the bucket, for a new leader, a restore or
+//! a check.
 //!
-//! Each partition has a [`Cursor`] that walks through the *entries* ([`JournalRef`]s) of its
-//! manifest. [`JournalReader::next`] picks a journal that is some partition's current entry, and
-//! runs a [`Scan`] over it for all partitions that are waiting for it:
+//! These batches are not in a segment yet, but in *journals*. A journal is one shard's series of
+//! objects, and each object has an index and one *section* of batches per partition. After its
+//! segments, a partition's manifest lists one *entry* ([`JournalRef`]) per leader, which names the
+//! journal that this leader wrote to. An entry is *open* until the next leader *takes over*: it
+//! *fences* the old leader, reads the journal, and *closes* the entry at the offset that it
+//! reached.
+//!
+//! Many partitions share a journal, so the reader serves them all in one pass, a [`Scan`]. Each
+//! partition has a [`Cursor`] that walks through its entries. [`JournalReader::next`] picks a
+//! journal that is some partition's current entry, and scans it for all partitions that are waiting
+//! for it:
 //!
 //! 1. `list` lists the journal's objects, after fencing its writer if the access mode asks for
 //!    that.
@@ -10,9 +19,12 @@
 //!    continue each cursor.
 //! 3. `finish` checks that no committed record is missing, and moves each cursor to its next entry.
 //!
-//! Objects are put concurrently, so a crash can leave a gap. Sections after a gap are skipped. The
-//! gap is a loss only if the entry is closed above it, or a later section says that the missing
-//! offsets were committed.
+//! Objects are put concurrently, so a crash can leave a gap: object 8 may exist without object 7.
+//! Sections after a gap are skipped. The gap is a loss only if the entry is closed above it, or a
+//! later section says that the missing offsets were committed.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -297,7 +309,8 @@ impl JournalReader {
                 .listed
                 .drain(..CONCURRENT_INDEXES.min(scan.listed.len()));
             let loaded = join_all(numbers.map(|number| self.load_index(scan.id, number))).await;
-            // Skip the objects that are gone. A sweep has deleted them since the listing.
+            // Skip the objects that were deleted since the listing, as they are once no manifest
+            // needs them.
             scan.indexed
                 .extend(loaded.into_iter().filter_map(Result::transpose));
         }

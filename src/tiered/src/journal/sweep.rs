@@ -1,8 +1,15 @@
-//! Deletes the journal objects that no manifest needs.
+//! Deletes the journal objects that no partition needs any more.
 //!
-//! An object has sections of many partitions. [`Bucket::sweep_journal`] reads each object's index,
-//! and deletes the object once the latest manifests of all those partitions can do without their
-//! sections.
+//! A *journal* holds the newest batches of diskless partitions until they are uploaded again as
+//! segments. Each of its objects has *sections* of many partitions, and each section is labelled
+//! with the *session* (the leadership) that wrote it. A partition's latest *manifest* says where
+//! its segments end, and has an *entry* for each session whose sections continue them.
+//!
+//! [`Bucket::sweep_journal`] reads each object's index, and deletes the object once the latest
+//! manifests of all those partitions can do without their sections.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +51,9 @@ impl References {
             return matches!(self, Self::Unknown);
         };
 
-        // Keep the section if the manifest predates its entry, which can only happen after a faulty
-        // listing.
+        // Keep the section if the manifest is too old to know of it, which can only happen after a
+        // faulty listing. A session's number is that of its first manifest, and its entry appears
+        // in the second.
         if *number <= section.session {
             return true;
         }
@@ -65,9 +73,9 @@ impl Bucket {
         self.client().list_directories(&directory).await
     }
 
-    /// Deletes each of a journal's objects whose batches are all in segments, deleted or void.
-    /// Returns the number of objects that remain. Any node may call this at any time. It takes one
-    /// get per object, and loads each partition's manifest.
+    /// Deletes each of a journal's objects whose batches are all in segments, deleted, or discarded
+    /// by a later leader. Returns the number of objects that remain. Any node may call this at any
+    /// time. It takes one get per object, and loads each partition's manifest.
     ///
     /// `is_deleted` is asked about the topic of a partition that has no manifest. Whatever cannot
     /// be read is kept.

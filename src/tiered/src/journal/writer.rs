@@ -1,10 +1,15 @@
-//! The writer of one shard's journal.
+//! The writer of one shard's *journal*: the series of objects in the bucket to which diskless
+//! partitions upload their batches before they acknowledge them.
 //!
-//! Each leader of a diskless partition has a [`JournalStream`], and its appends go into the last
-//! object of the shard's queue. [`Journal::run`] takes an object from the queue when it is full or
-//! when the interval has passed, puts it, and then looks for new fences. Several objects are in
-//! flight at once, but they are committed in order, which raises the committed end offset of each
-//! stream that is not fenced.
+//! Each leader of a diskless partition has a [`JournalStream`], and its appends go into its
+//! *section* of the last object in the shard's queue. [`Journal::run`] takes an object from the
+//! queue when it is full or when the interval has passed, and puts it. It then looks for new
+//! *fences*, the objects with which a partition's next leader ends this leader's *session*. Several
+//! objects are in flight at once, but they are committed in order, which raises the committed end
+//! offset of each stream that is not fenced.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
+//! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -122,9 +127,10 @@ impl Journal {
         self.stored_objects.get()
     }
 
-    /// Commits a manifest that names this journal after the `closed` entries, and returns the
-    /// stream that continues them. `on_change` is called when the stream commits batches or is
-    /// fenced, and when the journal stalls.
+    /// Commits a manifest (the partition's list of segments and journals) that names this journal
+    /// after `closed`, the journals of earlier leaders. Returns the stream that continues them.
+    /// `on_change` is called when the stream commits batches or is fenced, and when the journal
+    /// stalls.
     ///
     /// # Errors
     /// Fails like [`ManifestWriter::commit`].
@@ -254,7 +260,8 @@ impl Journal {
         let key = until_ok(|| bucket.write_key(Uuid::nil())).await;
         let frames = builder.finish(key.as_ref()).await;
 
-        // The fences must be read after the put has completed. See the parent module for why.
+        // Read the fences only after the put has completed. A new leader stores its fence before it
+        // lists the journal, so either it sees this object or this writer sees its fence.
         let read_fences = || until_ok(|| self.fences.refresh(bucket, self.id));
         if mutant::is_injected(Mutant::FencesReadBeforePut) {
             read_fences().await;

@@ -1,4 +1,8 @@
-//! A block: consecutive whole batches of one remote segment, in memory.
+//! A *block*: consecutive whole batches of one remote segment, in memory.
+//!
+//! Reads from tiered storage download and cache one block at a time. [`Block::parse`] copies a
+//! download into fixed-size buffers and notes where each batch ends. [`Block::read_into`] then
+//! serves fetches with slices of those buffers, without copying.
 
 use std::ops::Range;
 
@@ -9,9 +13,9 @@ use tailwater_storage::AbortedTransaction;
 
 use super::{ReadLimits, RemoteRead};
 
-/// The size of a block's buffers. They are small because a response keeps the whole buffers at its
-/// ends alive and is charged for them. They are also of a kind that
-/// [`tailwater_shards::allocation_of`] knows.
+/// The size of a block's buffers. They are small because a response that uses part of a buffer
+/// keeps all of it alive, and that memory counts against the response. They are `DmaBuf`s, so that
+/// [`tailwater_shards::allocation_of`] can find the buffer of a slice.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The end of a batch.

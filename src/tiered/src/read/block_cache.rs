@@ -12,6 +12,10 @@
 //!   Finished                       after FINISHED_HOLD
 //!   Passed                         at once
 //! ```
+//!
+//! A *block* is a run of whole batches from one remote segment. A *reader* is a consumer that moves
+//! through a partition's blocks, one fetch after another. A block is *charged* for the memory that
+//! is reserved for it.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range, RangeInclusive};

@@ -1,7 +1,9 @@
-//! Maps an offset or a timestamp to a byte range of a remote segment, and downloads such ranges.
+//! Maps an offset or a timestamp to a byte range of a remote segment, and downloads such ranges as
+//! *blocks* of whole batches.
 //!
-//! The search goes from the manifest through a page to a segment ([`Catalog::find_segment`]), and
-//! then through the segment's index to a [`BlockLocation`]. Manifests, pages and indexes are
+//! A partition's *manifest* lists its newest segments, and references *pages* that list the older
+//! ones. The search goes from the manifest through a page to a segment ([`Catalog::find_segment`]),
+//! and then through the segment's index to a [`BlockLocation`]. Manifests, pages and indexes are
 //! cached.
 
 use std::ops::Range;
@@ -144,6 +146,7 @@ impl Catalog {
         log: &RemoteLog,
         offset: i64,
     ) -> Result<RemoteSegment, RemoteError> {
+        // With the lowest timestamp, only the offset decides.
         let found = self.find_segment(log, offset..offset + 1, i64::MIN).await?;
         found.ok_or_else(|| missing_offset(log, offset))
     }

@@ -3,6 +3,10 @@
 //! [`handle_miss`] loads the one block that a fetch is waiting for, and queues for memory if
 //! necessary. [`start_read_ahead`] loads the blocks after the one that is being read, but only
 //! while memory is free. Its [`Window`] doubles for as long as the reader continues.
+//!
+//! A *block* is a run of whole batches from one remote segment, and the unit of caching. A *reader*
+//! in the comments is a consumer that moves through the blocks, and the readers get equal *shares*
+//! of the cache's memory.
 
 use std::ops::Range;
 use std::rc::Rc;

@@ -1,5 +1,9 @@
-//! Searches of remote records, for ListOffsets and consumer lag. They download small ranges and
-//! bypass the block cache, so that they neither wait for consumers nor evict their blocks.
+//! Searches of the records in tiered storage by timestamp, for ListOffsets and consumer lag.
+//!
+//! A search narrows down in three steps. The partition's *manifest* (its list of segments) has each
+//! segment's largest timestamp, the segment's index gives a position, and a [`BatchScan`] downloads
+//! *blocks* of whole batches from there. The blocks are small and bypass the consumers' cache, so
+//! that a search neither waits for consumers nor evicts their data.
 
 use std::ops::Range;
 
@@ -164,8 +168,9 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
         return header.max_timestamp;
     }
 
-    // The batch begins before `from`, which only happens at the log start offset. Search for the
-    // highest timestamp for which a record from `from` on still matches.
+    // The batch begins before `from`, which only happens at the log start offset, so its header's
+    // timestamp may belong to a deleted record. Do a binary search for the highest timestamp that a
+    // record from `from` on still reaches.
     offload(move || {
         let batch = slices.concat();
         let workspace = &mut Workspace::default();

@@ -8,6 +8,9 @@
 //! - `download` loads the block that a fetch needs, and reads ahead.
 //! - `block_cache` holds the blocks and decides which to evict.
 //! - `lookup` finds records by timestamp.
+//!
+//! A *block* is the unit of downloading and caching: consecutive whole batches of one segment. A
+//! *manifest* and its *pages* are the objects that list a partition's segments.
 
 mod block;
 mod block_cache;

@@ -1,4 +1,9 @@
 //! An LRU cache of decoded objects, in which concurrent readers share one download.
+//!
+//! Reads from tiered storage use it for the small objects that describe segments, such as their
+//! indexes. [`ObjectCache::get`] stores the download's future as the entry at once, so later
+//! callers await the same future. The entry counts towards the size limit only when the download
+//! has ended.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

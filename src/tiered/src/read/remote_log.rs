@@ -1,5 +1,11 @@
-//! The state of reads from one partition's remote records, and what they need to know about its
-//! local log.
+//! The state that reads from one partition's tiered storage share, and what they need to know about
+//! its local log.
+//!
+//! A partition opens a [`RemoteLog`] at its first remote read, and responds to its queries as the
+//! [`RemoteLogOwner`]. Reads locate segments through a cached *manifest*, the numbered object that
+//! lists them. The leader may have replaced that manifest since, so [`RemoteLog::retry_if_stale`]
+//! reloads it after a failure. The handle also remembers the offset ranges that compaction has
+//! emptied, so that fetches can skip them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -53,8 +59,9 @@ pub struct RemoteLog {
     pub(super) reloads: Cell<u64>,
     /// The value of [`RemoteLogState::manifest`] when the manifest was last found to be stale.
     pub(super) stale_manifest: Cell<Option<u64>>,
-    /// Offset ranges without records, left by compaction. They outlive the blocks in which they
-    /// were found, so that a reader never needs two blocks at once.
+    /// Offset ranges without records, left by compaction. They are kept after the cached downloads
+    /// that revealed them are evicted, so that a fetch can cross a gap without having both of its
+    /// sides in memory.
     gaps: RefCell<VecDeque<Range<i64>>>,
     backoff: RefCell<Backoff>,
     warned_at: Cell<Option<Instant>>,
