@@ -1,5 +1,6 @@
-//! The encoding of the values that appear both in files and in messages. Decoding rejects values
-//! that no member produces.
+//! The binary encoding of openraft's votes, log IDs, entries and memberships, which appear both in
+//! the log's files and in messages between members. Either source may be corrupt or hostile, so
+//! decoding rejects values that no correct member produces.
 
 use std::collections::{BTreeMap, BTreeSet};
 

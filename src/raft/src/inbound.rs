@@ -10,6 +10,13 @@
 //!   leader's.
 //!
 //! Snapshots arrive in chunks, which are collected here and installed together.
+//!
+//! A [`Vote`] is openraft's pair of a term and a member, and in a request it names the sender. The
+//! vote is *committed* if that member has won the term's election. A [`LogId`] is an entry's term
+//! and index.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -155,6 +162,8 @@ impl Inbound {
                 request.leadership_transfer = is_transfer;
                 self.raft.vote(request).await.map(ballot).map_err(stopped)
             }
+            // Refuse the pre-vote while the last election may still be waiting for a disk. On slow
+            // disks, each election would otherwise be replaced before it completes.
             Body::PreVote { .. } if self.log.is_election_in_progress() => {
                 Err(invalid("an election is in progress"))
             }
@@ -275,8 +284,8 @@ impl Inbound {
         previous: Option<LogId>,
         committed: u64,
     ) -> Result<Response, Rejection> {
-        // If another request holds the lock, drop the position. The heartbeat then only defers the
-        // election, and cannot affect the log.
+        // If another request holds the lock, leave out `previous`. The heartbeat then only resets
+        // the election timer, and cannot affect the log.
         let lock = self.log_lock.try_acquire(1);
         let position = if lock.is_some() { previous } else { None };
         let request = self
@@ -285,6 +294,8 @@ impl Inbound {
 
         // One poll queues the request. Its response is not needed.
         self.raft.append_entries(request).now_or_never();
+
+        // In a heartbeat, `previous` is the last entry that the leader knows this member to have.
         self.acknowledged.set(previous.next_index());
         Ok(Response::Accepted)
     }

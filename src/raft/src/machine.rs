@@ -1,10 +1,16 @@
-//! The adapter between openraft and the caller's [`StateMachine`].
+//! The adapter through which openraft applies committed entries to the caller's [`StateMachine`],
+//! and takes and installs its snapshots.
 //!
-//! openraft stops if it cannot install a snapshot, so a leader's snapshot is restored first, and
-//! handed to openraft only if that succeeds. If openraft then rejects it because the term has
-//! changed, the state is ahead of what openraft has applied. That is harmless, because a snapshot
-//! holds only committed entries. [`Machine`] counts the entries that the state reflects, and skips
-//! them when openraft applies them later.
+//! The state can be ahead of what openraft believes it has applied:
+//!
+//! 1. A snapshot up to entry 100 arrives from the leader. It is restored before openraft sees it,
+//!    because openraft stops for good if an installation fails.
+//! 2. The term changes, so openraft rejects the snapshot, and still counts only up to entry 80 as
+//!    applied.
+//! 3. openraft later applies entries 81 to 100, which the state already includes.
+//!
+//! That is harmless, because a snapshot holds only committed entries. [`Machine`] counts the
+//! entries that the state *reflects*, and skips them in step 3.
 
 use std::cell::{Cell, RefCell};
 use std::io;

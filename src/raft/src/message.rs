@@ -1,5 +1,9 @@
-//! The requests and responses between members. Decoding rejects every request that is impossible
-//! whatever the receiver's state; [`crate::inbound`] checks the rest.
+//! The wire format of the requests and responses between the members of a Raft quorum.
+//!
+//! A request is a version byte, its target, the sender's *vote* (openraft's pair of a term and a
+//! member), a tag and a body. Decoding rejects every request that is impossible whatever the
+//! receiver's state, such as an entry from a later term than the sender's. [`crate::inbound`]
+//! checks the rest.
 
 use bytes::Bytes;
 use openraft::LogIdOptionExt;
@@ -180,8 +184,8 @@ impl Request {
 
         reader.finish()?;
 
-        // Only a candidate asks for votes. Every other request comes from a member that has won its
-        // election.
+        // Set openraft's `committed` flag, which says that the sender has won its election. Only a
+        // candidate asks for votes, and every other request comes from a leader.
         vote.committed = !matches!(body, Body::Vote { .. } | Body::PreVote { .. });
         Ok(Request { target, vote, body })
     }

@@ -7,6 +7,10 @@
 //! openraft abandons a heartbeat after one interval and a pre-vote request after one election
 //! timeout. Connecting and authenticating can take longer, and dropping a call closes its
 //! connection, so such calls are made to outlive openraft's wait.
+//!
+//! A [`Vote`] is openraft's pair of a term and a member. The leader's *lease* is the time for which
+//! it keeps accepting entries without a response from a majority. `Clock::scaled` lengthens a
+//! timeout on a slow network.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -297,9 +301,11 @@ impl Peer {
     }
 }
 
-/// Returns whether a peer's `vote` is a plausible successor of `term`, the current term of the
-/// member that `own` names. The vote must be in a later term, and for another member, because no
-/// one can have voted for this member in a term that it has not reached.
+/// Returns whether a peer's `vote` plausibly shows that this member's `term` is over. `own` is this
+/// member's vote.
+///
+/// The peer's vote must be in a later term. It must also be for another member, because no one can
+/// have voted for this member in a term that it has not reached.
 fn supersedes(vote: &Vote, own: &Vote, term: u64) -> bool {
     (term + 1..=term + TERM_STEP_MAX).contains(&vote.leader_id.term)
         && vote.leader_id.voted_for != own.leader_id.voted_for

@@ -1,9 +1,11 @@
-//! The member's public operations and its background tasks.
+//! This node's member of the metadata quorum: its public operations and its background tasks.
 //!
 //! [`RaftNode`] wraps openraft's handle. One task, [`RaftNode::track_status`], condenses openraft's
 //! metrics into the term, the leader and whether this member is a *ready* leader, which alone
-//! accepts proposals. Another task, [`RaftNode::maintain`], limits the size of the log and finishes
-//! interrupted changes of the voters.
+//! accepts proposals. A leader is ready once it has applied its whole log, and for as long as it
+//! holds its *lease*: a majority has responded within two election timeouts. Another task,
+//! [`RaftNode::maintain`], limits the size of the log and finishes interrupted changes of the
+//! voters.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -417,6 +419,7 @@ impl RaftNode {
         change: ChangeMembers<MemberId, String>,
     ) -> LocalBoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
+            // `true` keeps the removed voters as learners.
             let changed = Box::pin(self.0.raft.change_membership(change, true));
             self.write(changed).await
         })
@@ -460,6 +463,9 @@ impl RaftNode {
                 None => Ok(metrics.changed().await),
             };
             self.refresh();
+
+            // The inner error means that openraft has dropped the metrics channel. The outer one
+            // would only be the timer.
             if matches!(changed, Ok(Err(_))) {
                 self.stop(RaftError::Storage("the Raft task has ended".to_owned()));
             }
@@ -583,6 +589,7 @@ impl RaftNode {
         };
 
         match membership.get_joint_config().as_slice() {
+            // One set of voters means that no change is in progress.
             [voters] if voters.contains(&self.id()) => {}
             [_] => self.resign().await,
             _ => {

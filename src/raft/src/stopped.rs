@@ -1,4 +1,8 @@
 //! Offline access to a member's log, to form a new quorum after the majority is lost.
+//!
+//! The recovery opens a surviving member's files with [`StoppedMember::open`], rebuilds the state
+//! with [`StoppedMember::replay`], and writes it back as the snapshot of a one-member quorum with
+//! [`StoppedMember::become_only_voter`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

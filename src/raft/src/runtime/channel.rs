@@ -1,4 +1,8 @@
-//! The channels that openraft needs, for the tasks of one shard.
+//! The three kinds of channel that openraft's runtime must provide: a bounded queue (mpsc), a
+//! watched value, and a oneshot.
+//!
+//! They behave like Tokio's. All of openraft's tasks run on one thread, so they use `Rc` and
+//! `RefCell` instead of atomics and locks.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::VecDeque;

@@ -1,5 +1,10 @@
-//! openraft's runtime on the current shard, so that it uses no thread, clock or random generator of
-//! its own.
+//! The async runtime that openraft uses in place of Tokio.
+//!
+//! [`ShardRuntime`] maps openraft's tasks, timers and random numbers to those of the current
+//! *shard*, one of the broker's single-threaded executors. openraft thus has no thread, clock or
+//! random generator of its own, and the deterministic simulator can replay it. The [`Clock`] can
+//! run slow, to lengthen all of openraft's timeouts, and [`without_timeout`] exempts a single call
+//! from its timeout.
 
 mod channel;
 mod clock;
@@ -214,6 +219,7 @@ impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // `without_timeout` sets the flag during this poll if the future is waiting inside it.
         IGNORES_DEADLINE.set(false);
         let polled = self.future.poll_unpin(cx);
         let ignores_deadline = IGNORES_DEADLINE.take();

@@ -1,5 +1,9 @@
-//! Frames, the unit of all writes: a `u32` length, a CRC-32C of the length and the payload, the
-//! payload, and zeros up to the end of a block.
+//! *Frames*, the unit in which the Raft log and snapshot files are written, and the atomic
+//! replacement of those files.
+//!
+//! A frame is a `u32` length, a CRC-32C of the length and the payload, the payload, and zeros up to
+//! the end of a disk block. A *replacement* is a complete new version of a file, which is written
+//! as `NAME.new` and then renamed.
 
 use std::io;
 use std::path::{Path, PathBuf};

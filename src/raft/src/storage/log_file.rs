@@ -13,6 +13,13 @@
 //! Updates alternate between the even and the odd blocks, so a torn update leaves the previous
 //! header intact. Each update writes two copies, so one damaged block does not bring the previous
 //! header back.
+//!
+//! A *frame* is one checksummed write, padded to whole blocks. The log store passes each batch of
+//! changes to [`LogFile::append`] as one frame, and calls [`LogFile::rewrite`] to free the space of
+//! purged entries.
+//!
+//! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
+//! `is_injected(..)` as false.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,8 +57,8 @@ struct Header {
     vote: Option<Vote>,
     /// The end of the last frame.
     end: u64,
-    /// A checksum over all frames, which detects a valid frame that was left by an earlier torn
-    /// write.
+    /// A checksum over all frames. It detects a stale frame, left by an earlier torn write, whose
+    /// own checksum is valid.
     frames_checksum: u32,
 }
 

@@ -1,9 +1,10 @@
-//! The vote and the entries.
+//! openraft's log storage: this member's entries, and its *vote* (the current term and the member
+//! that it voted for).
 //!
 //! The whole log is kept in memory, and all reads come from there. A change is applied to memory at
 //! once, and is also encoded as a record into [`Pending`]. One task, [`write_changes`], takes the
-//! pending records in batches, writes each batch to the [`LogFile`] as one frame, and then calls
-//! the batch's callbacks. At startup, replaying the records rebuilds the log.
+//! pending records in batches, writes each batch to the [`LogFile`] as one checksummed *frame*, and
+//! then calls the batch's callbacks. At startup, replaying the records rebuilds the log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -280,6 +281,8 @@ async fn write_changes(shared: Rc<Shared>, mut file: LogFile) {
     let mut result = Ok(());
     loop {
         let batch = shared.pending.take();
+
+        // Every change comes with a callback, so a batch without one is empty.
         if batch.callbacks.is_empty() {
             if shared.closing.get() {
                 return file.close().await;

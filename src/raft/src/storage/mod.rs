@@ -1,7 +1,9 @@
-//! A member's two files: `log`, with its identity, vote and entries, and `snapshot`.
+//! The storage of a Raft member. Its directory has two files: `log`, with its identity, vote and
+//! entries, and `snapshot`. [`open`] loads both at startup.
 //!
-//! Because the identity is in the same file as the vote and the entries, a node cannot lose those
-//! and keep its identity.
+//! The identity is a random ID that is created with the log file. A node that loses its vote and
+//! entries therefore loses its identity too, and cannot vote a second time in a term as the same
+//! member.
 
 mod frame;
 mod log_file;

@@ -1,7 +1,9 @@
-//! The latest snapshot.
+//! The latest snapshot of the Raft state machine, on disk and in memory.
 //!
-//! Its file has two frames: the first holds the format version and the snapshot's metadata, and the
-//! second holds the state. The file is only ever replaced as a whole.
+//! openraft saves a snapshot after it has built one or received one from the leader. The file has
+//! two checksummed *frames*: the first holds the format version and the snapshot's metadata, and
+//! the second holds the state. It is only ever replaced as a whole, by writing a new file and
+//! renaming it.
 
 use std::cell::{Cell, RefCell};
 use std::io;
