@@ -22,6 +22,11 @@
 //! most [`DEFER_TIMEOUT`]. Others fail with `CONCURRENT_TRANSACTIONS`, and their clients retry. The
 //! number of IDs is limited by memory, and an ID expires when it has been unused for
 //! `transactional.id.expiration.ms`.
+//!
+//! A *step* is one call from the broker's coordinator runtime. It does no I/O: `inputs` has the
+//! time, and `outcome` collects the records to append, the replies to send once those are durable,
+//! and the markers to write. A request is *deferred* (queued) while its transactional ID is in a
+//! prepare state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -91,7 +96,8 @@ impl TxnEntry {
     }
 }
 
-/// The progress of an incremental scan over all transactional IDs.
+/// The progress of a pass over all transactional IDs, which is spread over many steps. One pass
+/// restarts the timers after a load, and later ones look for expired IDs.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum ScanPosition {
     /// No scan has begun.
@@ -399,6 +405,7 @@ impl TransactionCoordinatorShard {
                 commits: metadata.state == State::PrepareCommit,
                 coordinator_epoch: inputs.leader_epoch,
                 transaction_version: i8::try_from(metadata.version).unwrap_or(i8::MAX),
+                // The broker fills this in, once it knows the offset of the decision's record.
                 decision_end: 0,
             },
             partitions: metadata.partitions.clone(),

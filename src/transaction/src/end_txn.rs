@@ -1,16 +1,26 @@
-//! EndTxn handling, including the detection of retries.
+//! The coordinator's handling of EndTxn, with which a producer commits or aborts its transaction.
 //!
-//! With `transaction.version` 2, every commit or abort bumps the producer epoch, so a request whose
-//! epoch is one too low is a retry:
+//! [`TransactionCoordinatorShard::end`] either records the decision and requests the markers, or
+//! recognizes the request as a retry and repeats the original response.
 //!
-//! | state | retried abort | abort | retried commit | commit |
+//! With `transaction.version` 2 (KIP-890), every commit or abort bumps the producer epoch. If a
+//! producer commits in epoch 5, the coordinator moves to epoch 6. Another EndTxn with epoch 5 is
+//! then a retry, while one with epoch 6 is about the next transaction. The outcome depends on the
+//! state, and on whether the request has the current or the previous epoch:
+//!
+//! | state | commit, current | abort, current | commit, previous | abort, previous |
 //! |---|---|---|---|---|
-//! | Empty | fenced | epoch bump | fenced | invalid |
-//! | CompleteAbort | success | epoch bump | invalid | invalid |
-//! | CompleteCommit | invalid | epoch bump | success | invalid |
+//! | Ongoing | commits | aborts | fenced | fenced |
+//! | Empty | invalid | aborts | fenced | fenced |
+//! | CompleteCommit | invalid | aborts | retry | invalid |
+//! | CompleteAbort | invalid | aborts | invalid | retry |
 //!
-//! With older versions, a request is a retry if the last transaction completed with the same
-//! result.
+//! An abort without an open transaction writes no markers, and only bumps the epoch.
+//! `PrepareCommit` and `PrepareAbort` never occur here, because the caller defers requests until
+//! the markers are written.
+//!
+//! With older versions, the epoch does not change. A request is then a retry if the last
+//! transaction completed with the same result.
 
 use tailwater_coordinator::StepContext;
 
@@ -19,13 +29,13 @@ use crate::error::TransactionError;
 use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NONE, State, TransactionMetadata};
 use crate::request::EndRequest;
 
-/// The producer ID and epoch returned to clients below `transaction.version` 2, which keep their
-/// current ones.
+/// The producer ID and epoch returned to clients below `transaction.version` 2. Both are -1, and
+/// the client keeps its current ones.
 const UNCHANGED_PRODUCER: (i64, i16) = (-1, NONE);
 
 impl TransactionCoordinatorShard {
     /// Commits or aborts a transaction, and returns the producer ID and epoch that the client uses
-    /// next.
+    /// next. The record and the request for markers are added to `outcome`.
     pub(crate) fn end(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -57,7 +67,9 @@ impl TransactionCoordinatorShard {
             });
         }
 
-        // A producer that has run out of epochs continues with a new producer ID.
+        // Choose the producer ID for the next transaction. A producer that has run out of epochs
+        // continues with a new ID. Otherwise `next_id` is -1 (`NONE`), which means that the
+        // producer keeps its ID.
         let next_id = if bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
             end.new_producer_id
         } else {
@@ -67,6 +79,7 @@ impl TransactionCoordinatorShard {
         let producer_id = metadata.producer_id;
         self.decide(outcome, inputs, &end.id, end.commits, end.version, next_id);
 
+        // A new producer ID starts at epoch 0, and a kept one continues in the next epoch.
         if !bumps_epoch {
             Ok(UNCHANGED_PRODUCER)
         } else if next_id >= 0 {
@@ -92,7 +105,8 @@ fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, Tran
 fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
     let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
 
-    // If the original request exhausted the epochs, its retry still has the previous producer ID.
+    // If the original request used the last epoch, the producer got a new ID in epoch 0. The retry
+    // then still has the previous ID and its last epoch.
     let has_previous_id =
         metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0;
     let is_retry_epoch =
@@ -108,6 +122,7 @@ fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, Tr
     match (metadata.state, end.commits) {
         (State::Ongoing, _) => Ok(false),
         (State::CompleteCommit, true) | (State::CompleteAbort, false) if is_retry_epoch => Ok(true),
+        // An abort in the current epoch is valid even without an open transaction.
         (_, false) if !is_retry_epoch => Ok(false),
         _ => Err(TransactionError::InvalidTxnState),
     }

@@ -1,5 +1,10 @@
-//! InitProducerId handling: a producer takes over a transactional ID, or bumps its epoch to recover
-//! from an error.
+//! The coordinator's handling of InitProducerId for a transactional ID.
+//!
+//! A new producer sends it to take over the transactional ID, which fences the previous producer. A
+//! running producer sends it with its current ID and epoch (`expected`), to get a new epoch after
+//! an error (KIP-360). In both cases [`TransactionCoordinatorShard::init`] first aborts any open
+//! transaction, and then bumps the epoch. When the 16-bit epoch is *exhausted*, the producer gets a
+//! new producer ID instead.
 
 use tailwater_coordinator::StepContext;
 
@@ -37,11 +42,15 @@ impl TransactionCoordinatorShard {
         // Abort the open transaction first. The abort bumps the epoch, which fences the previous
         // producer.
         if metadata.state == State::Ongoing {
+            // If the abort uses up the last epoch, a new producer ID follows. Otherwise `next_id`
+            // is -1 (`NONE`), which keeps the current ID.
             let next_id = if TransactionMetadata::is_exhausted(metadata.epoch) {
                 init.new_producer_id
             } else {
                 NONE.into()
             };
+
+            // `false` selects an abort instead of a commit.
             self.decide(
                 outcome,
                 inputs,
@@ -87,8 +96,9 @@ impl TransactionCoordinatorShard {
     }
 }
 
-/// Returns whether a recovering producer owns the transactional ID. The previous producer ID is
-/// accepted for a retry after epoch exhaustion.
+/// Returns whether the requester may use the transactional ID. A new producer (`None`) always may.
+/// A recovering one must have the current producer ID, or the previous ID if it retries a request
+/// that exhausted the epochs.
 fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> bool {
     expected.is_none_or(|(producer_id, epoch)| {
         producer_id == metadata.producer_id

@@ -1,9 +1,13 @@
 //! The metadata of a transactional ID and its state transitions, which match those of Kafka's
 //! `TransactionMetadata`.
+//!
+//! The coordinator validates each request, and then calls one of the transitions: `begin` for
+//! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
+//! the markers are written. After each, it writes the whole metadata to its log.
 
 use crate::request::{AddPartitions, Partitions};
 
-/// The sentinel for an absent producer ID or epoch.
+/// Kafka's value for an absent epoch. `NONE.into()` is the same -1 as an absent producer ID.
 pub(crate) const NONE: i16 = -1;
 
 /// The first `transaction.version` in which every commit or abort bumps the producer epoch

@@ -2,6 +2,9 @@
 //! and 1 are read.
 //!
 //! Source: the message definitions of Kafka's transaction coordinator.
+//!
+//! The key is the transactional ID, and the value is all of its metadata, so the latest record
+//! alone restores an ID when the coordinator loads its log.
 
 use std::sync::Arc;
 
@@ -113,6 +116,7 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
     metadata.started_ms = reader.i64()?;
 
     if version >= 1 {
+        // The closure returns whether it knows the tag.
         reader.tagged(|reader, tag| {
             match tag {
                 PREVIOUS_ID => metadata.previous_id = reader.i64()?,

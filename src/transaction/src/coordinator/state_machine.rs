@@ -1,5 +1,11 @@
-//! The coordinator runtime's interface to the transaction state machine: log replay, requests and
-//! timers.
+//! The transaction coordinator's implementation of [`CoordinatorShard`], through which the broker's
+//! coordinator runtime drives it.
+//!
+//! When this broker begins to lead a `__transaction_state` partition, the runtime passes each
+//! record to `replay`. It then calls `prepare` and `loaded`, which restart the timeouts of open
+//! transactions and request the markers that the previous coordinator may not have written. From
+//! then on, it calls `handle` for each request and `tick` when a timer is due. `snapshot_after`
+//! encodes the state in chunks, so that the next load can skip most of the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -79,6 +85,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn replay(&mut self, record: &Record, _transaction: Option<i64>) -> Result<(), RecordError> {
+        // Skip a record of an unknown type.
         let Some(id) = records::id_of(&record.key)? else {
             return Ok(());
         };
@@ -89,6 +96,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         Ok(())
     }
 
+    /// Does nothing, because this log has no transactional records.
     fn replay_txn_marker(&mut self, _producer_id: i64, _commits: bool) {}
 
     fn prepare(&mut self, inputs: &StepContext, _topics: &dyn Topics) -> bool {
@@ -156,6 +164,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 
     fn tick(&mut self, inputs: &StepContext, _topics: &dyn Topics) -> CoordinatorResult {
         let mut outcome = CoordinatorResult::default();
+
+        // Fire only the timers that exist now. Timers that are set below wait for the next tick.
         let newest = self.timers.newest();
         while let Some((timer_id, timer)) = self.timers.pop_due(inputs.now, newest) {
             match timer {
@@ -171,6 +181,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                             "aborting transaction"
                         );
                         let version = crate::metadata::COORDINATOR_TXN_VERSION;
+
+                        // Abort (`false`), and keep the producer ID (-1).
                         self.decide(&mut outcome, inputs, &id, false, version, -1);
                     }
                 }
