@@ -1,4 +1,10 @@
-//! The coordinator state machine trait, with the inputs and outputs of one step.
+//! The trait that the group and transaction coordinators implement, with the inputs and outputs of
+//! one *step*: a call that handles one event.
+//!
+//! The broker's coordinator runtime owns one [`CoordinatorShard`] for each partition of the
+//! internal topic that it leads. It loads the state with `replay`, `prepare` and `loaded`, and then
+//! calls `handle` for requests and `tick` for timers. A step does no I/O. It returns the records to
+//! append, and the replies that the runtime sends once those records are durable.
 
 use std::fmt::Debug;
 use std::sync::Arc;
