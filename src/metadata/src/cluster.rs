@@ -1,4 +1,8 @@
-//! The metadata that only a cluster has: its ID, its brokers and its feature levels.
+//! The metadata that only a cluster has: its ID, its brokers and its feature levels. A *standalone*
+//! broker, which runs without a cluster, has none of it.
+//!
+//! A *recovery* is an operator's last resort after the metadata quorum is lost: one surviving node
+//! forms a new quorum from its own copy of the metadata.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,12 +44,11 @@ pub const SHARE_FEATURE: &str = "share.version";
 /// The feature that enables streams groups.
 pub const STREAMS_FEATURE: &str = "streams.version";
 
-/// The distance by which a recovery raises leader epochs above any that another copy of the cluster
-/// may have used.
+/// The amount by which a recovery raises leader epochs. The lost quorum, or another copy of the
+/// cluster, may have used epochs that this node has not seen, and the jump skips them.
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
-/// The distance by which a recovery raises producer IDs above any that another copy of the cluster
-/// may have used.
+/// The amount by which a recovery raises producer IDs, for the same reason as [`LEADER_EPOCH_GAP`].
 pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 
 /// Returns the lowest and highest level of each feature that a node with these settings supports,

@@ -1,5 +1,8 @@
 //! Controller requests about brokers, replicas and the metadata quorum. Names and fields follow
 //! Kafka's requests.
+//!
+//! The *bucket* is the cluster's object store. A *diskless* partition commits its records there
+//! instead of on followers. An *incarnation* is one run of a broker's process.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +41,8 @@ pub struct BrokerHeartbeatRequest {
     /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its
     /// minimum size without it.
     pub is_degraded: bool,
-    /// The result of the broker's current probes of the bucket, if it has one.
+    /// The result of the broker's *probes*: test writes and reads of the bucket, which brokers make
+    /// only during an outage. `None` if there is no such result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<BucketAccess>,
 }
@@ -111,9 +115,12 @@ pub struct ReportLostReplicasRequest {
     pub partitions: Vec<(Uuid, i32)>,
 }
 
-/// A leader's report that a partition's manifest is not from this cluster's history. The response
-/// says whether the controller has recorded the conflict. The controller ignores the report of a
-/// leader that has been replaced, because the manifest may then be its successor's.
+/// A leader's report that another copy of this cluster has written a partition's *manifest*, the
+/// object that lists its segments in the bucket. The response says whether the controller has
+/// recorded the conflict.
+///
+/// The controller ignores the report of a leader that has been replaced. The unfamiliar manifest
+/// may then simply come from the new leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReportBucketConflictRequest {
     /// The topic's ID.

@@ -1,4 +1,5 @@
-//! The coordinators' view of topic metadata.
+//! Lets the coordinators look up topics and group settings in a [`MetadataImage`], through the
+//! [`Topics`] trait.
 
 use tailwater_coordinator::{TopicInfo, Topics};
 use uuid::Uuid;
@@ -19,6 +20,8 @@ impl Topics for MetadataImage {
     }
 
     fn version(&self) -> u64 {
+        // Leave out journal marks, the progress reports of diskless partitions. They change several
+        // times per second, and do not affect any lookup above.
         self.version_without_marks()
     }
 }

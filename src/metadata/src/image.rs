@@ -3,6 +3,16 @@
 //! A [`MetadataImage`] is built from persistent maps, so cloning it is cheap and a change copies
 //! only the path to the changed entry. [`MetadataState`](crate::MetadataState) applies records to
 //! its own copy through the crate-private setters. Everyone else only reads.
+//!
+//! Terms that Kafka does not have:
+//!
+//! - The *bucket* is the object store of `--remote-storage`.
+//! - A *link* copies topics from another cluster. Each copy is a read-only *mirror*, until a
+//!   *promotion* makes it an ordinary topic.
+//! - A *switchover* moves producers from a topic to its mirror. The topic is first *frozen*, which
+//!   makes it read-only, so that the mirror can catch up.
+//! - A *journal mark* says how far the bucket must reach for a diskless partition, which commits
+//!   its records in the bucket instead of on followers.
 
 use super::limits::{Usage, config_usage};
 use super::security::{Security, SecurityRecord};
@@ -43,15 +53,17 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// Returns whether a broker with a bucket copies this topic's records to it.
+    /// Returns whether a broker with a bucket copies this topic's records to it. A tiered topic
+    /// uploads its segments, and a compacted topic uploads snapshots as a backup.
     pub fn is_uploaded(&self) -> bool {
         (self.config.compact || self.config.remote_storage_enable)
             && &*self.name != crate::TRANSACTIONS_TOPIC
     }
 
-    /// Returns whether the topic's logs may be replaced with the records in the bucket. Internal
-    /// topics are excluded, because the committed offsets in the bucket could skip new records of
-    /// topics that are not uploaded.
+    /// Returns whether the topic's logs may be replaced with the records in the bucket, as after a
+    /// recovery. Internal topics are excluded. The bucket's copy of `__consumer_offsets` could have
+    /// offsets beyond the local end of a topic that is not uploaded, and consumers would then skip
+    /// that topic's next records.
     pub(crate) fn can_adopt_bucket(&self) -> bool {
         self.is_uploaded() && !self.is_internal()
     }
@@ -139,6 +151,7 @@ pub struct MetadataImage {
     access_version: u64,
     cluster: Option<Arc<ClusterImage>>,
     next_producer_id: i64,
+    /// The deleted topics whose objects may still be in the bucket.
     remote_deletions: RedBlackTreeSetSync<Uuid>,
     pub(crate) journal_marks: JournalMarks,
     /// The configurations of groups and client metrics subscriptions, and their total size.
@@ -177,8 +190,9 @@ impl MetadataImage {
         self.version
     }
 
-    /// Returns a version since which only [journal marks](crate::JournalMark) have changed. Caches
-    /// should use it, because marks change several times per second. It can differ between nodes.
+    /// Returns the version of the last change other than a [journal mark](crate::JournalMark).
+    /// Caches should use this version, because marks change several times per second. It can differ
+    /// between nodes.
     pub fn version_without_marks(&self) -> u64 {
         self.version_without_marks
     }
@@ -476,8 +490,9 @@ impl MetadataImage {
         self.access_version = version;
     }
 
-    /// Increases the access version. In a cluster the result is the next metadata version, so that
-    /// the access version also increases when a snapshot is loaded.
+    /// Increases the access version to at least the next metadata version. Loading a snapshot sets
+    /// the access version to the snapshot's metadata version. The two must therefore count on the
+    /// same scale, or a snapshot could lower the access version.
     fn raise_access_version(&mut self) {
         self.access_version = self.access_version.max(self.version) + 1;
     }

@@ -1,7 +1,12 @@
 //! Journal marks, which record in the metadata how much of a diskless partition has been committed
-//! to the bucket.
+//! to the bucket (the object store).
 //!
-//! A new leader compares the bucket with the mark, and so notices if the bucket has lost objects.
+//! A *diskless* partition has no followers. Its leader writes new batches to the *journal*, a
+//! sequence of objects in the bucket, and then has the controller store a *mark* before it
+//! acknowledges them. A new leader loads the partition from the bucket, which is called a
+//! *takeover*. A bucket that has lost its newest objects looks valid, so the leader compares what
+//! it finds with the mark: with a mark at offset 500, a bucket that ends at 400 has lost records.
+//!
 //! See docs/decisions/diskless.md.
 
 use rpds::RedBlackTreeMapSync;
@@ -23,7 +28,8 @@ pub(crate) type JournalMarks = RedBlackTreeMapSync<Uuid, RedBlackTreeMapSync<i32
 /// nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalMark {
-    /// The number of the manifest with which the leader's takeover ended.
+    /// The number of the manifest that the leader wrote at the end of its takeover. Manifests are
+    /// numbered objects that list a partition's segments and journals.
     pub manifest: u64,
     /// The offset below which records may have been acknowledged or consumed.
     pub end_offset: i64,
@@ -35,7 +41,8 @@ impl JournalMark {
         self.manifest >= other.manifest && self.end_offset >= other.end_offset
     }
 
-    /// Returns whether both numbers are in range.
+    /// Returns whether both numbers are in range. Decoding rejects a manifest number from 2^62 up,
+    /// so a larger mark must never be stored.
     pub(crate) fn is_valid(self) -> bool {
         self.manifest < 1 << 61 && self.end_offset >= 0
     }
@@ -53,7 +60,8 @@ pub struct JournalMarkUpdate {
     /// The new mark. It must [cover](JournalMark::covers) the current mark, unless the current mark
     /// equals `lost`.
     pub mark: JournalMark,
-    /// The mark whose records an unclean takeover has given up.
+    /// The stored mark that this update may lower. A leader sets it when the bucket has less than
+    /// that mark, and unclean elections allow it to continue anyway.
     pub lost: Option<JournalMark>,
 }
 

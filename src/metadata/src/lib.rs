@@ -3,7 +3,8 @@
 //!
 //! The design follows Kafka's KRaft controller (KIP-631):
 //!
-//! - A [`MetadataImage`] is an immutable version of all metadata. Every shard holds the latest one.
+//! - A [`MetadataImage`] is an immutable version of all metadata. Every shard (one thread per
+//!   core) holds the latest one.
 //! - The [`Controller`] validates each [`ControllerRequest`] and returns a [`Decision`]: the
 //!   response, and the [`MetadataRecord`]s that must be durable before the response is sent.
 //! - [`MetadataState`] rebuilds the image from a snapshot and the records after it.

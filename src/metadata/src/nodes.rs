@@ -1,4 +1,8 @@
-//! The broker IDs advertised to clients: one for the process, or one per shard.
+//! The broker IDs that a standalone broker advertises to clients.
+//!
+//! Normally the process is one broker. It can instead advertise each *shard* (one thread per core)
+//! as a broker, so that clients connect straight to the shard that has their partition. Node 1 with
+//! three shards then appears as the brokers 1000, 1001 and 1002.
 //!
 //! Only the IDs are defined here. The server knows the addresses.
 

@@ -1,5 +1,10 @@
 //! The source and mirroring state of a topic that is, or was, a mirror of a topic in another
 //! cluster.
+//!
+//! A *link* copies the source topic into the read-only *mirror*, with the same offsets and leader
+//! epochs. A *promotion* ends that and makes the mirror writable. In a *switchover*, the old source
+//! then becomes a mirror of the promoted topic. The controller stores an [`Origin`] with the topic,
+//! and replaces it at each of these steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +19,15 @@ use crate::link::MirrorMarks;
 /// The source topic that a mirror topic mirrors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The link's name. Empty for a view of a bucket, and once the link is deleted.
+    /// The link's name. Empty once the link is deleted. Also empty on a read-only broker, which
+    /// serves another cluster's topics from object storage without a link.
     pub link: Arc<str>,
     /// The reason why mirroring has stopped until an operator decides. `None` unless the topic is
     /// on hold.
     pub held: Option<Arc<str>>,
-    /// The lowest leader epoch of a standalone broker's mirror, which may have had its own epochs
-    /// before a switchover.
+    /// The lowest leader epoch that the mirror may have on a standalone broker. A switchover turns
+    /// an ordinary topic into a mirror, and the floor keeps that topic's epochs from going
+    /// backwards.
     pub epoch_floor: i32,
     /// The source cluster's bootstrap servers, as `HOST:PORT,...`.
     pub source: Arc<str>,
@@ -34,7 +41,8 @@ pub struct Origin {
     pub epochs: Vec<i32>,
     /// The mirror's lifecycle phase.
     pub phase: Phase,
-    /// The marks of the partitions that have any, by index.
+    /// The progress and the warnings that the partitions' leaders have recorded, by partition
+    /// index.
     #[serde(skip)]
     pub marks: BTreeMap<i32, MirrorMarks>,
 }
@@ -95,8 +103,9 @@ impl Origin {
         handovers.get(usize::try_from(partition).ok()?).copied()
     }
 
-    /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's
-    /// leader epoch, plus one for a promotion and one for each restart after it.
+    /// Returns a partition's leader epoch on a standalone broker, in generation (process run)
+    /// `now`. A mirror has its source's leader epoch. A promotion adds one, and so does each later
+    /// restart: a source epoch of 7 becomes 8, and 9 after a restart.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
         let local_epochs = match self.phase {
             Phase::Following => return self.epoch(partition).max(self.epoch_floor),
@@ -159,6 +168,8 @@ impl Origin {
         let source = from.str()?.into();
         let cluster_id = from.str()?.into();
         let topic_id = from.uuid()?;
+
+        // The argument of each `count` is the smallest encoded size of an element, in bytes.
         let epochs = (0..from.count(4)?)
             .map(|_| from.i32())
             .collect::<Result<_, _>>()?;

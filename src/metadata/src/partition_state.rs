@@ -1,4 +1,6 @@
-//! The leadership and replicas of a partition.
+//! The leadership and replicas of a partition, and their encoding in metadata records and
+//! snapshots. The controller decides every new [`PartitionState`], and brokers read it to find out
+//! what they lead and follow.
 
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
@@ -59,9 +61,12 @@ pub struct PartitionState {
     pub is_balancing: bool,
 }
 
-/// A break in a partition's history: an unclean election, a recovered quorum or a resolved bucket
-/// conflict. When the log and the bucket disagree, a leader discards records only if such a break
-/// explains the difference.
+/// A break in a partition's history: an unclean election, the recovery of a lost metadata quorum,
+/// or the resolution of a conflict with another copy of the cluster.
+///
+/// After a break, the leader's log may disagree with the records that earlier leaders uploaded to
+/// the bucket (the object store). A leader discards records only if a break explains the
+/// difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogReset {
     /// The first leader epoch after the break.
@@ -196,6 +201,8 @@ fn leader_epoch(topic: &Topic, partition: i32, generation: u64) -> i32 {
     if let Some(origin) = &topic.origin {
         return origin.leader_epoch(partition, generation);
     }
+
+    // A deliberate bug, which only the simulator's self-test enables.
     if mutant::is_injected(Mutant::EpochNotRaised) {
         return 0;
     }

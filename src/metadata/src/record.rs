@@ -147,14 +147,15 @@ pub enum MetadataRecord {
         /// Whether the bucket may still have objects of the topic.
         is_pending: bool,
     },
-    /// Replaces the marks of some partitions of a diskless topic.
+    /// Replaces the journal marks of some partitions of a diskless topic. A mark says how far the
+    /// partition's records in object storage must reach.
     SetJournalMarks {
         /// The topic's ID.
         id: Uuid,
         /// The new marks by partition index.
         marks: Vec<(i32, JournalMark)>,
     },
-    /// Replaces the configurations of a group or a client metrics subscription.
+    /// Replaces the configurations of a group, a client metrics subscription or a link.
     SetResourceConfigs {
         /// The group or subscription.
         resource: ConfigResource,

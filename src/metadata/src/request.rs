@@ -1,7 +1,11 @@
 //! Requests to the controller and their responses.
 //!
-//! Both are plain data, so they can be sent to whichever thread or node runs the controller. A
-//! request carries the new topic IDs and the current time that it needs.
+//! Both are plain data, so they can be sent to whichever thread or node runs the controller. The
+//! controller has no clock and no randomness, so a request carries the current time and any new
+//! topic IDs that it needs.
+//!
+//! The table in `controller_calls!` pairs each request with its response type. A caller sends any
+//! [`ControllerCall`], and gets that type back.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +29,7 @@ use crate::{
     SourceTopic, TopicKey, Upsertion,
 };
 
-/// The number of journal marks that count as one item in
+/// The number of journal marks (progress reports of diskless partitions) that count as one item in
 /// [`ControllerRequest::has_more_items_than`].
 const MARKS_PER_ITEM: usize = 16;
 
@@ -163,7 +167,8 @@ impl ControllerResponse {
 
 impl ControllerRequest {
     /// Returns whether handling the request involves more than `limit` items, such as topics,
-    /// configuration entries or ACLs. Takes time proportional to `limit` at most, however large the
+    /// configuration entries or ACLs. Callers use this to tell large requests from the small ones
+    /// that they handle inline. Takes time proportional to `limit` at most, however large the
     /// request is.
     pub fn has_more_items_than(&self, limit: usize, image: &MetadataImage) -> bool {
         match self {
@@ -256,9 +261,8 @@ pub struct FinishRemoteDeletionsRequest {
     pub topic_ids: Vec<Uuid>,
 }
 
-/// A leader's request to record what diskless partitions have stored. The response says for each
-/// update, in order, whether it was accepted. Requires
-/// [support](MetadataImage::supports_journal_marks) by all nodes.
+/// A leader's request to record how far its diskless partitions reach in object storage. The
+/// response says for each update, in order, whether it was accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetJournalMarksRequest {
     /// The new marks. If a partition has several updates, the last accepted update counts.
@@ -348,7 +352,8 @@ pub struct RemoveExpiredTokensRequest {
     pub now_ms: i64,
 }
 
-/// A request to change mirror topics. A topic that is named by ID is ignored if it is no longer in
+/// A request to change *mirrors*: read-only topics that a *link* copies from another cluster, until
+/// a *promotion* makes them writable. A topic that is named by ID is ignored if it is no longer in
 /// the expected phase.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum MirrorRequest {
@@ -376,13 +381,13 @@ pub enum MirrorRequest {
     },
     /// Makes topics writable, given where mirroring ended in each of their partitions.
     EndPromotions(Vec<(Uuid, Vec<Handover>)>),
-    /// Replaces the fingerprints of the entries that the named link has imported.
+    /// Replaces the hashes of the ACLs or quotas that the named link has copied from its source.
     SetImports(
         String,
         crate::link::ImportKind,
         std::collections::BTreeSet<u64>,
     ),
-    /// Adds to the marks of a mirror's partitions, by index.
+    /// Records progress and warnings for a mirror's partitions, by index.
     Mark(Uuid, Vec<(i32, crate::link::MirrorMarks)>),
 }
 

@@ -1,7 +1,11 @@
 //! Security metadata: SCRAM credentials, ACLs, quotas and delegation tokens.
 //!
-//! This module defines how they are stored in the metadata log and in snapshots.
-//! `tailwater_security` interprets them.
+//! This module defines how they are stored in the metadata log and in snapshots. Each change is a
+//! [`SecurityRecord`], and a snapshot is the list of records that rebuilds the state.
+//! `tailwater_security` interprets the data.
+//!
+//! A login as an unknown user gets a *decoy*: a made-up salt and iteration count. The SCRAM
+//! exchange then fails as it would for a wrong password, and does not reveal which users exist.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -230,6 +234,7 @@ impl Security {
                 self.tokens.get(&new.id).is_none_or(|old| **old != *new)
             }
             SecurityRecord::SetQuotas(entity, new) => self.quotas.of(entity) != Some(new),
+            // ACLs are compared below, and `changes` returns no other kind of record.
             _ => false,
         });
 

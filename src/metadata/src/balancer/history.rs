@@ -1,8 +1,12 @@
-//! What the balancer remembers between rounds. Times are those of the controller's clock.
+//! What the balancer remembers between its periodic rounds. Times are those of the controller's
+//! clock.
 //!
 //! [`History::update`] runs at the start of each round. It notes how long each broker has been
 //! down, smooths each partition's traffic, and tracks when each partition last moved and whether
 //! its current move is catching up.
+//!
+//! A move is *optional* if it only improves rack placement or load, and does not replace a dead
+//! broker. After any move, a partition has a *cooldown*, during which it gets no optional move.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +15,8 @@ use super::{Observation, PartitionId};
 use crate::planner::PartitionLoad;
 use crate::{BrokerIds, PartitionState};
 
-/// How often a partition's cooldown doubles if it keeps moving. With the default, it reaches 21
-/// hours.
+/// The most times that a partition's cooldown doubles if it keeps moving. The default of 10 minutes
+/// then reaches 21 hours.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// The history of the brokers and partitions that exist.
@@ -138,12 +142,16 @@ impl PartitionHistory {
         let before = std::mem::replace(&mut self.replicas, state.replicas.clone());
         let had_change = std::mem::take(&mut self.has_change);
         let has_moved = !before.is_empty() && before != state.replicas;
+
+        // A decided change counts as a move even if the replicas are the same as before, because an
+        // operator may have reverted it.
         if !had_change && !has_moved {
             return;
         }
 
         self.progress = None;
         if !state.is_reassigning() {
+            // The previous move counts as recent for twice the longest cooldown.
             let recent = self
                 .last_move
                 .filter(|(at, _)| now - *at < cooldown * (2 << DOUBLINGS_MAX));

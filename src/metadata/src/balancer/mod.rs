@@ -52,7 +52,7 @@ pub struct Observation {
     pub(crate) image: MetadataImage,
     /// The brokers whose disk is full or stalled.
     pub(crate) degraded: BTreeSet<i32>,
-    /// Whether some broker cannot reach the bucket.
+    /// Whether some broker cannot reach the object store.
     pub(crate) has_bucket_outage: bool,
     pub(crate) reports: BTreeMap<i32, LoadReport>,
     pub(crate) now: Duration,

@@ -175,7 +175,8 @@ impl<'a> Round<'a> {
             .is_some_and(|disk| disk.used_bytes > disk.limit_bytes)
     }
 
-    /// Returns the write rate up to which copies catch up well: half the throttle.
+    /// Returns the highest write rate of a partition whose throttled copy still catches up well:
+    /// half the throttle.
     fn in_bytes_per_s_max(&self) -> f64 {
         let limits = &self.observation.image.settings().replica_fetch;
         let sent = limits.leader_bytes_per_s.unwrap_or(self.config.bytes_per_s);
@@ -332,7 +333,9 @@ impl<'a> Round<'a> {
         self.start(&plan.changed, "a broker is dead");
     }
 
-    /// Returns whether optional moves may start. Otherwise records why not.
+    /// Returns whether optional moves may start, and otherwise records why not. They may start once
+    /// the cluster has been *steady* for `balancer.cooldown.ms`: no broker is down, in maintenance
+    /// or without a report, and no operator is reassigning.
     fn check_steady(&mut self) -> bool {
         let kinds_before = self.obstacles.kind_count();
         for id in self.cluster.brokers().map(|broker| broker.identity.id) {
@@ -355,6 +358,8 @@ impl<'a> Round<'a> {
             let message = format!("broker {id} is dead and still has replicas");
             self.obstacles.wait("broker_dead", message);
         }
+
+        // A new kind of obstacle means that one of the loops above has found something.
         if self.obstacles.kind_count() > kinds_before || !self.history.down_since.is_empty() {
             self.history.steady_since = None;
             return false;
@@ -516,6 +521,8 @@ impl<'a> Round<'a> {
                 }
             }
 
+            // A diskless partition moves by loading its records from object storage, which may fail
+            // on the new broker during an outage.
             let is_known = self.observation.replica(state.leader, id).is_some();
             let may_fail_takeover =
                 partition.topic.config.is_diskless && self.observation.has_bucket_outage;

@@ -1,4 +1,5 @@
-//! What the balancer does, and what keeps it from doing more.
+//! The status that the balancer reports to operators after each round: the brokers' loads, the
+//! replicas that are moving, and the *obstacles* that prevent further moves.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,10 @@
-//! Validates configuration changes. The functions are pure and return the new overrides. Only the
-//! values that a change sets are validated; existing overrides are not checked again.
+//! Validates the configuration changes of CreateTopics, AlterConfigs and IncrementalAlterConfigs,
+//! for the controller.
+//!
+//! The functions are pure. Each returns the new *overrides*: the values that are set on the topic
+//! or broker itself. Values are stored in *canonical form*, one spelling for each value, so `"
+//! TRUE"` becomes `"true"`. Only the values that a change sets are validated; existing overrides
+//! are not checked again.
 
 use super::broker_keys::broker_key;
 use super::broker_settings::dynamic_key;

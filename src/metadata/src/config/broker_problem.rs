@@ -1,4 +1,7 @@
-//! The conditions of a broker that its metadata does not show.
+//! The problems that a broker reports about itself, because the metadata does not show them.
+//!
+//! The *bucket* is the cluster's object store. A *diskless* partition commits its records there, in
+//! objects called the *journal*, instead of on followers.
 
 /// A condition that an operator must know of, as listed in [`BrokerProblem::CONFIG`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

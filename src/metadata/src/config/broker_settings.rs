@@ -129,7 +129,8 @@ impl BrokerSettings {
             statics.insert(name.clone(), value);
         }
 
-        // Some values of this key are actions, which cannot be configured statically.
+        // Reject `adopt` and `overwrite`. Those values are one-time commands to a running cluster,
+        // and not settings.
         BucketConflict::of(statics.get(BUCKET_CONFLICT_CONFIG).map(String::as_str))?;
         Ok(Self::new(
             statics,

@@ -59,6 +59,8 @@ fn topic_entry(
         }
     }
 
+    // `storage.mode` and `remote.storage.enable` imply each other's value, which comes before the
+    // broker's default.
     let value = overrides
         .get(name)
         .cloned()
@@ -68,6 +70,8 @@ fn topic_entry(
     let source = synonyms
         .first()
         .map_or(ConfigSource::Default, |(_, _, source)| *source);
+
+    // The `false` is `read_only`: every topic key can be changed.
     entry(&key.key, value, source, false, synonyms, listing)
 }
 
@@ -88,6 +92,7 @@ pub fn broker_entries(
     let probed = [super::MAINTENANCE_CONFIG, "allow.everyone.if.no.acl.found"];
     let is_probed = |name| probed.contains(&name) && listing.names.is_some();
 
+    // List an internal key only if it has a dynamic value, or if a tool probes for it.
     let mut keys: Vec<_> = broker_keys()
         .filter(|key| key.listed || is_set(key.key.name) || is_probed(key.key.name))
         .filter(|key| listing.wants(key.key.name))

@@ -1,5 +1,9 @@
-//! Definition and validation of a configuration key. The key tables import everything in this
+//! Defines a configuration key, and validates its values. The key tables import everything in this
 //! module.
+//!
+//! [`Key::parse`] checks a value against the key's type and constraint. It returns the *canonical
+//! form*, one spelling for each value: `" TRUE"` becomes `"true"`, and `"+05"` becomes `"5"`. Only
+//! canonical values are stored.
 
 pub(super) use super::ConfigType;
 use super::access;

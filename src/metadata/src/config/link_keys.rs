@@ -1,4 +1,4 @@
-//! The configuration keys of a link.
+//! The configuration keys of a *link*, which mirrors topics from another cluster, its *source*.
 
 use super::REMOTE_STORAGE_CONFIG;
 use super::key::{ANY, BOOLEAN, Check, INT, Key, LONG, STRING, at_least, between};

@@ -59,9 +59,9 @@ pub const OPTIMIZED_CONFIG: &str = "build.optimized";
 
 /// The topic and broker key for the minimum ISR size.
 pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
-/// An entry among the cluster-wide dynamic values which records that the cluster has had three
-/// voters, and therefore replicates by default. It is not a key: clients can neither see nor change
-/// it.
+/// An entry among the cluster-wide dynamic values. It records that the cluster has had three
+/// voters, and that new topics therefore default to three replicas. It is not a key: clients can
+/// neither see nor change it.
 pub(crate) const REPLICATED_MARKER: &str = "tailwater.replicated.by.default";
 /// The number of voters from which topics are replicated by default.
 pub(crate) const REPLICATING_VOTERS_MIN: usize = 3;
@@ -79,7 +79,7 @@ pub enum ResourceKind {
     Topic,
     /// A broker (type 4).
     Broker,
-    /// Any other type, which is rejected.
+    /// Any other type, by its number. The constants below name the known ones.
     Other(i8),
 }
 

@@ -1,8 +1,10 @@
 //! The configurations of groups (KIP-848, KIP-932, KIP-1071, KIP-1191) and of client metrics
-//! subscriptions (KIP-714).
+//! subscriptions (KIP-714): their keys, the validation of changes, and their description. Links to
+//! other clusters use the same code, with the keys in `link_keys`.
 //!
 //! A group key `KIND.NAME` takes its default from the broker's `group.KIND.NAME`, if there is one,
-//! and must lie between `group.KIND.min.NAME` and `group.KIND.max.NAME`.
+//! and must lie between `group.KIND.min.NAME` and `group.KIND.max.NAME`. For example,
+//! `consumer.session.timeout.ms` defaults to `group.consumer.session.timeout.ms`.
 
 use std::time::Duration;
 

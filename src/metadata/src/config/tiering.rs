@@ -1,5 +1,12 @@
 //! Validates the tiered storage configuration (KIP-405, KIP-950), with the order of checks and the
-//! messages of Kafka 4.3.
+//! messages of Kafka 4.3. The controller calls [`check_topic`] whenever a topic is created or
+//! altered.
+//!
+//! The *bucket* is the object store. A topic has one of three storage modes:
+//!
+//! - `local`: its records are on the replicas' disks.
+//! - `hybrid`: closed segments also go to the bucket. This is Kafka's `remote.storage.enable=true`.
+//! - `diskless`: records are in the bucket before they are acknowledged, and are not replicated.
 
 use super::{BrokerSettings, Overrides, TopicConfig};
 use crate::MetadataError;
@@ -11,17 +18,18 @@ pub const STORAGE_MODE_CONFIG: &str = "storage.mode";
 /// The broker key that says whether the broker has a bucket.
 pub const REMOTE_STORAGE_SYSTEM_CONFIG: &str = "remote.log.storage.system.enable";
 
-/// The broker key that holds a [`BucketConflict`], and by which the operator resolves it.
+/// The broker key that holds a [`BucketConflict`]. The operator resolves a conflict by setting this
+/// key.
 pub const BUCKET_CONFLICT_CONFIG: &str = "remote.storage.conflict";
 
-/// Whether another copy of the cluster has used the bucket. In every state except `None`, this
-/// cluster only reads the bucket.
+/// Whether another copy of the cluster, such as one restored from a backup, has used the bucket. In
+/// every state except `None`, this cluster only reads the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketConflict {
     /// The bucket belongs to this cluster.
     None,
-    /// A leader has found another copy's manifest. Partitions whose logs are behind the bucket
-    /// reject writes.
+    /// A leader has found an object that the other copy wrote. Partitions whose logs are behind the
+    /// bucket reject writes.
     Detected,
     /// The operator has left the bucket to the other copy. All partitions accept writes.
     Detached,

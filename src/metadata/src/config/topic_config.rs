@@ -1,4 +1,9 @@
-//! The parsed, effective configuration of a topic.
+//! The parsed, effective configuration of a topic. [`TopicConfig::resolve`] runs whenever the
+//! topic's overrides or the broker's defaults change, so that requests read typed fields and parse
+//! no text.
+//!
+//! The *bucket* is the object store of tiered storage. A *diskless* topic commits its records there
+//! instead of on followers.
 
 use super::{BrokerSettings, ThrottledReplicas};
 use std::collections::BTreeMap;
@@ -14,7 +19,8 @@ const SAME_AS_TOTAL_RETENTION: i64 = -2;
 /// A topic's effective configuration: its overrides applied on top of the broker's defaults.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
-    /// Whether the topic is read-only for a switchover.
+    /// Whether the topic is read-only, because its producers are being switched over to another
+    /// cluster.
     pub is_frozen: bool,
     /// Whether `cleanup.policy` includes `delete`, which enables retention.
     pub delete: bool,
@@ -127,8 +133,8 @@ impl TopicConfig {
             overrides,
         };
         let policy = resolver.text("cleanup.policy");
-        // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no
-        // record unsynced.
+        // Write caching applies only if `flush.messages` has its default, which is unlimited. Any
+        // other limit is met by syncing every record.
         let may_wait = resolver.number("flush.messages") == i64::MAX;
         let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);

@@ -1,4 +1,12 @@
-//! AlterConfigs and IncrementalAlterConfigs.
+//! Handles AlterConfigs and IncrementalAlterConfigs.
+//!
+//! Each resource of a request succeeds or fails on its own. A `check_*` function for the resource's
+//! kind computes its new values, validates them, and returns the record that stores them. In a
+//! cluster, the partitions then react to the new values, for example with an election.
+//!
+//! Besides Kafka's resources there are *links*, which mirror topics from other clusters. The
+//! *bucket* is the object store. A *bucket conflict* means that another copy of this cluster has
+//! written to it, and is recorded as a cluster-wide broker value.
 
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
@@ -107,7 +115,8 @@ impl Controller {
         let settings = self.state.image().settings();
         let mut overrides = change.alteration.of_topic(&topic.overrides, settings)?;
 
-        // Clients cannot remove the hidden overrides of links.
+        // Links keep their state in hidden topic overrides, whose keys start with `link.`. Carry
+        // those over, so that a client cannot remove them.
         let current = topic.overrides.clone().into_iter();
         overrides.extend(current.filter(|(name, _)| name.starts_with("link.")));
 
@@ -136,8 +145,8 @@ impl Controller {
         let current = self.state.image().settings().dynamic(scope);
         let mut values = alteration.of_broker(current)?;
 
-        // Keep a recorded bucket conflict even if the request replaces all values. Without it, a
-        // copy of the cluster would write to the bucket.
+        // Keep a recorded bucket conflict even if the request replaces all values. Without that
+        // entry, this cluster would write to the bucket again.
         if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG)
             && !values.contains_key(BUCKET_CONFLICT_CONFIG)
         {
@@ -148,7 +157,8 @@ impl Controller {
             }
             values.insert(BUCKET_CONFLICT_CONFIG.to_owned(), conflict.clone());
         }
-        // Clients cannot see the marker, so they cannot remove it either.
+        // Keep the hidden entry which records that the cluster has had three voters, and so
+        // replicates by default. Clients cannot see the entry, so they cannot remove it either.
         if let Some(marker) = current.get(REPLICATED_MARKER) {
             values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
         }

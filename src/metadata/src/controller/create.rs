@@ -1,4 +1,9 @@
-//! CreateTopics.
+//! Handles CreateTopics.
+//!
+//! Each topic of a request succeeds or fails on its own. The controller validates its name, its
+//! configuration and its *layout* (partition count, replication factor and any manual assignment).
+//! In a cluster it then places the replicas. Finally it writes the topic's record and the first
+//! states of its partitions.
 
 use super::cluster::diskless::with_one_replica;
 use super::{
@@ -67,8 +72,8 @@ impl Controller {
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
 
-        // A diskless topic has one replica of each partition, because its records are in the
-        // bucket.
+        // A diskless topic has one replica of each partition, because its records are committed in
+        // object storage.
         let diskless_topic;
         let topic = if tiering::is_diskless(&overrides) {
             diskless_topic = with_one_replica(topic)?;
@@ -104,6 +109,8 @@ impl Controller {
                 "The topic ID {id} is reserved or in use."
             )));
         }
+
+        // A deliberate bug, which only the simulator's self-test enables.
         if mutant::is_injected(Mutant::TopicIdReused) {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);
@@ -138,6 +145,9 @@ impl Controller {
                 "Creation of internal topic __cluster_metadata is prohibited.".to_owned(),
             ));
         }
+
+        // This reserved name lets the tests of rolling upgrades try a change that needs a newer
+        // metadata format.
         if name == TEST_LEVEL_TOPIC {
             self.state.image().require_level(TEST_LEVEL, "This topic")?;
         }
@@ -239,7 +249,9 @@ impl Controller {
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// Maps collision keys to existing topic names. Empty if no requested name can collide.
+    /// Returns the existing topic names by their collision key. Names collide if they differ only
+    /// in `.` and `_`, such as `a.b` and `a_b`. The map is empty if no requested name has either
+    /// character.
     fn collision_keys(&self, topics: &[&(CreateTopic, Uuid)]) -> BTreeMap<String, String> {
         if !topics.iter().any(|(topic, _)| can_collide(&topic.name)) {
             return BTreeMap::new();

@@ -1,4 +1,8 @@
-//! DeleteTopics.
+//! Handles DeleteTopics.
+//!
+//! A request names topics by name or by ID. The controller first rejects the entries that repeat a
+//! topic, and then writes a record for each other topic. The brokers remove the data when they see
+//! that record.
 
 use super::{Controller, Decision, split_duplicates};
 use crate::MetadataError;
@@ -47,6 +51,8 @@ impl Controller {
         }
     }
 
+    /// Deletes one topic, and returns its result. If the topic may have objects in remote storage,
+    /// their removal is recorded first. `deleted` has the IDs that this request has deleted so far.
     fn delete_topic(
         &mut self,
         key: &TopicKey,

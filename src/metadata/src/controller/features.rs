@@ -121,6 +121,7 @@ impl Controller {
         description
     }
 
+    /// Rejects AddVoter or RemoveVoter, which this state machine never serves.
     pub(super) fn reject_voter_change(&self) -> Result<(), MetadataError> {
         if self.is_clustered() {
             return Err(MetadataError::NotController);

@@ -1,8 +1,9 @@
 //! The changes that operators make to links: their configuration, and the steps of a switchover or
 //! failover.
 //!
-//! A switchover moves a topic's producers from cluster A to cluster B, which mirrors A. Each step
-//! is one [`LinkAction`] in one of the clusters, and [`Controller::act`] records it:
+//! A *link* copies topics from another cluster into read-only *mirrors*. A *switchover* moves a
+//! topic's producers from cluster A to cluster B, which mirrors A. Each step is one [`LinkAction`]
+//! in one of the clusters, and [`Controller::act`] records it:
 //!
 //! ```text
 //!   action    cluster   the topic in A        the topic in B
@@ -12,9 +13,10 @@
 //!   Reverse   A         mirror of B           writable
 //! ```
 //!
-//! A failover promotes the mirror without the steps in A. The state of these steps is kept in
-//! hidden topic overrides, whose keys start with `link.`. One of them is a revision number, which
-//! lets a conditional action fail if another command has touched the topic in the meantime.
+//! A *failover* promotes the mirror without the steps in A. The state of these steps is kept in
+//! hidden topic overrides, whose keys start with `link.`. One of them is a *revision* number, which
+//! lets a conditional action fail if another command has touched the topic in the meantime. A
+//! mirror's *origin* names its link and its source topic.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,9 +77,11 @@ impl Controller {
 
     /// Updates the topics that are affected if `record` changes a link.
     ///
-    /// When `on.source.loss` changes from `hold` to `follow`, the link's held topics resume
-    /// mirroring. When the link is deleted, its topics lose their reference to it, and its record
-    /// of imports is removed.
+    /// A mirror is *held*, that is, stopped, when its source has lost records. When
+    /// `on.source.loss` changes from `hold` to `follow`, the link's held topics resume mirroring.
+    ///
+    /// When the link is deleted, its topics lose their reference to it. The link's *imports*, the
+    /// list of the ACLs and quotas that it has copied, are removed too.
     pub(super) fn prepare_link_change(
         &mut self,
         record: &MetadataRecord,
@@ -122,7 +126,8 @@ impl Controller {
         }
     }
 
-    /// Replaces the fingerprints of the entries of one kind that a link has copied from its source.
+    /// Replaces the fingerprints (hashes) of the ACLs or the quotas that a link has copied from its
+    /// source.
     pub(super) fn set_imports(
         &mut self,
         link: &str,
@@ -166,6 +171,7 @@ impl Controller {
     ) -> Result<(), MetadataError> {
         self.state.image().link(link)?;
         match action {
+            // The brokers run a sync themselves, so there is nothing to record.
             LinkAction::Sync => {}
             LinkAction::Freeze(names) => {
                 for topic in self.freezable_topics(link, names)? {
@@ -353,6 +359,7 @@ impl Controller {
     fn leader_epochs(&self, topic: &Topic) -> Vec<i32> {
         let epoch = |index| match topic.state(index) {
             Some(state) => state.leader_epoch,
+            // A standalone broker derives the epoch. The broker ID, here 0, does not affect it.
             None => PartitionState::unreplicated(topic, index, self.generation, 0).leader_epoch,
         };
         (0..topic.partitions).map(epoch).collect()
@@ -363,6 +370,8 @@ impl Controller {
     fn begin_promotion(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
         let epochs = self.leader_epochs(topic);
         let generation = self.generation;
+
+        // The mutant is a deliberate bug, which only the simulator's self-test enables.
         if !mutant::is_injected(Mutant::PromotionKeepsEpoch) {
             let next = (0..).zip(epochs.iter().map(|epoch| epoch.saturating_add(1)));
             self.raise_leader_epochs(topic, next, records);
@@ -377,6 +386,8 @@ impl Controller {
     }
 }
 
+/// Checks that `link` may freeze or unfreeze `topic`. The topic must be writable, or already frozen
+/// for this link.
 fn check_freezable(topic: &Topic, link: &str) -> Result<(), MetadataError> {
     if topic.is_internal() {
         Err(rejected(topic, "is internal"))

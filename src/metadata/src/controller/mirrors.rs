@@ -1,5 +1,9 @@
-//! Metadata changes for mirror topics, which mirror topics of another cluster. Until it is
-//! promoted, a mirror topic is created, altered and deleted along with its source topic.
+//! Handles the requests with which links keep their mirrors up to date.
+//!
+//! A *link* copies topics from another cluster, the *source*, into read-only *mirrors*, with the
+//! same offsets and leader epochs. A mirror is created, altered and deleted along with its source
+//! topic, until a *promotion* makes it writable. Each mirror has an [`Origin`], which names the
+//! source topic and holds the mirroring state. [`Controller::change_mirrors`] is the entry point.
 //!
 //! Invariant: no change in the source cluster affects a topic that has left [`Phase::Following`].
 
@@ -68,7 +72,8 @@ impl Controller {
             MirrorRequest::Hold(id, reason) => {
                 check_name("reason", &reason)?;
                 if !reason.is_empty() && self.followed(id).is_some() {
-                    // A topic that is already on hold keeps its first reason.
+                    // A hold stops the mirroring until an operator decides. A topic that is already
+                    // on hold keeps its first reason.
                     self.edit_origin(id, records, |origin| {
                         origin.held.get_or_insert(reason.into());
                     });
@@ -116,7 +121,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Merges new marks into the stored marks of a mirror's partitions.
+    /// Merges new *marks*, which are progress and warnings from the leaders, into the stored marks
+    /// of a mirror's partitions.
     fn add_marks(
         &mut self,
         id: Uuid,
@@ -128,8 +134,8 @@ impl Controller {
         };
         marks.retain(|(index, _)| (0..topic.partitions).contains(index));
 
-        // A new warning raises the revision, so that a command that has not seen the warning cannot
-        // clear it.
+        // A new warning raises the topic's revision. A command that clears warnings names the
+        // revision that it has seen, so it cannot clear this warning unseen.
         if marks.iter().any(|(_, new)| *new != new.without_warnings()) {
             self.raise_revision(&topic, records);
         }
@@ -199,7 +205,8 @@ impl Controller {
             ));
         }
 
-        // Reset the fields and drop the keys that this cluster controls, whatever the request says.
+        // Reset the fields that this cluster controls, whatever the request says. Also drop the
+        // *local* keys, such as tiering and racks, which each cluster sets for itself.
         origin.phase = Phase::Following;
         origin.held = None;
         origin.epoch_floor = 0;
@@ -295,8 +302,9 @@ impl Controller {
             return Err(MetadataError::TopicAlreadyExists(name.to_string()));
         }
 
-        // Keep the overrides that are local to this cluster. Drop the frozen flag, which remains on
-        // a mirror only if a power loss interrupted a reversal.
+        // Keep the overrides that are local to this cluster, except for the frozen flag. A
+        // switchover first makes the old source a mirror and then unfreezes it, so the flag is
+        // still here only if a power loss came between those two records.
         let local = topic.overrides.clone().into_iter();
         overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
         self.check_tiering(&name, &topic.overrides, &overrides)?;
@@ -343,12 +351,15 @@ impl Controller {
             return;
         };
 
-        // A leader that has truncated its log needs an epoch above the one in which it did so.
+        // A leader that has truncated its log needs a new epoch, so that its followers' progress is
+        // forgotten. For example, a truncation in epoch 5 needs at least epoch 6.
         let next_local = |source: &SourceEpoch| {
             source
                 .truncated_in
                 .map_or(0, |epoch| epoch.min(SOURCE_EPOCH_MAX) + 1)
         };
+
+        // The mutant is a deliberate bug, which only the simulator's self-test enables.
         if !mutant::is_injected(Mutant::MirrorEpochNotRaised) {
             let local = epochs.iter().map(|source| {
                 (
@@ -364,6 +375,10 @@ impl Controller {
                 if let Some(known) = origin.epochs.get_mut(source.partition as usize) {
                     *known = (*known).max(source.leader_epoch);
                 }
+
+                // Only a topic that became a mirror in a switchover has a floor. A standalone
+                // broker uses the floor as the leader epoch while it is above the source's, so
+                // raise it too.
                 if origin.epoch_floor > 0 {
                     origin.epoch_floor = origin.epoch_floor.max(next_local(source));
                 }
@@ -396,7 +411,7 @@ impl Controller {
     }
 
     /// Makes a topic writable. Does nothing unless the topic is being promoted and every partition
-    /// has a handover.
+    /// has a *handover*: the offset at which its mirroring ended.
     fn end_promotion(
         &mut self,
         id: Uuid,
@@ -410,8 +425,9 @@ impl Controller {
             && let Phase::Promoting { generation } = origin.phase
             && handovers.len() == origin.epochs.len()
         {
-            // After a failover, add the point at which the two clusters diverged to the topic's
-            // history.
+            // A failover is a promotion that did not wait for the source's last records, so the two
+            // clusters may differ from the handovers on. Add those offsets to the topic's history,
+            // which consumers with external offsets read.
             let mut overrides = topic.overrides.clone();
             if overrides.remove(FAILOVER_CONFIG).is_some() {
                 let history = history_after_failover(&topic, &origin.epochs, &handovers);

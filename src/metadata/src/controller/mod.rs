@@ -229,10 +229,11 @@ impl Controller {
     /// without being stored.
     ///
     /// After generation 0, the cluster ID selects a starting point in the first half of the range,
-    /// so that two clusters are unlikely to use the same IDs. That matters because mirrored batches
-    /// keep their source cluster's producer IDs, and can outlive the record of their origin, as in
-    /// a restore from a bucket.
+    /// so that two clusters are unlikely to use the same IDs. This matters because batches that are
+    /// mirrored from another cluster keep their producer IDs. They can stay in a topic that is no
+    /// longer known as a mirror, for example after a restore from object storage.
     fn first_producer_id(&self) -> i64 {
+        // A deliberate bug, which only the simulator's self-test enables.
         if mutant::is_injected(Mutant::ProducerIdsReused) {
             return 0;
         }
@@ -323,7 +324,8 @@ impl Controller {
                  replica(s).",
                 brokers.len()
             )),
-            // A partition's shard is derived from its topic ID and cannot be chosen.
+            // Each shard (one thread per core) is advertised as a broker here. A partition's shard
+            // is derived from its topic ID and cannot be chosen.
             _ if self.nodes.count() > 1 => reject(
                 "A manual partition assignment cannot be followed: the brokers are shards of one \
                  process, which places partitions itself."

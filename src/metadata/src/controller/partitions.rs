@@ -1,4 +1,5 @@
-//! CreatePartitions.
+//! Handles CreatePartitions. For each topic, the controller validates the new count, places the new
+//! partitions' replicas if it runs a cluster, and writes the records.
 
 use super::{
     Controller, Decision, REQUEST_PARTITIONS_MAX, reject_duplicates, split_duplicates,

@@ -1,4 +1,9 @@
-//! Metadata changes of a read-only broker, which copies another cluster's metadata backup.
+//! The metadata changes of a *read-only broker*, which serves another cluster's topics straight
+//! from that cluster's object store.
+//!
+//! The other cluster writes backups of its metadata to the store. The read-only broker passes each
+//! backup that it loads to [`Controller::copy_backup`], which writes the records that make the
+//! local metadata match.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

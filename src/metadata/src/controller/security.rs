@@ -216,7 +216,8 @@ impl Controller {
             decide(upsertion.user, change);
         }
 
-        // The secret for unknown users' decoy salts is generated with the first credential.
+        // An unknown user gets a made-up salt, so that a login does not reveal whether the user
+        // exists. Generate the secret behind those salts with the first credential.
         if security.lacks_secret() && decided.values().any(Result::is_ok) {
             changes.push(SecurityRecord::SetSecret(random_bytes()));
         }
@@ -347,6 +348,7 @@ impl Controller {
                     let message = format!("Invalid configuration key {name}");
                     return Err(SecurityError::Invalid(message));
                 }
+                // Removing an unknown key is not an error.
                 (None, None) => {}
             }
         }

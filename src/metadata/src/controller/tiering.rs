@@ -1,5 +1,18 @@
-//! The controller's part of tiered storage: which topics may be tiered, which deleted topics may
-//! still have objects, and what diskless partitions have committed.
+//! The controller's decisions about the *bucket*, the object store of `--remote-storage`. A tiered
+//! topic keeps its closed segments there. A compacted topic cannot be tiered, but it has objects
+//! too, because a broker with a bucket uploads snapshots of it as a backup.
+//!
+//! There are three separate jobs:
+//!
+//! - The `check_tiering` functions validate configuration when a topic is created or altered, and
+//!   when a broker default changes.
+//! - Deleting a topic records a *pending remote deletion*, which permits the brokers to remove the
+//!   topic's objects in the background. A broker reports when the objects are gone, and the
+//!   controller then drops the entry.
+//! - A *diskless* topic has no followers. Its leaders write new batches to the *journal*, a
+//!   sequence of objects in the bucket, before they acknowledge them. After each object, the leader
+//!   sends a *mark*, which says how far the bucket must now reach, such as "up to offset 500". If a
+//!   later leader finds only 400 offsets there, the mark tells it that the bucket has lost objects.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +25,7 @@ use crate::{
     TRANSACTIONS_TOPIC, Topic,
 };
 
-/// The maximum number of pending remote deletions. At the limit, a topic cannot be deleted if its
-/// configuration shows that it has objects. Any other topic is then deleted without a pending
-/// deletion.
+/// The most pending remote deletions. See `begin_remote_deletion` for what happens at the limit.
 pub const REMOTE_DELETIONS_MAX: usize = 50_000;
 
 impl Controller {
@@ -44,7 +55,10 @@ impl Controller {
         scope: BrokerScope,
         values: &Overrides,
     ) -> Result<(), MetadataError> {
+        // The key `remote.storage.conflict` says what to do after another copy of this cluster has
+        // written to the bucket. Check that the operator's choice is possible now.
         self.check_conflict_resolution(scope, values)?;
+
         let image = self.state.image();
         if !image.settings().has_remote_storage() {
             return Ok(());
@@ -73,8 +87,12 @@ impl Controller {
         Ok(())
     }
 
-    /// Records that the objects of `topic`, which is about to be deleted, must be removed from the
-    /// bucket. Any topic may have objects, because it may have been tiered or compacted earlier.
+    /// Records a pending remote deletion for `topic`, which is about to be deleted. Every topic
+    /// gets such an entry if there is a bucket, because the topic may have been tiered or compacted
+    /// earlier.
+    ///
+    /// At [`REMOTE_DELETIONS_MAX`] entries, there is no room for another. The deletion then fails
+    /// if the topic's configuration points to objects. Any other topic is deleted without an entry.
     pub(super) fn begin_remote_deletion(
         &mut self,
         topic: &Topic,
@@ -97,6 +115,8 @@ impl Controller {
             );
         } else if config.remote_storage_enable || config.remote_delete_on_disable || config.compact
         {
+            // The topic is tiered, may have had tiering disabled, or has snapshots as a compacted
+            // topic. Without an entry, nothing would ever remove its objects.
             return Err(MetadataError::PolicyViolation(format!(
                 "{REMOTE_DELETIONS_MAX} deleted topics are waiting to be removed from remote \
                  storage. Check that the bucket is reachable and that no broker is fenced."
@@ -105,7 +125,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Records the acceptable marks. Returns, for each update in order, whether it was accepted.
+    /// Stores the marks that leaders send for their diskless partitions, with one record per topic.
+    /// Returns, for each update in order, whether it was accepted.
     pub(super) fn set_journal_marks(
         &mut self,
         updates: &[JournalMarkUpdate],
@@ -129,10 +150,13 @@ impl Controller {
         accepted
     }
 
+    /// Returns whether an update comes from the partition's current leader and may replace the
+    /// stored mark.
     fn accepts_journal_mark(&self, update: &JournalMarkUpdate) -> bool {
         let image = self.state.image();
-        // Only the current leader may set a mark, so that the metadata that elects a new leader
-        // already contains the last mark of its predecessor.
+        // Only the current leader may set a mark. When a new leader is elected, the metadata
+        // therefore already has the last mark of the old leader. A standalone broker has no
+        // partition state, and is always the leader.
         let is_from_leader = image.topic_by_id(update.topic_id).is_some_and(|topic| {
             let state = topic.state(update.partition);
             topic.config.is_diskless
@@ -140,14 +164,16 @@ impl Controller {
                 && state.is_none_or(|state| state.leader_epoch == update.leader_epoch)
         });
 
-        // A mark only rises, unless the leader has explicitly given up the records of the current
-        // mark.
+        // A mark normally only rises. The exception is a new leader that finds less in the bucket
+        // than the mark, and may accept that loss because unclean elections are enabled. That
+        // leader names the mark that it gives up in `lost`.
         let current = image.journal_mark(update.topic_id, update.partition);
         is_from_leader
             && update.mark.is_valid()
             && (update.mark.covers(current) || update.lost == Some(current))
     }
 
+    /// Drops the pending remote deletions of topics whose objects have all been removed.
     pub(super) fn finish_remote_deletions(
         &mut self,
         topic_ids: &[Uuid],

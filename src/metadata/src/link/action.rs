@@ -1,4 +1,13 @@
-//! The steps of a switchover or failover.
+//! The steps of a switchover or failover, which an operator's command sends to a broker as JSON.
+//!
+//! A link copies topics from another cluster into read-only *mirrors*. A *switchover* moves the
+//! producers to the mirror without losing records: `Freeze` on the source, `Promote` on the mirror,
+//! and then `Reverse` on the source. A *failover* makes the mirror writable without the source's
+//! help.
+//!
+//! Each topic has a *revision*, a counter that the actions ending in `If` compare first. That keeps
+//! a switchover and its cancellation from both succeeding, which would leave both clusters
+//! writable.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -73,6 +82,7 @@ pub struct PromotedTopic {
     pub topic_id: Uuid,
     /// The ID of the frozen topic.
     pub source_topic_id: Uuid,
-    /// The handover offset of each partition, which must be where the frozen partition ends.
+    /// For each partition, the offset at which mirroring ended. The frozen partition must end there
+    /// too.
     pub ends: Vec<i64>,
 }

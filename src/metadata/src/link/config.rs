@@ -1,4 +1,6 @@
-//! The configuration of a link.
+//! The configuration of a *link*, which copies topics from another cluster (the *source*) into
+//! read-only *mirrors*. [`LinkConfig::parse`] turns the stored keys into typed fields whenever they
+//! change.
 
 use std::fmt::Display;
 use std::num::NonZeroU64;
@@ -49,6 +51,8 @@ impl LinkConfig {
         if bootstrap.is_empty() {
             return Err(invalid("bootstrap.servers", "expected HOST:PORT,..."));
         }
+
+        // The rules for topic names also keep the file name from leaving its directory.
         if !secret.is_empty() && check_topic_name(&secret).is_err() {
             return Err(invalid(
                 "secret",
@@ -73,8 +77,11 @@ impl LinkConfig {
         })
     }
 
-    /// Returns whether the link mirrors the source topic `name`. The topics of Tailwater's services
-    /// must be named literally, because a second cluster would run the same jobs.
+    /// Returns whether the link mirrors the source topic `name`.
+    ///
+    /// Tailwater's built-in services keep their jobs in topics that start with `_tailwater`. A
+    /// pattern such as `.*` does not select those, because this cluster would then run the same
+    /// jobs. They must be named literally.
     pub fn selects(&self, name: &str) -> bool {
         match name {
             OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
@@ -98,6 +105,8 @@ pub fn is_local_config(name: &str) -> bool {
         "remote.",
         "storage.",
     ];
+
+    // The history starts with `link.` too, but a mirror inherits it from its source.
     name != super::HISTORY_CONFIG && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -2,8 +2,9 @@
 //! such as sinks.
 //!
 //! Topics with the same history ID have the same records at the same offsets. A topic's history ID
-//! is at first its own topic ID, and mirrors inherit it. A failover begins a new history, because
-//! from the handover offset on, the source may have different records.
+//! is at first its own topic ID, and its mirrors in other clusters inherit it. A *failover* makes a
+//! mirror writable without waiting for the source's last records. That begins a new history,
+//! because the two topics may differ from the *handover offset* on, where mirroring ended.
 //!
 //! For example, a topic with two partitions has the history `A`. After a failover at offsets 100
 //! and 250, the promoted mirror has `B;A=100,250`. A sink that stored offsets in history `A` can
@@ -35,8 +36,8 @@ pub fn history_of(topic: &Topic) -> String {
         .unwrap_or_else(|| topic.id.to_string())
 }
 
-/// Returns whether a promoted topic's last promotion was a failover, after which its source is not
-/// expected to mirror it.
+/// Returns whether the topic last became writable through a failover. If it was a planned
+/// switchover instead, the old source should now mirror this topic.
 pub fn has_failed_over(topic: &Topic) -> bool {
     let id = topic
         .origin
@@ -47,7 +48,8 @@ pub fn has_failed_over(topic: &Topic) -> bool {
 
 /// Returns the ID of the history that begins after the leader epochs `epochs`.
 fn failover_id(topic: &Topic, epochs: &[i32]) -> Uuid {
-    // Topic IDs are random, and each promotion of a topic has higher epochs.
+    // Derive the ID, so that `has_failed_over` can compute it again. It is unique, because topic
+    // IDs are random and each promotion of a topic has higher epochs.
     let promotion: u128 = epochs
         .iter()
         .map(|epoch| u128::from(epoch.unsigned_abs()) + 1)

@@ -1,8 +1,9 @@
-//! The ACLs and quotas that a link has seen on its source, and therefore removes when the source
-//! does.
+//! The *imports* of a link: the ACLs and quotas that it has copied from its source cluster. When
+//! the source removes an entry, the link removes the local entry only if it is an import, so an
+//! operator's own entries are safe.
 //!
-//! They are stored as fingerprints, in a configuration resource that has the link's name and that
-//! clients cannot access.
+//! Imports are stored as *fingerprints* (64-bit hashes), in a configuration resource that has the
+//! link's name and that clients cannot access.
 
 use std::collections::BTreeSet;
 

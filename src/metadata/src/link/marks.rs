@@ -1,4 +1,9 @@
-//! What the leader of a mirrored partition records for later leaders and for operators.
+//! The *marks* of a partition that mirrors a partition of another cluster (the *source*). The
+//! leader stores them in the metadata, so that they survive restarts and elections.
+//!
+//! One mark is progress: it tells a later leader when the mirror was last caught up, and so whether
+//! the source may have removed tombstones since. The other marks are warnings for operators that
+//! the mirror may differ from its source.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +30,8 @@ pub struct MirrorMarks {
     pub skipped: Option<(i64, i64)>,
     /// The log end at which the last batch could not be compared with the source.
     pub uncompared: Option<i64>,
-    /// The log end after which the source compacted records, while its `delete.retention.ms` was
-    /// not known.
+    /// The log end at which the source sent compacted records, and its earlier
+    /// `delete.retention.ms` was not known. Tombstones after this offset may be missing.
     pub compacted: Option<i64>,
 }
 

@@ -1,8 +1,11 @@
-//! Links: named connections to other clusters, whose topics this cluster mirrors. See
+//! Links: named connections to other clusters, whose topics this cluster mirrors. This module has
+//! the links' stored and reported data, and `tailwater_link` does the copying. See
 //! docs/decisions/links.md.
 //!
 //! A link is a configuration resource of type
-//! [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).
+//! [`ResourceKind::LINK`](crate::config::ResourceKind::LINK). Its copies are read-only *mirrors*,
+//! until a *promotion* makes them writable. A *switchover* first *freezes* the source topic, which
+//! makes it read-only, and waits for its last records. A *failover* does not wait.
 
 mod action;
 mod config;

@@ -1,4 +1,5 @@
-//! The selection of topics and groups by name.
+//! Selects the topics and groups that a link copies from another cluster, by a pattern such as
+//! `orders,payments` or `logs-.*`.
 
 use std::str::FromStr;
 
@@ -33,6 +34,7 @@ impl FromStr for Pattern {
             return Err(format!("the pattern is longer than {TEXT_BYTES_MAX} bytes"));
         }
 
+        // Inside braces, as in `a{1,3}`, a comma is part of the expression.
         let text = if text.contains('{') {
             text.to_owned()
         } else {

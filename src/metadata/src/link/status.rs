@@ -1,4 +1,9 @@
 //! The status of a link, as a broker reports it to clients and to other nodes.
+//!
+//! A *link* copies topics from another cluster, the *source*, into read-only *mirrors*. A
+//! *promotion* makes a mirror writable, and a *switchover* is a planned promotion for which the
+//! source topic is first made read-only. The status has three levels: the link, its topics, and
+//! their partitions.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -92,7 +97,8 @@ pub struct PartitionStatus {
     /// The age of the newest local record while the partition lags, or the time since the source
     /// last responded, in ms. 0 if it is caught up.
     pub lag_ms: u64,
-    /// The age in ms of the responses that `source_end` and the partition count are based on.
+    /// The time in ms since the source last confirmed `source_end` and the partition count,
+    /// whichever is longer ago.
     pub silent_ms: u64,
 }
 

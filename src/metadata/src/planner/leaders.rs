@@ -53,7 +53,7 @@ pub(super) fn even_out(placement: &mut Placement<'_>) {
 }
 
 impl Leaders {
-    /// Adds a partition to `handovers`, or removes it.
+    /// Adds partition `index` to `handovers` if `is_listed`, and otherwise removes it.
     fn list(&mut self, index: usize, placement: &Placement<'_>, is_listed: bool) {
         let partition = &placement.partitions[index];
         for follower in &partition.replicas[1..] {
@@ -123,6 +123,8 @@ impl Leaders {
         });
         let index = best.expect("a chain has only pairs with a partition");
 
+        // Take the partition out of `handovers`, move `to` to the front of its replicas, and list
+        // it again under its new leader.
         self.list(index, placement, false);
         let partition = &mut placement.partitions[index];
         partition.replicas.sort_by_key(|id| *id != to);

@@ -1,8 +1,13 @@
-//! A plan in progress, and the steps that place replicas by rack and by count.
+//! A plan in progress, and the steps that place replicas by rack and by count. The parent module's
+//! `plan` calls these steps in turn.
 //!
 //! [`Placement`] holds each partition's planned replicas together with running counts per broker.
 //! Every choice between brokers compares their [`RackCost`] first, and their replica counts only
 //! after that.
+//!
+//! A move is *required* if it empties a drained broker or reaches a new replication factor. Any
+//! other move is *optional*. A partition's *leader rack* is the rack that its topic's `leader.rack`
+//! asks for. A *pinned* partition must stay as it is.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,7 +134,8 @@ impl<'a> Placement<'a> {
         placement
     }
 
-    /// Records that `broker` gains or loses a replica.
+    /// Records that `broker` gains a replica of the partition if `is_hosted`, and otherwise that it
+    /// loses one.
     fn count(&mut self, partition: usize, broker: i32, is_hosted: bool) {
         let placed = &self.partitions[partition];
         let is_original = placed.original.contains(&broker);
@@ -356,6 +362,7 @@ impl<'a> Placement<'a> {
             if let Some(partition) = self.best_move(from, to) {
                 self.replace(partition, from, to);
                 has_moved = true;
+            // No partition can move between these two brokers, so stop considering the pair.
             } else {
                 pairs.swap_remove(position);
             }

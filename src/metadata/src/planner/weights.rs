@@ -156,7 +156,8 @@ impl BrokerWeights {
         best.map(|(_, step)| step)
     }
 
-    /// Returns the best move of a partition's preferred leadership to one of its followers.
+    /// Returns the best *handover*: a move of a partition's preferred leadership to one of its
+    /// followers.
     fn best_handover(&self, placement: &Placement<'_>, partition: usize) -> Option<Step> {
         let placed = &placement.partitions[partition];
         let (&from, followers) = placed.replicas.split_first()?;
@@ -205,7 +206,8 @@ impl BrokerWeights {
         }))
     }
 
-    /// Moves replicas off each disk that is over its limit, until it no longer is.
+    /// Moves replicas off each disk that is over its limit, until it no longer is. These moves are
+    /// made whatever their margin.
     fn free_full_disks(&mut self, placement: &mut Placement<'_>, movable: &[usize]) {
         for (&from, broker) in placement.brokers {
             let mut excess_bytes = broker

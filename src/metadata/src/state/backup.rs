@@ -1,5 +1,10 @@
-//! The part of the metadata that a backup holds: everything that does not describe particular
-//! nodes.
+//! Converts between the metadata and a backup of it, which brokers write to object storage for
+//! disaster recovery.
+//!
+//! A backup is a list of metadata records with everything that does not describe particular nodes:
+//! topics, configuration and security, but no brokers or replicas.
+//! [`MetadataImage::backup_records`] produces the list, and a restore replays it with
+//! [`MetadataState::from_backup`].
 
 use std::sync::Arc;
 
@@ -59,9 +64,9 @@ impl MetadataImage {
     }
 
     /// Returns the records that recreate the topics, dynamic configuration and security metadata on
-    /// a standalone broker. The leader epoch of every topic is then that broker's generation. The
-    /// remote deletions come last, by topic ID. This node's static retention and cleanup policy
-    /// become dynamic cluster-wide defaults.
+    /// a standalone broker. This node's static retention and cleanup policy become dynamic
+    /// cluster-wide defaults. The last records list the deleted topics whose objects still have to
+    /// be removed, by topic ID.
     pub fn backup_records(&self) -> Vec<MetadataRecord> {
         let mut records = vec![MetadataRecord::SetBrokerValues {
             scope: BrokerScope::AllBrokers,
@@ -79,6 +84,9 @@ impl MetadataImage {
             });
         }
 
+        // A standalone broker's leader epoch is its generation (process run) minus the topic's
+        // `created_generation`. With 0 there, a restore raises all epochs by starting at a high
+        // generation.
         for topic in self.backup_topics() {
             records.push(MetadataRecord::CreateTopic {
                 id: topic.id,

@@ -1,5 +1,11 @@
-//! The parts of the metadata state that only a cluster has: conversion, partition states and the
-//! end of the snapshot.
+//! The operations on the metadata state that only a cluster needs.
+//!
+//! [`MetadataState::into_cluster`] converts a standalone broker's metadata into the first state of
+//! a cluster. [`MetadataState::apply_batch`] validates and applies the records that the active
+//! controller replicates. The rest stores partition states and encodes the cluster's part of a
+//! snapshot.
+//!
+//! A *generation* is one run of a broker's process, numbered at startup.
 
 use std::sync::Arc;
 
@@ -44,8 +50,9 @@ impl MetadataState {
             )));
         }
 
-        // Give every partition a stored state. A view of another cluster's bucket cannot be
-        // converted.
+        // Give every partition a stored state. A read-only broker, which only shows the topics in
+        // another cluster's object store, cannot be converted: `check_writable` fails for its
+        // topics.
         let topics: Vec<_> = self.image.topics().cloned().collect();
         for topic in topics {
             if topic.is_bucket_view() {
@@ -71,7 +78,8 @@ impl MetadataState {
         let mut defaults = settings.dynamic(BrokerScope::AllBrokers).clone();
         let mut own = settings.dynamic(BrokerScope::ThisBroker).clone();
         defaults.extend(own.remove_entry(MIN_ISR_CONFIG));
-        // A broker that was restored from a cluster's backup starts again with one voter.
+        // The marker says that the cluster has had three voters, and so replicates by default. It
+        // may come from a restored backup, but the new cluster starts with one voter.
         defaults.remove(REPLICATED_MARKER);
         let settings = settings.with_dynamic(BrokerScope::AllBrokers, defaults);
         self.image.set_settings(Arc::new(settings));
@@ -215,7 +223,8 @@ impl MetadataState {
     }
 }
 
-/// Returns the first state of a standalone partition in its cluster. The first election raises the
+/// Returns the first state of a standalone partition in its cluster. The partition has no leader,
+/// and its only replica is an eligible leader replica (KIP-966). The first election raises the
 /// leader epoch.
 fn converted_state(topic: &Topic, partition: i32, generation: u64, node_id: i32) -> PartitionState {
     let epoch = PartitionState::unreplicated(topic, partition, generation, node_id).leader_epoch;

@@ -1,8 +1,9 @@
-//! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
+//! The authoritative metadata, which one thread (shard 0) replays at startup and the controller
+//! then changes.
 //!
-//! [`MetadataState::apply`] turns each record into a change of the image.
-//! [`MetadataState::snapshot`] encodes the whole image, and [`MetadataState::replay`] rebuilds it
-//! from such a snapshot and the records after it.
+//! [`MetadataState::apply`] turns each record into a change of the *image*, the immutable view that
+//! all threads read. [`MetadataState::snapshot`] encodes the whole image, and
+//! [`MetadataState::replay`] rebuilds it from such a snapshot and the records after it.
 
 mod backup;
 mod cluster;
@@ -133,6 +134,9 @@ impl MetadataState {
                 overrides,
                 origin,
             } => {
+                // Start with one partition and generation 0. The origin, which describes the
+                // mirrored topic in the other cluster, then sets the real partition count and
+                // decides the leader epochs.
                 self.create(*id, name, 1, 0, overrides)?;
                 self.set_origin(*id, origin.clone());
             }

@@ -77,10 +77,13 @@ impl MetadataState {
         Ok(self)
     }
 
-    /// Gives the partitions of a [converted](Self::into_cluster) restore empty replicas on
-    /// `others`, the other voters, up to each topic's replication factor in `factors`. The new
-    /// replicas count toward `min.insync.replicas` at once, so the restored node does not
-    /// acknowledge records alone. `quorum_id` keeps the nodes of the old cluster out.
+    /// Adds empty replicas to a cluster that was restored from a backup and
+    /// [converted](Self::into_cluster), so that it has only one replica of each partition. The new
+    /// replicas go to `others`, the other voters, up to each topic's replication factor in
+    /// `factors`.
+    ///
+    /// They count toward `min.insync.replicas` at once, so the restored node does not acknowledge
+    /// records alone. The new `quorum_id` keeps the nodes of the old cluster out.
     ///
     /// # Errors
     /// `StoredMetadata` if the state is not that of a cluster.
@@ -135,6 +138,9 @@ fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> Partit
         .copied()
         .filter(|id| *id != survivor)
         .collect();
+
+    // The reset tells the next leader that its log may disagree with object storage. Where possible
+    // it takes the uploaded records, because the survivor may have been behind.
     let mut state = PartitionState {
         partition_epoch: old.partition_epoch.saturating_add(LEADER_EPOCH_GAP),
         lost_replicas: others.clone(),

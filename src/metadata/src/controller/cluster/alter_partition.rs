@@ -1,4 +1,11 @@
-//! ISR changes that brokers request: AlterPartition (KIP-497) and ReportLostReplicas.
+//! Handles the ISR changes that brokers request.
+//!
+//! With AlterPartition (KIP-497), a leader proposes a new ISR. The controller checks the proposal's
+//! epochs and members, and responds with the new state. With ReportLostReplicas, a broker says that
+//! its own logs are corrupt, and leaves their ISR and ELR (eligible leader replicas, KIP-966).
+//!
+//! A broker is *active* if it is neither fenced nor shutting down, and *degraded* if its disk is
+//! full or stalled.
 
 use tailwater_mutant::{self as mutant, Mutant};
 
@@ -44,14 +51,18 @@ impl Controller {
         let isr = check_proposal(leader, proposal, state)?;
 
         let is_eligible = self.are_members_eligible(proposal, topic, state, brokers);
+
+        // `change.target` is the draft of the next state. It keeps the old ISR if a member is
+        // rejected.
         let mut change = PartitionChange::new(state, &topic.config, brokers);
         if is_eligible {
             change.target.isr = isr;
         }
 
         // Raise the partition epoch even when rejecting the members, so that a delayed copy of this
-        // request is never accepted. The leader stops waiting for the proposed members after any
-        // response, so they could lack committed records by then.
+        // request is never accepted. After any response, the leader stops waiting for the proposed
+        // members, and commits records without them. A late copy would then put a replica into the
+        // ISR that lacks committed records.
         change.must_raise_epoch = !is_eligible || change.target.isr != state.isr;
         let Some(new) = change.build() else {
             return Ok(state.clone());
@@ -77,6 +88,9 @@ impl Controller {
             state.isr.len() < state.effective_min_isr(topic.config.min_insync_replicas);
         proposal.new_isr.iter().all(|&(id, epoch)| {
             let is_member = state.isr.contains(&id);
+
+            // A leader may send -1 as the epoch of a broker that is in the ISR already. The mutant
+            // is a deliberate bug, which only the simulator's self-test enables.
             let is_current = self.broker(id).is_some_and(|broker| broker.epoch == epoch)
                 || (is_member && epoch == -1)
                 || mutant::is_injected(Mutant::StaleBrokerEpochJoinsIsr);
@@ -85,8 +99,8 @@ impl Controller {
         })
     }
 
-    /// Removes a broker's corrupt replicas from their ISR and ELR. Ignores the partitions of which
-    /// the broker has no replica, or the only replica.
+    /// Removes a broker's corrupt replicas from their ISR and ELR. Skips a partition if the broker
+    /// is not among its replicas, or is its only replica.
     pub(in crate::controller) fn report_lost_replicas(
         &mut self,
         request: &ReportLostReplicasRequest,

@@ -1,4 +1,9 @@
-//! Validates the balancer's configuration, and applies its decisions.
+//! Connects the controller to the *balancer*, which moves replicas automatically, and validates the
+//! balancer's configuration.
+//!
+//! In each round, [`Controller::observe`] gives the balancer a copy of the state. The balancer
+//! plans on another thread, so the state may change meanwhile. [`Controller::apply_balancing`]
+//! therefore checks each of its decisions again before it starts or abandons a reassignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +71,7 @@ impl Controller {
             return None;
         }
 
+        // `new.target` is the draft of the partition's next state.
         let mut new = PartitionChange::new(old, &topic.config, brokers);
         match &change.action {
             Action::Abandon(added) => abandon(&mut new.target, added),
@@ -77,6 +83,8 @@ impl Controller {
                 }
                 self.check_not_cordoned(&added).ok()?;
 
+                // Start an ordinary reassignment that may not change the replication factor, and
+                // mark it as the balancer's own.
                 reassignment::start(&mut new.target, target, false).ok()?;
                 new.target.is_balancing = true;
                 if target.first() != old.replicas.first() {
@@ -151,6 +159,9 @@ impl Controller {
 /// Stops adding the `added` replicas. Each gives its place in the replica list back to a replica
 /// that was being removed. Unlike a cancellation, this keeps the other added replicas, so the ISR
 /// and the ELR never shrink.
+///
+/// For example, a move from `1 2 3` to `1 4 5` abandons 5. If 3 is the replica that is kept, the
+/// move continues towards `1 4 3`.
 fn abandon(state: &mut PartitionState, added: &[i32]) {
     // Sort the in-sync replicas last, so that they are the first to be kept.
     state

@@ -1,4 +1,6 @@
-//! The brokers that may lead partitions, and how suitable each is.
+//! The brokers that may lead partitions, and how suitable each is. The controller builds an
+//! [`ActiveBrokers`] for each decision, from the registrations and the last heartbeats, and
+//! elections choose from it.
 
 use rpds::RedBlackTreeMapSync;
 
@@ -22,7 +24,8 @@ pub(super) struct ActiveBrokers {
     /// Sorted by ID.
     active: Vec<(i32, Health)>,
     registered: RedBlackTreeMapSync<i32, BrokerRegistration>,
-    /// The choice of brokers for diskless partitions, which lasts as long as this value.
+    /// Chooses brokers for diskless partitions, which any broker can lead because their records are
+    /// in object storage. It counts its choices for as long as this value lives.
     pub(super) diskless: DisklessPlacer,
 }
 

@@ -1,10 +1,13 @@
-//! Records that another copy of the cluster has written to the bucket, and applies the operator's
-//! resolution.
+//! Records that another copy of the cluster has written to the *bucket* (the object store), and
+//! applies the operator's resolution.
 //!
 //! Two copies exist if, for example, a cluster is restored while the original still runs. A leader
-//! that finds the other copy's manifest reports it, and the controller sets
+//! that finds an object of the other copy reports it, and the controller sets
 //! `remote.storage.conflict=detected`, which stops all writes to the bucket. The operator then sets
 //! that key to one of the [`Resolution`]s.
+//!
+//! Every resolution makes the leader epochs jump by a large *gap*, to get past the epochs that the
+//! other copy may have used.
 
 use smallvec::smallvec;
 
@@ -64,6 +67,9 @@ impl Resolution {
         state.partition_epoch = old.partition_epoch.saturating_add(1);
 
         let adopts_bucket = self == Self::Adopt && topic.can_adopt_bucket();
+
+        // A reset tells the leader that its log and the bucket may disagree, and which of them
+        // wins.
         if self != Self::Detach {
             state.reset = Some(LogReset {
                 leader_epoch: state.leader_epoch,
@@ -75,7 +81,9 @@ impl Resolution {
             state.isr = smallvec![state.leader];
             state.elr = smallvec![];
             if topic.config.compact {
-                // The followers can have keys whose tombstones the other copy has removed.
+                // A follower can have a key that the other copy has since deleted, and whose
+                // tombstone is already compacted away. Catching up would never delete that key, so
+                // the follower's log counts as lost.
                 state.lost_replicas = without(&state.replicas, &state.isr);
             }
         }
@@ -180,8 +188,9 @@ impl Controller {
         }
 
         if resolution != Resolution::Detach {
-            // Raise the producer IDs, which puts the next metadata backup in a new generation. That
-            // fences the other copy.
+            // Raise the producer IDs. Metadata backups in the bucket are ordered by the range of
+            // producer IDs that they have reached, so this cluster's next backup outranks the other
+            // copy's. That fences the other copy.
             let end = image
                 .next_producer_id()
                 .saturating_add(PRODUCER_ID_GAP * i64::from(resolution.gaps()));

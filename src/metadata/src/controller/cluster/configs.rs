@@ -1,4 +1,9 @@
-//! Configuration changes that are specific to a cluster, and their effect on partitions.
+//! The configuration changes that only a cluster has, and their effect on partitions.
+//!
+//! This module validates the values of a single broker, and raises the replication defaults once
+//! the metadata quorum has three voters. After any configuration change,
+//! [`Controller::apply_config_changes`] updates the partitions that depend on it. The ELR is the
+//! set of eligible leader replicas (KIP-966).
 
 use std::collections::BTreeSet;
 
@@ -99,11 +104,16 @@ impl Controller {
         before: &MetadataImage,
         records: &mut Records,
     ) {
-        // Raise the partition epoch wherever `min.insync.replicas` has changed. A leader also gets
-        // partition states from AlterPartition responses, which can overtake the new configuration,
-        // and with an outdated minimum it could advance the high watermark past members of the ELR.
-        // The new epoch makes the leader read the metadata first. Building the change also clears
-        // the ELR if the ISR has reached the new minimum.
+        // Raise the partition epoch wherever `min.insync.replicas` has changed. Otherwise this
+        // could happen:
+        //
+        // 1. The minimum rises from 1 to 2, and the leader has not seen that yet.
+        // 2. The leader shrinks the ISR to itself. The controller puts the follower into the ELR,
+        //    because it expects the high watermark to stop.
+        // 3. The leader still uses the minimum 1, and commits records that the follower lacks.
+        //
+        // With the new epoch, step 2 fails until the leader has read the metadata. Building the
+        // change also clears the ELR if the ISR has reached the new minimum.
         let old_min_isr = |id| {
             before
                 .topic_by_id(id)

@@ -1,8 +1,11 @@
 //! The placement of diskless partitions.
 //!
-//! A diskless partition has one replica, which is its leader. Its records are in the bucket, so any
-//! active broker can replace that replica at once, without copying. [`DisklessPlacer::place`]
-//! therefore takes the place of the election rules for these partitions.
+//! A *diskless* partition has one replica, which is its leader. Its records are in the *bucket*
+//! (the object store), so any active broker can replace that replica at once, without copying.
+//! [`DisklessPlacer::place`] therefore takes the place of the election rules for these partitions.
+//!
+//! A partition moves when its broker is no longer active, is less healthy than another, or cannot
+//! reach the bucket. Brokers report their access to the bucket in their heartbeats.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -63,6 +66,7 @@ impl Controller {
             .any(|candidate| brokers.diskless.should_replace(&brokers, id, candidate));
         let leads_any = || DisklessPlacer::count_loads(self.state.image()).contains_key(&id);
         if has_target && leads_any() {
+            // No edit is needed, because building each change runs the placer.
             self.change_partitions(
                 |topic, state| topic.config.is_diskless && state.leader == id,
                 |_| {},
@@ -76,7 +80,8 @@ impl Controller {
 #[derive(Default)]
 pub(super) struct DisklessPlacer {
     image: Option<MetadataImage>,
-    /// The brokers that may still be waiting for their claim of the bucket.
+    /// The brokers that have only just registered. A new process does not write to the bucket until
+    /// it has made sure that no copy of its node is running, so it could not serve a partition yet.
     starting: Vec<i32>,
     /// The brokers that report [`BucketAccess::Failing`]. Both lists are normally empty, because
     /// brokers probe the bucket only during an outage.
@@ -140,7 +145,7 @@ impl DisklessPlacer {
     }
 
     /// Returns the best of the brokers that should replace `current`, and counts the partition
-    /// towards that broker's load.
+    /// towards that broker's load. Returns `None` if no broker should.
     fn choose(
         &self,
         brokers: &ActiveBrokers,

@@ -121,6 +121,9 @@ impl Controller {
             .settings()
             .value("node.id")
             .and_then(|id| id.parse().ok());
+
+        // The generation, here 0, counts a standalone broker's restarts to derive its leader
+        // epochs. A cluster stores its epochs instead.
         Self {
             control: Some(Box::new(control)),
             ..Self::new(state, 0, Nodes::one(node_id.unwrap_or(-1)))
@@ -226,7 +229,7 @@ impl Controller {
     }
 
     /// Applies `edit` to the partitions that `is_affected` selects, and records the states that
-    /// change. An empty `edit` is useful too, because building the change holds any election that
+    /// change. An empty `edit` is useful too, because building the change runs any election that
     /// has become possible.
     fn change_partitions(
         &mut self,
@@ -283,7 +286,8 @@ impl Controller {
             return;
         }
 
-        // A reset is recorded only where a leader may need it to compare its log with the bucket.
+        // A *reset* records an unclean election. Its only use is to tell a leader why its log
+        // differs from the segments in object storage. Without object storage, keep the old value.
         let has_bucket = topic.config.remote_storage_enable
             || self.state.image().settings().has_remote_storage();
         if !has_bucket {

@@ -55,7 +55,7 @@ pub(super) struct PartitionChange<'a> {
     old: &'a PartitionState,
     config: &'a TopicConfig,
     brokers: &'a ActiveBrokers,
-    /// The new state.
+    /// The draft of the new state, which starts as a copy of the old state.
     pub(super) target: PartitionState,
     pub(super) election: Election,
     /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR
@@ -76,7 +76,9 @@ pub(super) fn without(ids: &[i32], excluded: &[i32]) -> BrokerIds {
         .collect()
 }
 
-/// Returns whether the reassignment only adds the replicas that were lost with the quorum.
+/// Returns whether the partition is still getting its replicas back after the recovery of a lost
+/// metadata quorum. A recovery lists the lost replicas as being added, which looks like a
+/// reassignment that removes nothing.
 pub(super) fn is_recovering(state: &PartitionState) -> bool {
     state.reset.is_some()
         && state.removing_replicas.is_empty()
@@ -140,6 +142,9 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn build(mut self) -> Option<PartitionState> {
         let brokers = self.brokers;
         let rack = self.config.leader_rack.as_deref();
+
+        // A diskless partition has its records in object storage, so any broker can lead it and the
+        // rules above do not apply.
         let leader = if self.config.is_diskless {
             brokers.diskless.place(&mut self.target, brokers, rack)
         } else {
@@ -155,6 +160,9 @@ impl<'a> PartitionChange<'a> {
         }
         new.lost_replicas
             .retain(|id| new.replicas.contains(id) && !new.isr.contains(id));
+
+        // The flag says that the automatic balancer owns the reassignment, so it ends with the
+        // reassignment.
         new.is_balancing &= new.is_reassigning();
         if new == *old && !self.must_raise_epoch && !self.must_raise_leader_epoch {
             return None;
@@ -230,8 +238,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Removes degraded brokers from the ISR while it keeps its minimum size and a member that is
-    /// not degraded.
+    /// Removes *degraded* brokers, whose disk is full or stalled, from the ISR. Stops when the ISR
+    /// is at its minimum size, and removes nobody if all members are degraded.
     fn remove_degraded(&mut self) {
         let is_degraded = |id: &i32| self.brokers.health(*id) == Some(Health::Degraded);
         while self.target.isr.len() > self.min_isr()
@@ -320,6 +328,7 @@ impl<'a> PartitionChange<'a> {
     /// Chooses any active replica if an unclean election is allowed, preferring the replicas that
     /// still have a log.
     fn unclean_leader(&self) -> Option<i32> {
+        // The mutant is a deliberate bug, which only the simulator's self-test enables.
         let is_allowed = self.election == Election::Unclean
             || self.config.unclean_leader_election
             || mutant::is_injected(Mutant::ElectedOutsideIsrAndElr);
@@ -327,8 +336,9 @@ impl<'a> PartitionChange<'a> {
             return None;
         }
 
-        // Only an operator can elect the balancer's unfinished copy. Electing it automatically
-        // would turn a short outage into a loss.
+        // A replica that the balancer is still copying may have only a small part of the log.
+        // Electing it automatically would turn a short outage into a loss, so only an operator can
+        // elect it.
         let state = &self.target;
         let is_candidate =
             |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);
@@ -358,8 +368,9 @@ impl<'a> PartitionChange<'a> {
         } else {
             // The new leader's log now defines what is committed.
             self.target.elr.clear();
-            // Carry over an adoption of the bucket that is unfinished, which it is while followers
-            // are still marked as lost.
+            // An earlier reset may have told the leader to *adopt the bucket*, that is, to replace
+            // its log with the records in object storage. That work is unfinished while followers
+            // are still marked as lost, so pass the instruction on to the new leader.
             let adopts_bucket = self.old.reset.is_some_and(|reset| reset.adopts_bucket)
                 && !self.old.lost_replicas.is_empty();
             self.target.reset = Some(LogReset {

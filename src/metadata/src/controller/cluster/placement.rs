@@ -48,8 +48,10 @@ struct Placer {
 impl Placer {
     /// Returns the `factor` replicas of a partition, with the leader first.
     fn place(&mut self, partition: usize, factor: usize) -> BrokerIds {
-        // Consecutive partitions are on consecutive shards, so shift the leaders by one in each
-        // period.
+        // Each broker spreads consecutive partitions over its shards (one thread per core). With 2
+        // brokers and 2 shards, plain round robin would give one broker all even partitions, and so
+        // only one of its shards any leaders. Shifting the leaders by one in each period avoids
+        // that.
         let position = self.first_leader + partition + partition / self.period;
         let leader = self.leaders[position % self.leaders.len()];
 
@@ -104,6 +106,7 @@ impl Controller {
             return self.assigned_states(assignments.collect());
         }
 
+        // A replication factor of -1 asks for the default.
         let factor = usize::try_from(topic.replication_factor);
         let factor = factor.unwrap_or_else(|_| self.default_replication_factor(&topic.name));
         let leader_rack = overrides.get(LEADER_RACK_CONFIG).map(String::as_str);
@@ -212,8 +215,8 @@ impl Controller {
     ) -> Result<Placer, String> {
         let active = self.active_brokers();
 
-        // Every broker that is not cordoned is a candidate. A fenced broker can be a follower, but
-        // not a leader.
+        // Every broker is a candidate, unless an operator has cordoned it to keep new replicas
+        // away. A fenced broker can be a follower, but not a leader.
         let mut candidates = Vec::new();
         let mut racks = BTreeMap::new();
         let mut shards = 1;
@@ -281,7 +284,8 @@ impl Controller {
                 )));
             };
 
-            // A degraded broker is in the ISR only if it is the leader.
+            // A degraded broker, whose disk is full or stalled, is in the ISR only if it is the
+            // leader.
             let may_join = |id: &i32| {
                 *id == leader
                     || active

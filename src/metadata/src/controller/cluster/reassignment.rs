@@ -1,7 +1,8 @@
-//! Starting and cancelling reassignments (KIP-455). [`PartitionChange`] completes them.
+//! Starts and cancels reassignments (KIP-455). [`PartitionChange`] completes them.
 //!
 //! During a reassignment, a partition has both its old and its new replicas, so it never has fewer
-//! complete copies than before. This example moves a replica from broker 3 to broker 4:
+//! complete copies than before. The *target* is the replica list that the partition should have at
+//! the end. This example moves a replica from broker 3 to broker 4:
 //!
 //! ```text
 //!   event                replicas   adding   removing   ISR
@@ -20,7 +21,8 @@ use crate::cluster_request::AlterReassignmentsRequest;
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
 
 impl Controller {
-    /// Handles AlterPartitionReassignments. Returns one result for each entry, in order.
+    /// Handles AlterPartitionReassignments. An entry with a target starts a reassignment, and an
+    /// entry without a target cancels one. Returns one result for each entry, in order.
     pub(in crate::controller) fn alter_reassignments(
         &mut self,
         request: &AlterReassignmentsRequest,
@@ -42,12 +44,20 @@ impl Controller {
                 };
             };
 
+            // Edit a draft of the partition's next state. That draft is `change.target`, a whole
+            // `PartitionState`, and is not to be confused with `target`, the requested replica
+            // list.
             let state = pending.get(topic, index)?;
             let mut change = PartitionChange::new(state, &topic.config, brokers);
             if let Some(target) = target {
+                // A diskless partition has its records in object storage and moves at once, so its
+                // new broker must be able to take over now.
                 if topic.config.is_diskless && *target != state.replicas {
                     diskless::check_target(target, brokers)?;
                 }
+
+                // A broker that an operator has cordoned may keep its replicas, but gets no new
+                // ones.
                 self.check_not_cordoned(&without(target, &state.replicas))?;
                 start(
                     &mut change.target,
@@ -58,6 +68,8 @@ impl Controller {
                 cancel(&mut change.target, topic, index)?;
             }
 
+            // Derive the leader and the epochs from the draft. `None` means that nothing has
+            // changed.
             if let Some(new) = change.build() {
                 pending.set(topic, index, new);
             }
@@ -73,7 +85,8 @@ impl Controller {
     }
 }
 
-/// Starts a reassignment, or replaces the target of the ongoing one.
+/// Edits `state` to start a reassignment to the replicas `target`, or to replace the target of the
+/// ongoing reassignment.
 pub(super) fn start(
     state: &mut PartitionState,
     target: &BrokerIds,
@@ -98,6 +111,10 @@ pub(super) fn start(
     state.adding_replicas = without(target, &original);
     state.replicas = target.iter().chain(&removing).copied().collect();
     state.removing_replicas = removing;
+
+    // The flag says that the automatic balancer owns the reassignment and may abandon it. Clear the
+    // flag, so that an operator's request takes the move over. When the balancer is the caller, it
+    // sets the flag again afterwards.
     state.is_balancing = false;
     Ok(())
 }
@@ -116,8 +133,11 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
         )));
     }
 
-    // A clean election must stay possible. That needs a remaining replica in the ISR or the ELR. If
-    // both are empty, the last known leader must not be dropped.
+    // Check that the remaining replicas can elect a leader without an unclean election. An election
+    // chooses from the ISR, and then from the ELR (eligible leader replicas, KIP-966), so one of
+    // the remaining replicas must be in either set. If both sets are empty, the election has only
+    // one fallback: the partition's last known leader. That broker must then not be among the
+    // dropped replicas.
     let replicas = without(&state.replicas, &state.adding_replicas);
     let is_complete = |id: &i32| state.isr.contains(id) || state.elr.contains(id);
     let has_only_fallback = state.isr.is_empty() && state.elr.is_empty();

@@ -12,6 +12,11 @@
 //!   may have lost the end of a log   leave the ISR and the ELR
 //!   has another data directory       leave the ISR and the ELR, and count as lost
 //! ```
+//!
+//! The ELR is the set of eligible leader replicas (KIP-966). A *lost* replica can be elected only
+//! as a last resort, until it has rejoined the ISR. A broker is *degraded* while its disk is full
+//! or stalled. Each `mutant::is_injected` call guards a deliberate bug, which only the simulator's
+//! self-test enables.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +51,9 @@ impl Controller {
         self.check_identity(&identity)?;
         let id = identity.id;
 
-        // Compare the broker with its previous registration, to find out what it may have lost.
+        // Compare the broker with its previous registration, to find out what it may have lost. It
+        // is *unclean* if the end of its logs may be missing, and *lost* if it has another data
+        // directory. It is *restored* if it was unregistered, and now returns with old data.
         let mut is_unclean = request.may_have_lost_records;
         let mut is_lost = false;
         let is_restored = is_unclean && self.broker(id).is_none();
@@ -58,8 +65,9 @@ impl Controller {
             }
 
             is_lost = old.identity.directory != identity.directory;
-            // A process locks its directory, so a later startup on the same directory proves that
-            // the old process has exited. Otherwise the old incarnation's session must have ended.
+            // The generation counts the startups on a directory. A process locks its directory, so
+            // a later startup on the same directory proves that the old process has exited.
+            // Otherwise the old incarnation's session must have ended.
             let is_restart = !is_lost && identity.generation > old.identity.generation;
             if !is_restart && self.control().sessions.is_live(id) {
                 let Endpoint { host, port, .. } = &old.identity.cluster_endpoint;
@@ -117,7 +125,8 @@ impl Controller {
 
     /// Removes a registering broker from the ISR and the ELR of the partitions whose last records
     /// it may have lost: all partitions if `is_unclean`, and otherwise the partitions of
-    /// `cached_topics`.
+    /// `cached_topics`. Those topics use `write.caching`, which acknowledges records before the
+    /// fsync.
     fn remove_incomplete_replicas(
         &mut self,
         id: i32,
@@ -137,9 +146,10 @@ impl Controller {
             records,
         );
 
-        // Treat the broker's compacted replicas as lost, provided that a broker known to be serving
-        // is in the ISR. The disk may come from a backup, and then has keys whose tombstones all
-        // other replicas have removed since.
+        // Treat the broker's compacted replicas as lost. Its disk may come from an old backup, and
+        // have a key that was deleted since. If the other replicas have already removed the
+        // tombstone, catching up would never delete that key. Do this only where the ISR has a
+        // broker whose heartbeats this controller has seen.
         let confirmed = self.control().sessions.confirmed();
         self.change_partitions(
             |topic, state| {
@@ -242,8 +252,9 @@ impl Controller {
             self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
         }
 
-        // Review the broker's diskless partitions on every heartbeat during an outage, because
-        // suitable targets can appear and new partitions can be created at any time.
+        // A diskless partition needs a broker that can reach the bucket (the object store). While
+        // this broker cannot, look for a better one on every heartbeat, because suitable brokers
+        // can appear and new partitions can be created at any time.
         if old_access == Some(BucketAccess::Failing)
             || request.bucket == Some(BucketAccess::Failing)
         {

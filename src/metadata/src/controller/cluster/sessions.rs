@@ -1,8 +1,9 @@
 //! Broker sessions, like Kafka's `BrokerHeartbeatManager`.
 //!
 //! Each heartbeat renews a broker's session. The controller's tick asks for
-//! [`Sessions::oldest_expired`], and fences that broker. Sessions exist only in the active
-//! controller's memory.
+//! [`Sessions::oldest_expired`], and fences that broker. A session also keeps what the last
+//! heartbeat reported, such as the broker's access to the *bucket* (the object store). Sessions
+//! exist only in the active controller's memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +20,8 @@ const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
 const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
 /// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The time after its registration in which a broker normally claims the bucket.
+/// The time after its registration in which a broker may not use the bucket yet. It first makes
+/// sure that no copy of its node is running.
 const STARTUP_TIME: Duration = Duration::from_secs(40);
 
 /// What the controller knows about one incarnation of a broker.
