@@ -61,8 +61,9 @@ impl AclScope<'_> {
     }
 }
 
-/// Returns the operations that a grant allows on a name that it matches. On a resource that belongs
-/// to a service, a wildcard grant allows only reading and describing.
+/// Returns the operations that a grant allows on a name that it matches. Some topics and groups
+/// belong to Tailwater's built-in services. On those, a wildcard grant allows only reading and
+/// describing.
 fn operations_on(grant: &Acl, name: &str) -> Vec<Operation> {
     use Operation::{All, Describe, DescribeConfigs, Read};
     match grant.operation {

@@ -1,4 +1,6 @@
-//! Retry backoff and log suppression for consecutive fetch errors of one partition.
+//! Decides what happens after a failed fetch of one mirrored partition from the source cluster: how
+//! long the partition backs off, and whether the error is logged. Each further error builds a new
+//! [`FetchFailure`] from the previous one, and a successful fetch drops it.
 
 use std::time::Duration;
 
@@ -43,6 +45,7 @@ impl FetchFailure {
             error_code_logged |= is_due;
             is_due
         } else {
+            // Log any other error when it first appears.
             before.is_none_or(|before| before.problem != problem)
         };
 

@@ -1,8 +1,13 @@
-//! The fetch state of one mirrored partition: its source leader, next fetch position and lag.
+//! The fetch state of one partition that mirrors a partition of another cluster (the *source*): its
+//! source leader, next fetch position and lag.
 //!
-//! The leader may change while a fetch waits at the old leader, so two fetchers can request the
-//! same records. A response is used only if its [`Position`] is still current, and its fetcher then
-//! has exclusive access to the partition until the records are durable.
+//! There is one *fetcher* task for each source broker. The source leader may change while a fetch
+//! waits at the old leader, so two fetchers can request the same records. A response is used only
+//! if its [`Position`] is still current. Its fetcher then takes a [`Claim`], which gives it
+//! exclusive access to the partition until the records are durable.
+//!
+//! A partition is *verified* once its last batch has been compared with the source leader's.
+//! *Marks* are the progress and the warnings that the partition stores in the metadata.
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
@@ -84,6 +89,7 @@ struct FetchStateInner {
     last_response: Option<(SourceOffsets, Instant)>,
     /// The maximum timestamp of the last mirrored batch.
     newest_ms: Option<i64>,
+    /// Tracks whether the source may have removed tombstones that were not mirrored yet.
     tombstone_clock: TombstoneClock,
     /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted
     /// as real: the topic was once compacted, or the source does not report that it is compacted.
@@ -148,8 +154,9 @@ impl MirrorFetchState {
             .map_or(Uuid::nil(), |origin| origin.topic_id)
     }
 
-    /// Ends all fetches if the replica is no longer a mirror, and returns whether it did. If the
-    /// replica becomes a mirror again, it gets a new state, and this one must not fetch beside it.
+    /// Ends all fetches if the replica is no longer a mirror, and returns whether it did. The
+    /// replica gets a new state if it becomes a mirror again, so the old state must never fetch
+    /// again.
     pub(crate) fn retire_if_obsolete(&self) -> bool {
         let is_obsolete = !self.replica.follows() && !self.state.borrow().is_claimed;
         if is_obsolete {
@@ -178,6 +185,9 @@ impl MirrorFetchState {
             .failure
             .as_ref()
             .is_some_and(|failure| now() < failure.until);
+
+        // A held topic has stopped mirroring until an operator decides, as after the source lost
+        // records.
         let is_held = self
             .replica
             .topic()
@@ -232,8 +242,8 @@ impl MirrorFetchState {
         was_deferred
     }
 
-    /// Durably records the warning mark that the closure `set` sets. Call this before the log
-    /// changes, so that no crash can lose the warning.
+    /// Durably records a warning. The closure `set` fills in the warning's field. Call this before
+    /// the log changes, so that no crash can lose the warning.
     pub(crate) async fn warn(&self, set: impl FnOnce(&mut MirrorMarks)) -> Result<(), LinkError> {
         let mut marks = MirrorMarks::default();
         let stored = self.replica.marks();
@@ -255,8 +265,8 @@ impl MirrorFetchState {
         Vec::from_iter(MirrorMarks::warnings(&[(self.index(), marks)].into())).join("; ")
     }
 
-    /// Returns the marks that the metadata lacks, and whether it is time to record them. Only a
-    /// compacted partition has any.
+    /// Returns the progress to store in the metadata, and whether it is time to store it. Only a
+    /// compacted partition has any, because the progress serves to detect missed tombstones.
     pub(crate) fn pending_marks(&self) -> Option<(MirrorMarks, bool)> {
         let is_compacted = self.may_have_gaps();
         let state = self.state.borrow();
@@ -360,8 +370,8 @@ impl MirrorFetchState {
             report.add_problem(&self.topic, index, LinkError::Silent(silent.as_secs()));
         }
 
-        // If all records are mirrored but a transaction is still open only here, its marker is
-        // lost.
+        // All records are mirrored, yet a transaction that has ended on the source is still open
+        // here. Its commit or abort marker must have been compacted away before it was fetched.
         let stable_end = self.replica.last_stable_offset().0;
         if status.end == source.high_watermark
             && stable_end < source.last_stable_offset

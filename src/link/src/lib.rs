@@ -83,8 +83,8 @@ impl Links {
         Box::pin(service::run(self, broker, cluster_id))
     }
 
-    /// Returns the status of each link with only the partitions that this node leads, up to a
-    /// second old. Can be called from any thread.
+    /// Returns the status of each link, with only the partitions that this node leads. The status
+    /// is up to a second old. Can be called from any thread.
     pub fn local_statuses(&self) -> Vec<LinkStatus> {
         let running = self
             .running

@@ -1,9 +1,13 @@
-//! Reads the source's metadata in rounds: every `refresh.ms`, or sooner if a fetcher reports stale
-//! leaders.
+//! Reads the metadata of a link's *source*, the cluster whose topics it mirrors. This happens in
+//! rounds: every `refresh.ms`, or sooner if a fetcher reports stale leaders.
 //!
 //! Every node publishes the source's partition leaders, the *routes*, to its fetchers. The one node
 //! that manages the links also creates, expands, reconfigures and deletes local topics to match the
 //! source, and warns of topics that both clusters may write to.
+//!
+//! A *promotion* makes a mirror writable. In a planned *switchover*, the link is then *reversed*:
+//! the source topic becomes a mirror of the local one. In a *failover* it is not, and the source
+//! should get no more records after the *handover* offsets, where mirroring ended.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -59,6 +63,7 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         let mut report = LinkReport::default();
         let were_routes_stale = is_stale.swap(false, Ordering::Relaxed);
         let round = async {
+            // A paused or deleted link has no configuration, and its round does nothing.
             let Some(config) = config.clone() else {
                 return Ok(());
             };
@@ -111,6 +116,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         link.metadata_report.replace(report);
         rounds.finish();
 
+        // Wait for the next round. A request for a round, or a new configuration, ends the wait
+        // early.
         let ended = now();
         let interval = || {
             if has_failed || is_stale.load(Ordering::Relaxed) {
@@ -209,8 +216,9 @@ impl MetadataSync<'_> {
     ) -> Result<(), LinkError> {
         let link = self.link;
         let config = &self.source.link;
-        // This image is older than the responses below, so a switchover in between does not look
-        // like a cycle.
+        // Take the image before the requests below. A newer image could show the local topic as a
+        // mirror after a switchover, next to an older response in which the source is still a
+        // mirror. That would look like a cycle.
         let image = self.link.broker.image();
 
         // Delete the mirrors whose source topic is gone.
@@ -293,6 +301,8 @@ impl MetadataSync<'_> {
         match &origin.phase {
             Phase::Following if is_mirrored_back && !is_recreated => Relation::Cycle,
             Phase::Promoted { handovers, .. } if !is_mirrored_back && configs.is_ok() => {
+                // Nothing in a recreated source topic was mirrored, so there are no handovers and
+                // any record in it is reported.
                 if is_recreated {
                     Relation::FailedOver(&[])
                 } else if has_failed_over(local) {
@@ -420,6 +430,8 @@ impl MetadataSync<'_> {
             return Ok(());
         }
 
+        // The topic is gone only if every broker says that it does not exist, or has another topic
+        // under its name.
         if cluster.brokers.is_empty() {
             return Err(LinkError::MaybeDeleted);
         }
@@ -437,6 +449,8 @@ impl MetadataSync<'_> {
             }
         }
 
+        // Keep the mirror, unless `on.source.loss=follow` is set and the mirror is not already
+        // waiting for an operator's decision.
         if !self.source.link.follows_loss || origin.held.is_some() {
             return Err(LinkError::Deleted);
         }
@@ -464,8 +478,9 @@ impl MetadataSync<'_> {
                 && local.followed().is_none_or(|origin| origin.held.is_some())
         });
 
-        // Two clusters that link to each other must not bring back a topic that one of them has
-        // deleted.
+        // Leave a topic alone that is promoted, frozen or waiting for an operator. Also skip a
+        // source topic that mirrors this cluster: two clusters that link to each other must not
+        // bring back a topic that one of them has deleted.
         if has_stopped || self.mirrors_this_cluster(&configs) {
             return Ok(());
         }
@@ -542,8 +557,8 @@ impl MetadataSync<'_> {
                     .is_some_and(|policy| policy.contains("compact"))
         });
         let is_copied = |entry: &ConfigEntry| match entry.name.as_str() {
-            // The source's default belongs with its replication factor, which a mirror does not get
-            // either.
+            // Copy only a value that is set on the topic itself. The source's default suits the
+            // source's replication factor, which the mirror does not inherit.
             "min.insync.replicas" => entry.is_set && entry.is_override,
             // Copy even the default, because it decides whether a tombstone may have been missed.
             "delete.retention.ms" if is_compacted => true,

@@ -1,5 +1,6 @@
-//! Syncs the committed offsets of the source's groups that this node coordinates, in one task on
-//! shard 0.
+//! Copies committed offsets from a link's *source*, the cluster whose topics it mirrors. Each node
+//! runs one such task, on shard 0, for the groups that it coordinates. Mirrors have the same
+//! offsets as their source, so no translation is needed.
 //!
 //! Each round finds how far every partition is mirrored, reads each selected group's offsets on the
 //! source, and commits them to the local group. The rules are:
@@ -7,8 +8,9 @@
 //! - A synced offset never exceeds the mirrored data.
 //! - A local group's offset moves backwards only if the source group's offset did.
 //! - A group with local members is not modified. It is reported if it is behind.
-//! - After a topic is promoted, its offsets keep moving forward, up to the promotion offset, until
-//!   this process exits. A group may be the last client to leave the source.
+//! - A *promotion* ends the mirroring of a topic and makes it writable. The topic's offsets keep
+//!   moving forward, up to where mirroring ended, until this process exits. A group may be the last
+//!   client to leave the source.
 //! - A share group's start offsets are treated as its committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +62,8 @@ struct SourceOffset {
 
 impl SourceOffset {
     /// Returns whether to commit this offset locally. `before` is the offset seen by the previous
-    /// sync, and `local` is the local group's offset.
+    /// sync, and `local` is the local group's offset. `had_members` says whether the local group
+    /// has ever had a member.
     fn is_due(
         self,
         before: Option<SourceOffset>,
@@ -76,8 +79,9 @@ impl SourceOffset {
                 && before.map_or(local.is_none(), |before| self.clamped > before.clamped);
         }
 
-        // On the first sync, a local committed offset above the source group's means that the
-        // source group was rewound, unless local members committed that offset.
+        // Follow a rewind on the source, such as from 900 back to 100. The first sync has no
+        // earlier offset to compare with. If the local group never had members, only an earlier
+        // sync can have committed its 900, so the source must have been rewound.
         let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
         is_ahead || (was_rewound && local != Some(self.clamped))
     }
@@ -161,8 +165,10 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
 }
 
 impl Offsets {
-    /// Syncs the matching groups, continuing after failures. Returns the first error. If
-    /// `is_final`, it waits for the offsets of transactions that are completing.
+    /// Syncs the matching groups, continuing after failures. Returns the first error.
+    ///
+    /// `is_final` is set for a sync that an operator's command has requested. Such a sync waits for
+    /// the offsets of transactions that are completing.
     async fn sync_groups(
         &mut self,
         cached: &mut CachedClient,
@@ -277,8 +283,8 @@ impl Offsets {
         outcome
     }
 
-    /// Commits those of the source group's `commits` to the local group that are due. `copied` has
-    /// the end of the mirrored data in each partition.
+    /// Copies the source group's `commits` to the local group, wherever [`SourceOffset::is_due`]
+    /// says so. `copied` has the end of the mirrored data in each partition.
     async fn copy_commits(
         &mut self,
         group: Group<'_>,
@@ -316,6 +322,8 @@ impl Offsets {
         for (partition, commit) in commits {
             let copied = copied[&partition];
             let end = copied.end;
+
+            // The mutant is a deliberate bug, which only the simulator's self-test enables.
             let seen = SourceOffset {
                 at_source: commit.offset,
                 clamped: mutant::mutate(
@@ -446,6 +454,8 @@ impl Offsets {
             return self.reset_start_offsets(group, &offsets).await;
         }
 
+        // Commit as an admin client does, with generation -1 and no member ID. The coordinator
+        // rejects that while the group has members.
         let commit = CommitOffsets {
             group: group.into(),
             generation_or_epoch: -1,

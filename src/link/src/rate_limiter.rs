@@ -1,4 +1,9 @@
-//! A link's rate limiter, shared by all shards. Uses the generic cell rate algorithm (GCRA).
+//! Limits the bytes per second that a link fetches from its source cluster. All shards of a node
+//! share one limiter, and charge each fetch response after it has arrived.
+//!
+//! The limiter uses the generic cell rate algorithm (GCRA), which keeps only one time: when the
+//! bytes so far are paid for. At 1 MB/s, a response of 500 kB moves that time on by 0.5 s, and the
+//! fetcher waits until then.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};

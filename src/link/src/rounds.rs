@@ -1,4 +1,9 @@
-//! Lets other tasks request a round of a periodic task, and wait for it.
+//! Lets other tasks request a round of a periodic task, and wait for it. A link's metadata sync and
+//! offset sync use this, so that an operator's command can have them run now.
+//!
+//! The periodic task calls `start` and `finish` around each round, and `pause` between rounds. A
+//! round that is already running does not satisfy a request, because it may have read its data
+//! before the request was made.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,11 +1,14 @@
-//! Copies ACLs and client quotas from the source, while the link has mirrors.
+//! Copies ACLs and client quotas from a link's *source*, the cluster whose topics it mirrors. The
+//! metadata sync calls [`run`] in each round, on one node. Nothing is copied unless the link has
+//! mirrors.
 //!
 //! A copied entry is an *import*. Only imports are ever removed, so the operator's own entries are
-//! safe. The metadata records an import's fingerprint before the entry is created, so that any node
-//! can remove it later.
+//! safe. The metadata records an import's *fingerprint* (a hash) before the entry is created, so
+//! that any node can remove it later.
 //!
-//! A grant on a wildcard or a prefix is narrowed to what is mirrored (see `acl_scope`). A denial is
-//! copied unchanged.
+//! A *broad* grant, on a wildcard or a prefix, would also open local topics. It is *narrowed* to
+//! one literal grant for each mirrored name: with mirrors `a1` and `a2`, "read `a*`" becomes "read
+//! `a1`" and "read `a2`". A denial is copied unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +47,8 @@ pub(crate) async fn run(
     let config = &routes.source.link;
     let cluster_id = routes.cluster.id.as_deref().unwrap_or_default();
 
-    // A mirror that is held counts as current, so that revocations still apply to it.
+    // A mirror that has stopped and waits for an operator still counts as current, so that
+    // revocations apply to it.
     let mut mirrors = Names::new();
     let mut former_mirrors = Names::new();
     for topic in image.topics_of_link(&link.name) {
@@ -193,8 +197,9 @@ impl<'a> AclSync<'a> {
             if index == IMPORTS_MAX {
                 return None;
             }
-            // After a switchover, narrowed grants must not return to the cluster that has the
-            // original.
+            // Skip a grant that one of the operator's broad grants covers already. After a
+            // switchover, the other cluster is the source, and its narrowed grants would otherwise
+            // be copied back here.
             if self.imported.contains(&acl) || !is_covered(&acl, &self.own, &mut work).await {
                 wanted.insert(acl);
             }
@@ -209,6 +214,7 @@ impl<'a> AclSync<'a> {
         link: &ShardLink,
         former_mirrors: &Names,
     ) -> Result<Vec<String>, LinkError> {
+        // With too many ACLs, add nothing, but still apply the source's revocations.
         let Some(wanted) = self.wanted().await else {
             self.revoke(link).await?;
             return Err(LinkError::TooManyAcls);
@@ -219,8 +225,8 @@ impl<'a> AclSync<'a> {
             .imported
             .difference(&wanted)
             .partition(|acl| acl.permission == Permission::Deny);
-        // Keep the denials of a promoted topic. It keeps its grants, to which they are the
-        // exceptions.
+        // Keep the denials of a former mirror, which has been made writable. Such a topic keeps its
+        // imported grants, and the denials are the exceptions to those grants.
         denials.retain(|denial| {
             denial.resource != ResourceType::Topic
                 || matching(denial, former_mirrors).next().is_none()
@@ -353,6 +359,7 @@ async fn sync_quotas(link: &ShardLink, client: &mut Client<OnShard>) -> Result<(
         return Ok(());
     }
 
+    // Apply the changes. The argument `false` is `validate_only`.
     let changes = changes.into_iter().collect();
     for result in link.broker.alter_quotas(changes, false).await? {
         result.map_err(BrokerError::from)?;

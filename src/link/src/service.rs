@@ -1,4 +1,8 @@
-//! Starts and stops a shard's links as the metadata changes, and serves the broker's calls.
+//! Starts and stops links on one shard (one thread per core). A *link* mirrors topics from another
+//! cluster, and is defined in the metadata.
+//!
+//! [`run`] keeps one task running for each link in the metadata. It also registers a
+//! [`LinkService`], which the broker calls to get a link's status or to run a sync now.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -73,6 +77,8 @@ impl Service {
         }
     }
 
+    /// Returns a running link. Catches up with the metadata first, because the caller may have seen
+    /// a new link before [`run`] has woken.
     fn link(&self, name: &str) -> Option<Rc<ShardLink>> {
         self.reconcile();
         self.running

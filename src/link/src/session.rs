@@ -1,6 +1,10 @@
-//! The client side of a fetch session (KIP-227). An incremental request lists only the partitions
-//! whose position changed, and its response only those with changes. A new session starts when the
-//! set of partitions or a leader epoch changes.
+//! The client side of a fetch session (KIP-227), with which a link fetches from one broker of the
+//! cluster that it mirrors (the *source*).
+//!
+//! A partition's *position* is its source leader, fetch offset and last fetched epoch. An
+//! incremental request lists only the partitions whose position has changed, and its response lists
+//! only the partitions with news. A new session starts when the set of partitions or a leader epoch
+//! changes.
 
 use std::time::Duration;
 
@@ -114,7 +118,8 @@ impl Session {
     }
 }
 
-/// Builds a request without a session for the batch before each position. It does not wait.
+/// Builds a request for the batch before each position, so that the mirror's last batch can be
+/// compared with the source's. The request has no session and does not wait.
 pub(crate) fn last_batch_request(
     fetches: &[PartitionFetch],
     version: i16,
@@ -140,6 +145,8 @@ pub(crate) fn last_batch_request(
 /// Builds the request entry for `fetches`, which all belong to one topic.
 fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopic {
     let reports_divergence = version >= DIVERGENCE_FROM;
+
+    // The mutant is a deliberate bug, which only the simulator's self-test enables.
     let reports_divergence =
         mutant::mutate(Mutant::DivergenceIgnored, reports_divergence, |_| false);
 

@@ -1,5 +1,10 @@
-//! One link on one shard. Keeps the fetch state of each partition that the shard leads, and runs a
-//! fetcher for each source broker that leads one of them.
+//! Runs one link on one shard (one thread per core). A *link* mirrors topics from another cluster,
+//! the *source*.
+//!
+//! [`run`] keeps a fetch state for each mirrored partition that the shard leads. It groups those
+//! partitions by their leader in the source, and runs one *fetcher* task for each such broker. It
+//! learns the leaders from the *routes*, the copy of the source's metadata that shard 0 publishes.
+//! Shard 0 also runs the tasks that a node needs only once.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -97,8 +102,9 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
     join_all(fetchers.into_values()).await;
 }
 
-/// Periodically records each partition's progress in the metadata, as *marks*. When any partition
-/// of a topic is due, the marks of all its partitions go into one request.
+/// Periodically records in the metadata when each compacted partition was last caught up. A later
+/// leader needs these *marks* to tell whether it may have missed tombstones. When any partition of
+/// a topic is due, the marks of all its partitions go into one request.
 async fn record_marks(link: Rc<ShardLink>) {
     loop {
         sleep(SLOW_TICK).await;
@@ -124,7 +130,8 @@ async fn record_marks(link: Rc<ShardLink>) {
     }
 }
 
-/// Completes the promotions whose admin request ended before they did.
+/// Completes *promotions*, which make mirrors writable. The admin request that starts a promotion
+/// normally completes it too, so this task is for a request that ended early.
 async fn end_promotions(link: Rc<ShardLink>) {
     loop {
         if link.broker.manages_links()
@@ -260,6 +267,8 @@ impl ShardLink {
         report.merge(self.metadata_report.borrow().clone());
         report.merge(self.offset_report.borrow().clone());
 
+        // The status is only as fresh as the last complete metadata sync. `u64::MAX` means that
+        // there has been none.
         let complete_at =
             Option::as_ref(&self.shared.routes.load()).and_then(|routes| routes.complete_at);
         let states = self.fetch_states.borrow();

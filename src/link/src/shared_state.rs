@@ -1,5 +1,9 @@
-//! State shared between a link's tasks on all shards. Writers replace a value as a whole, so a lock
-//! is held only to copy a pointer and never on the data path.
+//! The state that a link's tasks share across all shards (one thread per core): the *routes*, which
+//! are the metadata of the mirrored *source* cluster, the rate limiter, and each shard's status
+//! report.
+//!
+//! Writers replace a value as a whole, so a lock is held only to copy a pointer and never on the
+//! data path.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -90,8 +94,9 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Returns the source of a mirror or promoted topic, unless it has been replaced or the mirror
-    /// is held.
+    /// Returns the source topic that `local` mirrors or used to mirror. Returns `None` if the
+    /// source cluster or topic has been replaced by another, or if mirroring has stopped until an
+    /// operator decides.
     pub(crate) fn source_of(&self, local: &Topic) -> Option<&Arc<tailwater_client::Topic>> {
         let origin = local
             .origin

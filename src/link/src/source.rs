@@ -1,4 +1,8 @@
-//! The settings with which a link connects to its source.
+//! Connects a link to its *source*, the cluster whose topics it mirrors.
+//!
+//! The metadata has no credentials. A link only names a *secret*, a client properties file that
+//! each node has on its own disk. [`Source::load`] reads that file, and [`CachedClient`] keeps a
+//! client connected with the result.
 
 use std::fmt::Debug;
 use std::sync::Arc;

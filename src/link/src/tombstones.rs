@@ -39,7 +39,9 @@ fn created_ms(id: Uuid) -> Option<i64> {
 
 /// Returns the safe time that the metadata proves for this replica, in Unix ms.
 fn stored_safe_ms(replica: &MirrorPartition) -> i64 {
-    // Ignore a mark beyond the log's end, as after an unclean election.
+    // Each leader stores the source end that it has reached, as a *mark*. Ignore a mark beyond the
+    // log's end, as after an unclean election. Without a mark, use the time at which the mirror was
+    // created.
     let reached = replica
         .marks()
         .reached
@@ -90,6 +92,9 @@ impl TombstoneClock {
 
     /// Records the source's latest end. The earlier target is checked first, so that the safe time
     /// advances even for a mirror that is always slightly behind.
+    ///
+    /// For example, the source ended at 100 at 12:00 and ends at 120 now. A mirror at 110 has
+    /// reached the first end, so its safe time becomes 12:00, and 120 is its next target.
     pub(crate) fn observe(&mut self, replica: &MirrorPartition, latest: SourceEnd) {
         self.track_retention(replica);
         for end in self.target.take().into_iter().chain([latest]) {

@@ -1,7 +1,9 @@
-//! Validates fetched batches before they are appended. Performs no I/O.
+//! Validates the batches that a link has fetched from another cluster (the *source*), before they
+//! are appended to the mirror. Performs no I/O.
 //!
-//! Kafka's batch CRC does not cover the base offset or the leader epoch, so these are checked
-//! against the neighbouring batches, the high watermark and the current leader epoch.
+//! Kafka's batch CRC does not cover the base offset or the leader epoch, so [`valid_prefix`] checks
+//! these against the neighbouring batches, the high watermark and the current leader epoch.
+//! [`verify_crc`] checks the rest of each batch.
 
 use tailwater_record::{BatchHeader, BatchRange, RecordError, batches, crc_is_valid_in_steps};
 use tailwater_shards::mutant::{self, Mutant};
@@ -77,6 +79,7 @@ pub(crate) fn are_compacted(batches: &[BatchRange], from: i64) -> bool {
 
 /// Rejects a batch with an invalid CRC. Yields while it checks a large batch.
 pub(crate) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), LinkError> {
+    // A deliberate bug, which only the simulator's self-test enables.
     if mutant::is_injected(Mutant::CorruptBatchCopied) {
         return Ok(());
     }
@@ -114,6 +117,7 @@ impl ValidationState {
             // high watermark before it reads the log, so valid batches may extend past it.
             "it extends past the high watermark".to_owned()
         } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
+            // An epoch must not decrease, or exceed the leader's epoch if that is known (not -1).
             format!(
                 "batch epoch {epoch}, previous epoch {last_epoch}, leader epoch {}",
                 leader.epoch

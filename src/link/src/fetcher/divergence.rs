@@ -1,5 +1,10 @@
-//! Handles a source log that does not continue where the local log ends, because the source lost
-//! records in a leader election or deleted records before they were fetched. Follows Kafka's
+//! Handles a source log that does not continue where its local mirror ends. The *source* is the
+//! cluster that a link copies from. It may have lost records in a leader election, or deleted
+//! records before they were fetched.
+//!
+//! The fetcher calls [`continues`] for each partition of a response. If that fails,
+//! [`truncation_for`] works out where to cut or restart the local log, [`check_loss`] decides
+//! whether that is allowed, and [`truncate`] does it. The rules follow Kafka's
 //! `AbstractFetcherThread`, except for sources without topic IDs.
 
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
@@ -36,8 +41,9 @@ type PartitionResult<T> = Result<Result<T, LinkError>, Error>;
 
 /// Returns whether the records of a fetch response, if any, continue the local log.
 pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) -> bool {
-    // A new leader may still have records that the old leader had deleted. An empty local log can
-    // restart there.
+    // A new source leader may still have records that the old leader had deleted. For example, the
+    // empty mirror starts at offset 100, and the new leader's log at 60. The mirror can then
+    // restart at 60.
     let replica = &fetch.fetch_state.replica;
     let is_empty = replica.is_empty() && !replica.uses_tiering();
     let begins_late =
@@ -121,8 +127,8 @@ pub(super) async fn compare(
 }
 
 /// Fails if a truncation would remove offsets that must be kept. A mirror may lose records only
-/// with `on.source.loss=follow`, and never if it is tiered, because its bucket would conflict with
-/// the log.
+/// with `on.source.loss=follow`. A tiered mirror never may, because its uploaded segments would
+/// then conflict with the log.
 pub(super) fn check_loss(
     fetch: &PartitionFetch,
     truncation: Truncation,
@@ -133,6 +139,8 @@ pub(super) fn check_loss(
     | Truncation::RestartAt(offset)) = truncation;
     let replica = &fetch.fetch_state.replica;
     let is_allowed = (follows_loss || replica.is_empty()) && !replica.uses_tiering();
+
+    // The mutant is a deliberate bug, which only the simulator's self-test enables.
     if offset >= replica.log_end() || is_allowed || mutant::is_injected(Mutant::SourceLossFollowed)
     {
         Ok(())
@@ -153,7 +161,8 @@ pub(super) async fn truncate(
     let replica = &fetch_state.replica;
     let had_records = !replica.is_empty();
 
-    // Record a warning before skipping records that the source has deleted.
+    // Record a warning before skipping records that the source has deleted. A new mirror, at offset
+    // 0, simply starts where the source does.
     if let Truncation::RestartAt(start) = truncation
         && (1..start).contains(&position.offset)
     {

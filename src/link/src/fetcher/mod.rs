@@ -1,8 +1,13 @@
-//! The fetch loop between one shard and one source broker.
+//! The fetch loop that copies records from one broker of another cluster (the *source*) into the
+//! mirror partitions of one shard.
 //!
 //! Each round first makes sure that the source still has the mirror's records (`verify`). It then
 //! fetches, appends the batches that continue the local log, and waits until they are durable. A
 //! partition whose response does not continue the log goes to `divergence`.
+//!
+//! After a leader change in the source, two fetchers may have a response for the same partition. A
+//! fetcher therefore takes a *claim*, an exclusive guard, before it touches a partition. The claim
+//! fails if the partition's leader or log end has changed since the request.
 
 mod divergence;
 mod verify;
@@ -158,7 +163,8 @@ impl Fetcher {
 
         if response.error_code != error_code::NONE {
             self.session.reset();
-            // The source may evict a fetch session at any time.
+            // The source may evict a fetch session at any time. An error in an incremental fetch is
+            // therefore no failure: the next round sends a full fetch.
             return if self.session.is_incremental() {
                 Ok(())
             } else {
@@ -168,6 +174,9 @@ impl Fetcher {
 
         let partition_responses = match_responses(fetches, &response, version);
         let bytes = record_bytes(&partition_responses);
+
+        // A fetch by name may have read a topic that was recreated meanwhile, so compare the last
+        // batches again before appending.
         if version < IDS_FROM {
             Box::pin(self.verify_again(connection, fetches, &partition_responses, version)).await?;
         }
@@ -233,7 +242,8 @@ impl Fetcher {
 
             let has_reached_position = data.high_watermark >= fetch.position.offset;
             if has_reached_position && fetch.fetch_state.resume_comparison() {
-                // The comparison that was put off must come before any append.
+                // The source's high watermark was too low for the verification, and has now caught
+                // up. Drop this response, because the verification must come before any append.
                 self.session.reset();
             } else if divergence::continues(fetch, data) {
                 fetched_batches.push(FetchedBatches::new(fetch, claim, data));
@@ -289,6 +299,8 @@ impl Fetcher {
             let replica = &fetched.fetch.fetch_state.replica;
             let synced = replica.sync().await;
             fetch_state.record_response(Some(fetched.source), requested_at);
+
+            // This wait only paces the fetches, so its outcome does not matter.
             _ = replica
                 .wait_committed(replica.log_end(), Acks::All)
                 .with_deadline(deadline)
@@ -326,14 +338,17 @@ impl Fetcher {
         }
     }
 
-    /// Makes a partition back off after `problem`. If the source's later records could hide the
-    /// problem, also *holds* the topic, which stops its mirroring until an operator decides.
+    /// Makes a partition back off after `problem`.
+    ///
+    /// Some problems would disappear from view if the fetcher just retried. A source that has lost
+    /// records, for example, soon has new records at the same offsets. For those problems, this
+    /// also *holds* the topic, which stops its mirroring until an operator decides.
     async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
         let fetch_state = &fetch.fetch_state;
         let must_hold = match problem {
             LinkError::SourceLoss(_) | LinkError::TombstonesMissed => true,
-            // No checksum covers a batch's offset and epoch, so hold only when the fork is seen
-            // twice.
+            // A fork means that the source has another batch at the mirror's last offset. No
+            // checksum covers a batch's offset and epoch, so hold only when the fork is seen twice.
             LinkError::Forked { .. } => fetch_state.has_failed_with(&problem),
             _ => false,
         };
@@ -432,7 +447,9 @@ impl<'a> FetchedBatches<'a> {
         (epoch > replica.source_epoch()).then(|| replica.epoch_change(epoch))
     }
 
-    /// Returns whether the mirror has lagged for too long. Records a warning if that is not known.
+    /// Returns whether the mirror has lagged for longer than `delete.retention.ms`, so that the
+    /// source may have removed tombstones that were never copied. Records a warning if that is not
+    /// known.
     async fn have_tombstones_expired(&self) -> Result<bool, LinkError> {
         let fetch_state = &self.fetch.fetch_state;
         let end = self.fetch.position.offset;
@@ -464,9 +481,10 @@ impl<'a> FetchedBatches<'a> {
         } else if validate::are_compacted(&self.batches, replica.log_end())
             && Box::pin(self.have_tombstones_expired()).await?
         {
-            // Copying again is the remedy, but not always possible. A second initial copy would
-            // take as long as the first, and followers and the bucket could not tell the new copy
-            // from the old.
+            // The remedy is to copy the partition again, which is not possible in three cases. If
+            // the first copy is still running, a second would take just as long. In a cluster,
+            // where the replica has a state, followers could not tell the new copy from the old.
+            // Nor could tiered storage.
             let is_initial_copy = fetch_state.tombstone_clock().is_initial_copy;
             if is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);

@@ -1,8 +1,11 @@
-//! Checks that a source broker has the local log's records, before the first fetch on a connection
-//! or from a new leader.
+//! Checks that a broker of the *source* cluster has the records that the local mirror has copied.
+//! The fetcher does this before the first fetch on a connection or from a new leader, and appends
+//! only to *verified* partitions.
 //!
 //! Leader epochs reveal a truncation. They do not reveal a source that was restored from a copy of
-//! its disks and has used an epoch again, so the last batch is compared too.
+//! its disks and has used an epoch again. The fetcher therefore also fetches the batch at the
+//! mirror's last offset, and compares it with the local batch. If a tiered mirror no longer has
+//! that batch on its disk, it is read from the *bucket* (the object store).
 
 use std::time::Duration;
 
@@ -58,6 +61,8 @@ impl Fetcher {
             } else if fetch.fetch_state.replica.is_empty()
                 || mutant::is_injected(Mutant::SourceForkIgnored)
             {
+                // An empty log has nothing to compare. The mutant is a deliberate bug, which only
+                // the simulator's self-test enables.
                 fetch.fetch_state.set_verified(Some(fetch.position.leader));
             } else {
                 pending.push(fetch.clone());
@@ -126,6 +131,8 @@ impl Fetcher {
 
         let deadline = now() + BUCKET_WAIT_MAX;
         for (fetch, data) in pending.iter().zip(&responses) {
+            // Take exclusive access to the partition. This fails if its leader or log end has
+            // changed since the request.
             let Some(_claim) = fetch.claim() else {
                 continue;
             };
@@ -135,6 +142,8 @@ impl Fetcher {
             let result = match compared.await {
                 Ok(Comparison::Passed) => Ok(()),
                 Ok(Comparison::NoBatch) if may_be_cut => continue,
+                // No comparison is possible. Record a warning for the operator, and go on
+                // mirroring.
                 Ok(Comparison::NoBatch | Comparison::Removed) => {
                     fetch_state.warn(|marks| marks.uncompared = Some(end)).await
                 }
