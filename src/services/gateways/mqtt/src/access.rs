@@ -1,9 +1,14 @@
-//! What a device may do: its Kafka ACLs, its prefix and its rate.
+//! The authentication and authorization of MQTT clients, called *devices* here, and their rate
+//! limit.
 //!
-//! The gateway moves records under its own user, so it must apply a device's ACLs itself.
+//! The gateway reads and writes Kafka under its own user, so it must apply a device's ACLs itself.
+//! A *route* maps a filter of MQTT topic names (*names*) to a Kafka topic, and a device may use a
+//! route if it has Read or Write on that topic. `--mqtt-prefixes` can also confine a user to the
+//! names that begin with a *prefix*.
+//!
 //! [`AccessTable::authenticate`] returns a [`Device`] for a connection. All devices with the same
-//! credentials share one [`Access`], whose task periodically logs in with those credentials and
-//! reads their permissions again.
+//! credentials (a *login*) share one [`Access`]. Its task periodically makes a *check*: it logs in
+//! with those credentials and reads their permissions again.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -23,8 +28,8 @@ use crate::user_limits::{RateClock, UserLimits};
 
 /// The shortest time between two checks of the same credentials.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// The time between two checks is at least this much for each login, which limits the load on the
-/// broker.
+/// The time between two checks of a login is at least this much times the number of logins, which
+/// limits the load on the broker.
 const CHECK_INTERVAL_PER_LOGIN: Duration = Duration::from_millis(10);
 const CONCURRENT_CHECKS_MAX: usize = 32;
 /// The time for which permissions stay valid while their checks fail.
@@ -50,7 +55,8 @@ struct Grants {
 struct Access {
     /// `None` until the first check. An error is final.
     grants: watch::Sender<Option<Result<Grants>>>,
-    /// The permitted share groups. A group is dropped when no subscription refers to it.
+    /// The IDs of the share groups that the login may read. Each shared subscription keeps a clone
+    /// of its group's `Arc`, and the next check drops the groups that have no such clone.
     groups: Mutex<HashSet<Arc<str>>>,
     limits: Arc<UserLimits>,
 }
@@ -246,6 +252,10 @@ impl Device {
 
     /// Counts a packet against the rate limit. Returns the time until which the next packet must
     /// wait, if any.
+    ///
+    /// Each packet costs a span of time. At 1,000 packets per second, a packet of 2.5 KiB counts as
+    /// three packets and costs 3 ms. A client waits once its costs reach more than [`BURST`] into
+    /// the future.
     pub(crate) fn charge(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let environment = &self.table.environment;
         let cost = Duration::from_secs(bytes.div_ceil(RATE_UNIT_BYTES) as u64)
@@ -253,7 +263,8 @@ impl Device {
         self.charge_time(cost, now)
     }
 
-    /// Like [`Self::charge`], for storing a session's record. The first unit is free.
+    /// Like [`Self::charge`], for storing a session's record. The first [`RATE_UNIT_BYTES`] are
+    /// free.
     pub(crate) fn charge_session(&self, record: &Record) -> Option<Instant> {
         let bytes = record.value.as_ref()?.len().checked_sub(RATE_UNIT_BYTES)?;
         self.charge(bytes, Instant::now())
@@ -273,7 +284,7 @@ impl Device {
             .filter(|until| *until > Instant::now())
     }
 
-    /// Like [`Self::charge`], but uses up the whole rate for the time `cost`.
+    /// Like [`Self::charge`], but takes the cost as a span of time.
     fn charge_time(&self, cost: Duration, now: Instant) -> Option<Instant> {
         let used_until = &mut self.clock().used_until;
         *used_until = now.max(*used_until) + cost;
@@ -287,7 +298,7 @@ impl Device {
 
     /// Waits until the permissions change.
     pub(crate) async fn changed(&mut self) {
-        // This cannot fail, because `access` has the sender.
+        // This cannot fail, because `self.access` keeps the channel's sender alive.
         _ = self.grants.changed().await;
     }
 
@@ -343,7 +354,8 @@ impl Device {
         ))
     }
 
-    /// Returns the Kafka topics of a filter or name, if the device may read them all.
+    /// Returns the Kafka topics of all routes that a filter or name overlaps. Fails unless the
+    /// device may read them all.
     pub(crate) fn authorize_read(&self, pattern: &str) -> Result<Vec<Arc<str>>> {
         self.check_prefix("Read", pattern)?;
         let topics = self.table.environment.routes.topics_of(pattern);

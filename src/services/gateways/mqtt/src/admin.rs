@@ -1,4 +1,8 @@
-//! The HTTP endpoints that list and delete the stored sessions of all gateways.
+//! The HTTP endpoints that list and delete the stored MQTT sessions of all gateways.
+//!
+//! Any gateway can respond, because each keeps a copy of all sessions (`store`). A handler first
+//! waits until that copy is up to date. To delete a session, it takes the session's *claim*, the
+//! cluster-wide lock on a client ID, which also disconnects the client.
 
 use std::sync::Arc;
 use tailwater_feed::api::error::{DENIED, UNAVAILABLE};
@@ -17,7 +21,8 @@ use crate::gateway::Gateway;
 use crate::store::{SessionSummary, session_name, split_session_name};
 
 const LISTED_MAX: usize = 1000;
-/// The error code for a session that is not stored.
+/// The `error_code` in the response's body for a session that is not stored. Its first three digits
+/// are the HTTP status.
 const UNKNOWN_SESSION: i32 = 40401;
 
 #[derive(Deserialize)]

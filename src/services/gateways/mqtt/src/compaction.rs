@@ -1,4 +1,8 @@
-//! Checks for compaction. A message's name is its key, so compaction would delete queued messages.
+//! The check that a topic for MQTT messages is not compacted, which the gateway makes when it reads
+//! or writes the topic.
+//!
+//! A record's key is the message's MQTT topic name. Compaction would keep only the last message for
+//! each name, and delete messages that subscribers have not received yet.
 
 use tailwater_client::{Client, ConfigResource, ErrorCode, Tokio};
 

@@ -1,4 +1,6 @@
-//! The gateway's settings.
+//! The MQTT gateway's settings, parsed from the keys that `keys.rs` declares.
+//!
+//! The settings are validated before the service starts, and are handed to the service as JSON.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -12,6 +14,7 @@ use crate::error::{MqttError, Result};
 /// The validated settings.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MqttConfig {
+    /// The text of `--services-routes`, which maps MQTT topic names to Kafka topics.
     pub(crate) routes: String,
     pub(crate) prefixes: Prefixes,
     pub(crate) packets_per_s: NonZeroU32,
@@ -48,7 +51,10 @@ impl MqttConfig {
     }
 }
 
-/// The value of `--mqtt-prefixes`: the prefix of each user, or of `*` for all others.
+/// The value of `--mqtt-prefixes`, which confines users to the MQTT topic names with a prefix.
+///
+/// The keys are user names, and `*` stands for all users without a rule. In a prefix, `%u` stands
+/// for the user's name: with `*=devices/%u/`, the user `pump7` may use only `devices/pump7/...`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Prefixes(BTreeMap<String, String>);
 
@@ -75,8 +81,9 @@ impl Prefixes {
         Ok(Self(rules))
     }
 
-    /// Returns what all names and filters of a user must begin with. Fails if that could overlap
-    /// another user's prefix.
+    /// Returns the prefix for all topic names and filters of a user, which is empty if no rule
+    /// applies. Fails if the user's name has a slash or a wildcard, because the prefix could then
+    /// overlap another user's prefix.
     pub(crate) fn of(&self, user: &str) -> Result<String> {
         let prefix = self
             .0

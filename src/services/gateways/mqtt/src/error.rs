@@ -46,6 +46,7 @@ pub(crate) enum MqttError {
     /// A subscription cannot start. The connection's other subscriptions are not affected.
     #[error("partition {0}-{1} has no leader; retry later")]
     NoLeader(Arc<str>, usize),
+    /// Records were deleted before the session had received them. The text describes the records.
     #[error("messages may be lost: {0}")]
     Gap(Arc<str>),
     #[error("another connection has taken over the session")]
@@ -117,7 +118,7 @@ impl From<Error> for MqttError {
     }
 }
 
-/// For the gateway's own requests.
+/// Converts the error of a request that the gateway has made under its own user.
 impl From<FeedError> for MqttError {
     fn from(error: FeedError) -> Self {
         match error {
@@ -127,7 +128,7 @@ impl From<FeedError> for MqttError {
     }
 }
 
-/// For requests with a device's credentials.
+/// Converts the error of a request that was made with an MQTT client's credentials.
 impl From<ServiceError> for MqttError {
     fn from(error: ServiceError) -> Self {
         match error {

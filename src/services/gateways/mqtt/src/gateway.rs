@@ -1,7 +1,9 @@
-//! The state that lasts as long as the process.
+//! The MQTT gateway's state that lasts as long as the process.
 //!
 //! The [`Environment`] is the part that never changes. The [`Gateway`] adds the current
-//! [`Instance`], which it starts for the first client and replaces after a failure.
+//! [`Instance`]: a copy of the *state topic* (the Kafka topic with all sessions and retained
+//! messages), and the producers and consumers that the connections share. [`Gateway::instance`]
+//! starts an instance for the first client, and replaces the instance after a failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,7 @@ pub(crate) struct Environment {
     pub(crate) config: MqttConfig,
     pub(crate) routes: Routes,
     pub(crate) metrics: Metrics,
+    /// The shared readers that follow Kafka topics for the subscribers.
     pub(crate) feeds: Arc<Feeds>,
     /// The gateway's own user.
     pub(crate) identity: Caller,
@@ -141,8 +144,11 @@ impl Gateway {
         self.environment.context.set_unready(reason);
     }
 
-    /// Keeps an instance running once any gateway has had a client, because wills may be due.
-    /// Closes it at `shutdown`.
+    /// Keeps an instance running in the background, and closes the instance at `shutdown`.
+    ///
+    /// An instance is needed even without clients, because it publishes the delayed wills of stored
+    /// sessions. Such sessions can exist once the state topic exists, which the first client of any
+    /// gateway creates.
     pub(crate) async fn supervise(self: Arc<Self>, shutdown: impl Future<Output = ()>) {
         let gateway = Arc::clone(&self);
         let supervisor = tokio::spawn(async move {

@@ -1,4 +1,9 @@
-//! One incarnation of the gateway in the state topic.
+//! One run of the MQTT gateway, from loading the state topic until a failure or the shutdown.
+//!
+//! The *state topic* is the Kafka topic in which all gateways store the sessions, the retained
+//! messages and the *claims*, which are locks on client IDs. The `Gateway` calls
+//! [`Instance::start`] for its first client, and again after an instance has stopped. To *settle* a
+//! session is to store or delete it after its connection has ended.
 
 use std::sync::Arc;
 
@@ -16,11 +21,15 @@ use crate::write::{Appender, AtomicWrite, Topics, Transactions};
 /// connections when it is fenced or loses the broker.
 pub(crate) struct Instance {
     pub(crate) environment: Arc<Environment>,
+    /// The writer for records that need no transaction.
     pub(crate) appender: Arc<Appender>,
     pub(crate) transactions: Transactions,
+    /// This instance's copy of the state topic.
     pub(crate) store: Arc<Store>,
     pub(crate) topics: Arc<Topics>,
+    /// The reader of each Kafka topic, for ordinary subscriptions.
     pub(crate) hubs: Hubs,
+    /// The share consumers, for shared subscriptions.
     pub(crate) share_workers: ShareWorkers,
 }
 

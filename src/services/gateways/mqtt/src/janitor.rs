@@ -1,4 +1,9 @@
-//! The work that no connection does.
+//! The background task of an MQTT gateway, which cleans up after dead gateways and disconnected
+//! clients.
+//!
+//! Each running gateway is an *instance*, and all instances follow one Kafka topic, the *state
+//! topic*. An instance may change a session or a *share* (a stored shared subscription) only while
+//! it holds a *claim*, a lock that is a record in that topic.
 //!
 //! [`run`] sends heartbeats, fences the instances that have stopped sending theirs, publishes
 //! delayed wills, and deletes expired sessions, shares and retained messages. Every instance
@@ -29,6 +34,7 @@ const CONCURRENT_MAX: usize = 512;
 /// Runs until the instance stops.
 pub(crate) async fn run(instance: Arc<Instance>) {
     tokio::select! {
+        // The condition is never met, so this wait ends only when the instance stops.
         _ = instance.store.wait_for(|_| None::<()>) => {}
         () = send_heartbeats(&instance) => {}
         () = fence_silent_instances(&instance) => {}
@@ -48,7 +54,8 @@ async fn send_heartbeats(instance: &Instance) {
                 .await
                 .is_ok()
         {
-            // The topic is writable, so retry the releases that have failed.
+            // The topic is writable, so retry the tombstones of dropped claims whose writes have
+            // failed.
             store.repeat_releases();
         }
         sleep(HEARTBEAT_INTERVAL).await;
@@ -117,7 +124,8 @@ async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
     name
 }
 
-/// Settles a session, or deletes a share.
+/// Processes the session or the share that is stored under `name`. A session gets its will
+/// published, or is deleted if it has expired. A share is deleted.
 async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
     // Postpone a will whose partition is unavailable. Such wills could otherwise fill all
     // `CONCURRENT_MAX` places.
@@ -134,6 +142,8 @@ async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
         return Ok(());
     }
 
+    // Without a connection's mailbox (`None`), the claim fails rather than disconnect a client that
+    // has come back.
     let claim = instance.store.claim(name, None).await?;
 
     // Read the entry again under the claim, because another instance may have processed it.

@@ -1,6 +1,9 @@
 //! The MQTT gateway: an MQTT 3.1.1 and 5 server whose messages are Kafka records. See
 //! `docs/mqtt.md`.
 //!
+//! Every broker can run a gateway, and each run of a gateway is an *instance*. The instances
+//! coordinate only through the *state topic*, a compacted Kafka topic.
+//!
 //! - `connection` serves one client. It owns the client's `session` for as long as it holds the
 //!   *claim*, a lock on the client ID.
 //! - `store` follows the state topic, which has the claims, the sessions and the retained messages
@@ -9,7 +12,7 @@
 //! - `delivery` matches each record once against all filters. A client's queue consists of offsets.
 //! - `janitor` takes the claims of dead instances away, publishes delayed wills and deletes what
 //!   has expired.
-//! - `access` applies a device's own ACLs, because records are moved under the gateway's user.
+//! - `access` applies a client's own ACLs, because records are moved under the gateway's user.
 //!
 //! A *name* is an MQTT topic name, and a *topic* is always a Kafka topic.
 //!

@@ -1,4 +1,8 @@
-//! The way in which other tasks reach a connection.
+//! The notifications that other tasks leave for an MQTT connection.
+//!
+//! A task changes a field of the [`Mailbox`] and then notifies [`Mailbox::changed`], which the
+//! connection's loop waits for. A *lease* is a message of a shared subscription that is lent to
+//! this connection until the client acknowledges it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -11,14 +15,15 @@ use crate::error::{MqttError, Result};
 
 /// A connection's notifications.
 pub(crate) struct Mailbox {
-    /// Notified after every change to the mailbox or to the connection's backlogs.
+    /// Notified after every change to the mailbox, and when a topic has new records for the
+    /// connection.
     pub(crate) changed: Notify,
     /// The unsent messages of shared subscriptions. Each has a permit of `credit`.
     pub(crate) leases: Mutex<VecDeque<Lease>>,
     /// The number of further leases that the connection may take.
     pub(crate) credit: Arc<Semaphore>,
-    /// The records that a shared subscription has lost, until the connection has noted that in its
-    /// session.
+    /// The notice that records of a shared subscription were deleted before their delivery. The
+    /// connection takes the notice and stores it in its session.
     pub(crate) gap: Mutex<Option<Arc<GapNotice>>>,
     closed: OnceLock<MqttError>,
 }

@@ -63,7 +63,8 @@ pub(crate) struct Message {
     pub(crate) retain: bool,
     /// The publisher, or empty for other protocols. In a record, any producer can forge it.
     pub(crate) client_id: Arc<str>,
-    /// The result of [`Self::sign`], by which a session with No Local recognizes its own messages.
+    /// The result of [`Self::sign`]. A subscription with No Local must not get its own session's
+    /// messages, and the session recognizes those by this signature.
     pub(crate) signature: Option<u64>,
     pub(crate) timestamp_ms: u64,
     pub(crate) expiry_s: Option<NonZeroU32>,
@@ -75,7 +76,8 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Converts a packet whose alias is resolved. [`Self::topic`] stays empty.
+    /// Converts a PUBLISH whose topic alias is resolved. [`Self::topic`] stays empty until the
+    /// caller has authorized the message.
     pub(crate) fn from_packet(publish: Publish, client_id: &Arc<str>, now_ms: u64) -> Self {
         let properties = publish.properties.unwrap_or_default();
         let pairs = properties.user_properties.iter();
@@ -88,7 +90,7 @@ impl Message {
             client_id: Arc::clone(client_id),
             signature: None,
             timestamp_ms: now_ms,
-            // The codec represents an interval of 0, which means no expiry, as the maximum.
+            // An interval of 0 means no expiry. `codec::rewrite` has replaced it with the maximum.
             expiry_s: properties
                 .message_expiry_interval
                 .filter(|seconds| *seconds != NonZeroU32::MAX),
@@ -133,6 +135,8 @@ impl Message {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.to_be_bytes());
         let mut context = hmac::Context::with_key(&key);
         context.update(self.name.as_bytes());
+
+        // A name has no NUL, so this byte separates the name from the payload unambiguously.
         context.update(&[0]);
         context.update(&self.payload);
 
@@ -176,7 +180,7 @@ impl Message {
         let flag = |is_set: bool| is_set.then(|| Bytes::from("1"));
         let qos = ["0", "1", "2"].get(usize::from(self.qos)).copied();
 
-        // The gateway's own headers, of which those without a value are left out.
+        // The gateway's own headers. A field without a value gets no header.
         let own_fields = [
             (CONTENT_TYPE, self.content_type.as_deref().map(text)),
             (CORRELATION_ID, self.correlation_data.clone()),
@@ -225,6 +229,8 @@ impl Message {
     /// Converts any record, and omits the headers that MQTT cannot carry. Copies the data, to free
     /// the fetch's buffer.
     pub(crate) fn from_record(routes: &Routes, topic: &Arc<str>, record: &Record) -> Self {
+        // Use the key as the MQTT topic name only if it is a valid name. Otherwise the route
+        // supplies a name.
         let key = record
             .key
             .as_deref()

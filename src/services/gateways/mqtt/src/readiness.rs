@@ -1,4 +1,8 @@
-//! The gateway's part of `GET /ready`: whether it could serve a new session.
+//! The MQTT gateway's part of `GET /ready`: whether it could serve a new session.
+//!
+//! [`check`] runs for a readiness probe. It tests the ACLs of the gateway's own Kafka user, the
+//! topics of the *routes* (which map MQTT topic names to Kafka topics), and the *state topic*, in
+//! which the gateways store sessions.
 
 use std::sync::Arc;
 
@@ -90,6 +94,8 @@ async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
     let request = EndTxnRequest::default()
         .with_transactional_id(TransactionalId(format!("{RESOURCE_PREFIX}ready").into()))
         .with_producer_id(ProducerId(-1));
+
+    // The arguments `None` and 3 select any broker and at most version 3 of the request.
     let response = Box::pin(client.custom_request(None, 3, &request)).await?;
     if response.error_code == ErrorCode::TransactionalIdAuthorizationFailed.code() {
         Err(lacks(&format!(
@@ -112,6 +118,7 @@ async fn check_group_acls(client: &mut Client<Tokio>) -> Result<()> {
         )))
     };
 
+    // A heartbeat needs Read on the group. The number after `None` is the highest version to use.
     let request = HeartbeatRequest::default().with_group_id(group.clone());
     let response = Box::pin(client.custom_request(None, 4, &request)).await?;
     if response.error_code == denied {

@@ -1,4 +1,8 @@
-//! The gateway as a service of the `tailwater` binary.
+//! The MQTT gateway as a *service*: an optional server that the `tailwater` binary runs beside the
+//! broker.
+//!
+//! The host calls `validate` to check the settings, and then `run` with a bound listener. One port
+//! serves MQTT over TCP, MQTT over WebSocket, and the HTTP endpoints for stored sessions.
 
 use std::io;
 use std::sync::Arc;
@@ -21,6 +25,8 @@ use crate::connection;
 use crate::gateway::Gateway;
 use crate::transport::Transport;
 
+/// The limits of the listener. The public paths need no HTTP credentials, because a WebSocket
+/// client authenticates in its CONNECT.
 const OPTIONS: ServerOptions = ServerOptions {
     connections_max: 100_000,
     connections_per_address_max: 50_000,
@@ -45,6 +51,7 @@ impl Service for MqttService {
         Some(("mqtt", "mqtts"))
     }
 
+    /// Returns the settings for `run` as JSON, or `Ok(None)` if the gateway is not to be started.
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let settings = context.settings;
         let config = MqttConfig::parse(settings)?;

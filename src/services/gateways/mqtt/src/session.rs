@@ -1,15 +1,20 @@
-//! The state of a session (MQTT 5, section 4.1), without I/O.
+//! The state of an MQTT session (MQTT 5, section 4.1), without I/O.
 //!
-//! A [`Session`] stores no queued messages. It has a cursor in each Kafka topic that it reads, and
-//! the location of each record that is in flight. An *exchange* is the sequence of packets that
-//! delivers one message to the client (section 4.3):
+//! A [`Session`] stores no queued messages. It has a *cursor*, an offset for each partition, in
+//! each Kafka topic that it reads, and the location of each record that is in flight. An *exchange*
+//! is the sequence of packets that delivers one message to the client (section 4.3):
 //!
 //! ```text
 //!   QoS 1:  PUBLISH --> PUBACK
 //!   QoS 2:  PUBLISH --> PUBREC --> PUBREL --> PUBCOMP
 //! ```
 //!
-//! The types that derive `Serialize` are part of the state topic's format.
+//! A new subscription gets a *start*, the offsets from which it receives records, and a *scan*, one
+//! pass over the retained messages. A *name* is an MQTT topic name. A *hub* is the gateway's single
+//! reader of a Kafka topic, which matches the records against the filters of all connections.
+//!
+//! The types that derive `Serialize` are stored in the *state topic*, the Kafka topic that all
+//! gateways share, so their fields are part of a stored format.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -71,8 +76,9 @@ impl Filter {
         self.split().map_or(&*self.0, |(_, pattern)| pattern)
     }
 
-    /// Returns the ID of a shared subscription's share group. An ACL can name its prefix up to the
-    /// share name.
+    /// Returns the ID of a shared subscription's share group, such as `tailwater-mqtt.workers.HASH`
+    /// for `$share/workers/jobs/#`. The hash covers only the pattern, so a prefixed ACL can allow
+    /// all groups of one share name.
     pub(crate) fn group_id(&self) -> Arc<str> {
         let (name, pattern) = self.split().unwrap_or_default();
         let hash = digest(&SHA256, pattern.as_bytes());
@@ -215,9 +221,10 @@ pub(crate) struct TopicProgress {
     pub(crate) starts: Vec<(Filter, Offsets)>,
     /// Like `starts`, but only for messages without RETAIN.
     ///
-    /// If an open transaction held the hub back during a SUBSCRIBE, the subscription starts at the
-    /// high watermarks, which are kept here. A retained message before them may have been
-    /// uncommitted during the scan, so it is still delivered.
+    /// An open transaction can hold the hub back during a SUBSCRIBE, say at offset 90 with the high
+    /// watermark at 100. Ordinary messages then begin at 100, which is kept here. The scan covers
+    /// only the retained messages before 90, so `starts` has 90, and the messages with RETAIN from
+    /// 90 to 99 are still delivered.
     #[serde(default)]
     pub(crate) unretained_starts: Vec<(Filter, Offsets)>,
     /// The pending scans, oldest first.
@@ -324,7 +331,8 @@ pub(crate) struct Session {
     pub(crate) last_packet_id: u16,
     /// The secret for [`Message::sign`]. The first subscription with No Local creates it.
     pub(crate) signing_key: Option<u128>,
-    /// The first records that were lost since the last CONNACK, as text for the client.
+    /// The description of the first records that were deleted before their delivery, since the last
+    /// CONNACK. It is sent to the client as a Reason String.
     pub(crate) gap: Option<Arc<str>>,
     /// Like `gap`, for an undecodable record. Unlike a gap, it does not close the connection,
     /// because any producer could then disconnect all subscribers.
@@ -340,10 +348,12 @@ impl Session {
         self.expiry_s > 0
     }
 
-    /// Returns the Unix time from which [`Self::settle`] changes something.
+    /// Returns the Unix time from which [`Self::settle`] changes something: the will is due, or the
+    /// session expires.
     pub(crate) fn due_ms(&self) -> u64 {
         let Some(disconnected_ms) = self.disconnected_ms else {
-            // The connection has ended without storing the session, so the time must be recorded.
+            // The connection has ended without storing the session, for example in a crash. The
+            // session is due at once, so that `settle` records a time of disconnection.
             return 0;
         };
         let will_delay_s = self.will.as_ref().map_or(u32::MAX, |will| will.delay_s);

@@ -1,4 +1,8 @@
-//! A byte stream or a WebSocket, with buffers that exist only while they have data.
+//! The network connection of an MQTT client, which is either a byte stream (TCP or TLS) or a
+//! WebSocket.
+//!
+//! The connection's loop calls [`Transport::transfer`], which sends and receives at the same time.
+//! A gateway can have very many idle clients, so the buffers exist only while they have data.
 
 use std::future::poll_fn;
 use std::io;

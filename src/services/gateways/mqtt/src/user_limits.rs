@@ -1,7 +1,9 @@
-//! The limits that all connections of one user share on one gateway.
+//! The limits that all MQTT connections of one user share on one gateway.
 //!
-//! They are the packet rate, the rate of log lines, and *turns*: a connection waits for a turn of
-//! its user before each bounded piece of expensive work.
+//! They are the packet rate, the rate of log lines, and CPU time. Before each bounded piece of
+//! expensive work, such as matching a few thousand filters, a connection takes a *turn*: it waits
+//! in its user's queue, and then yields to the other tasks. A user with 10,000 connections
+//! therefore cannot starve a user with one.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use tailwater_service::lock;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The connections of one user that can be in the scheduler's queue for a turn.
+/// The most connections of one user that can be in Tokio's run queue for a turn.
 const TURNS_MAX: usize = 2;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 

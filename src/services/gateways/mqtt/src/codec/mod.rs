@@ -148,6 +148,9 @@ impl Codec {
         let Some(&kind) = input.first() else {
             return Ok(None);
         };
+
+        // The version is unknown until the first CONNECT, so this rejects both a missing and a
+        // second CONNECT.
         if (kind == CONNECT) != self.version.is_none() {
             return Err(MqttError::Protocol(
                 "CONNECT must be the first packet, and only the first",
@@ -181,7 +184,8 @@ impl Codec {
         }
 
         let packet = if self.version == Some(Version::V5) {
-            // The Remaining Length must have its shortest encoding (section 1.5.5).
+            // The Remaining Length must have its shortest encoding (section 1.5.5), so a length of
+            // several bytes cannot end in a zero byte.
             require(header_bytes == 2 || input[header_bytes - 1] != 0)?;
             rewrite::rewrite(kind, &mut input[header_bytes..bytes]);
             let decoded = v5::Codec::default()
@@ -206,6 +210,9 @@ impl Codec {
 
     /// Sets the version from a CONNECT's body, and checks its flags (section 3.1.2).
     fn read_connect_header(&mut self, body: &[u8]) -> Result<()> {
+        // The body begins with the protocol name, which is `MQIsdp` in MQTT 3.1. Then follow the
+        // protocol level (3 for 3.1, 4 for 3.1.1, 5 for MQTT 5), the flags, and two bytes of Keep
+        // Alive.
         let current = body.strip_prefix(b"\0\x04MQTT");
         let legacy = body.strip_prefix(b"\0\x06MQIsdp");
         let Some(&[level, flags, _, _, ref fields @ ..]) = current.or(legacy) else {
@@ -228,8 +235,9 @@ impl Codec {
         require(level == 5 || flags & (USER | PASSWORD) != PASSWORD)
     }
 
-    /// Appends a packet. Returns `false` if it is too large for the client even without a reason
-    /// string, or its version has no such packet.
+    /// Appends a packet, without its Reason String if the client does not want it or it does not
+    /// fit. Returns `false` if the packet is still too large for the client, or the client's
+    /// version has no such packet.
     pub(crate) fn encode(&self, packet: Packet, output: &mut BytesMut) -> bool {
         // Prepare a copy without the Reason String. CONNACK and DISCONNECT may have that string
         // even if the client has requested no problem information (section 3.1.2.11.7).
@@ -409,7 +417,8 @@ pub(crate) fn publish_ack(packet_id: NonZeroU16, error: Option<&MqttError>) -> v
     }
 }
 
-/// Returns the body of a PUBREL or PUBCOMP.
+/// Returns the body of a PUBREL or PUBCOMP. Unless `is_known`, its reason code is Packet Identifier
+/// Not Found.
 pub(crate) fn release_ack(packet_id: NonZeroU16, is_known: bool) -> v5::PublishAck2 {
     use v5::PublishAck2Reason::{PacketIdNotFound, Success};
     v5::PublishAck2 {

@@ -1,4 +1,9 @@
-//! The translation of MQTT 3 to and from the packets of MQTT 5.
+//! The translation of MQTT 3 to and from the packets of MQTT 5, so that the rest of the gateway
+//! handles only one version.
+//!
+//! The codec calls [`upgrade`] for each packet from an MQTT 3 client, and [`downgrade`] for each
+//! packet to such a client. MQTT 3 has no reason codes in acknowledgements, so they are upgraded as
+//! successes: no error (`None`), and a known packet ID (`true`).
 
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v3;

@@ -1,4 +1,5 @@
-//! The replacement of valid MQTT 5 values that `rmqtt_codec` rejects with equivalent values.
+//! A workaround for valid MQTT 5 packets that `rmqtt_codec` rejects. The decoder calls [`rewrite`]
+//! on the raw bytes first, which replaces the rejected values with equivalent values.
 //!
 //! There are two: an empty client ID without Clean Start gets that flag, and a Message Expiry
 //! Interval of 0 becomes `u32::MAX`. Neither changes the packet's length.
@@ -21,8 +22,8 @@ const WILL_DELAY: u8 = 0x18;
 const TOPIC_ALIAS: u8 = 0x23;
 const USER_PROPERTY: u8 = 0x26;
 
-/// Rewrites a packet's body. Returns `None` as soon as nothing more applies, and leaves errors to
-/// the decoder.
+/// Rewrites a packet's body in place. The `Option` only allows early returns, and callers ignore
+/// it. A malformed packet is left for the decoder to reject.
 pub(super) fn rewrite(first_byte: u8, body: &mut [u8]) -> Option<()> {
     // Find the properties of the message or the will, as the number of bytes from there to the end.
     let bytes_left = match first_byte & PACKET_TYPE {
@@ -33,7 +34,8 @@ pub(super) fn rewrite(first_byte: u8, body: &mut [u8]) -> Option<()> {
         CONNECT => {
             let client_id = skip_properties(body.get(PROPERTIES_AT..)?, 5)?;
             let bytes_left = skip_field(client_id)?.len();
-            // An assigned client ID has no session to resume.
+            // The client ID is empty, so the gateway will assign one. An assigned ID has no session
+            // to resume, so Clean Start changes nothing.
             if client_id.starts_with(&[0, 0]) {
                 body[FLAGS_AT] |= CLEAN_START;
             }

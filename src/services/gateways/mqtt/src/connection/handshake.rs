@@ -1,8 +1,12 @@
-//! The start of a connection, from CONNECT to CONNACK.
+//! The start of an MQTT connection, from CONNECT to CONNACK.
 //!
-//! [`open`] reads the CONNECT, authenticates the client and claims its client ID, which ends any
-//! earlier connection with that ID. It then resumes or clean_start the stored session, and stores
-//! the new session before it responds.
+//! [`open`] reads the CONNECT, authenticates the client and takes the *claim* on its client ID. A
+//! claim is a lock among all gateways, and taking it ends any earlier connection with that ID. The
+//! handshake then resumes or discards the stored session, and stores the new session before it
+//! responds.
+//!
+//! A *gap* is a range of records that were deleted before the session had received them. The
+//! CONNACK reports a gap in its Reason String.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -41,6 +45,7 @@ pub(super) struct Accepted {
     pub(super) peer: Peer,
     pub(super) session: Session,
     pub(super) subscriptions: Subscriptions,
+    /// Whether the session has a record in Kafka, which must be updated when the connection ends.
     pub(super) is_stored: bool,
     pub(super) has_reported_gap: bool,
     /// The most unacknowledged messages for this client.
@@ -108,6 +113,8 @@ async fn read_connect(
         {
             return Ok(FirstPacket { connect, bytes });
         }
+
+        // Wait for more input (`may_read` is `true`).
         transport.transfer(&mut outbox.ready, true).await?;
         footprint.update(&principal, transport.bytes())?;
     }
@@ -152,6 +159,8 @@ async fn authenticate(
     let password = connect.password.as_deref().unwrap_or_default();
     let device = gateway.access.authenticate(user, password, address).await?;
 
+    // Count the connection against its user. Exempt it from the listener's eviction and idle
+    // timeout, because MQTT has its own Keep Alive.
     permit.set_busy(true);
     permit.assign(&device.caller)?;
     permit.keep_open();
@@ -250,6 +259,8 @@ fn authorize_will(
     let Some(will) = &connect.last_will else {
         return Ok(None);
     };
+
+    // The timestamp is 0 for now. A will gets its timestamp when it is published.
     let mut message = Message::from_packet(will_packet(will.clone()), client_id, 0);
     message.topic = device.authorize_publish(&message.name)?;
     Ok(Some(Box::new(Will {
@@ -283,8 +294,8 @@ async fn claim(
     })
 }
 
-/// Returns the stored session, unless it has expired or is discarded. First publishes a will that
-/// is due.
+/// Returns the stored session, or `None` if there is none, it has expired, or `clean_start`
+/// discards it. First publishes a will that is due.
 async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>> {
     let stored = peer.instance.store.table().session(peer.claim.name())?;
     let Some(mut session) = stored else {
@@ -296,6 +307,9 @@ async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>>
         session.expiry_s = 0;
     }
     session.disconnected_ms.get_or_insert(now_ms());
+
+    // `settle` publishes the will and deletes an expired session. It returns the session if that
+    // lives on.
     if !session.is_persistent() || session.is_due(now_ms()) {
         peer.instance.settle(&peer.claim, session).await
     } else {

@@ -34,6 +34,7 @@ pub(super) enum Request {
         id: Option<NonZeroU16>,
         message: Result<Box<Message>>,
     },
+    /// A PUBREL, which *releases* the packet ID of a QoS 2 message.
     Release(NonZeroU16),
     Ping,
 }
@@ -93,7 +94,9 @@ impl Inbound {
         self.requests.push_back(request);
     }
 
-    /// Starts a batch, and applies it to the session's packet IDs.
+    /// Starts a batch with the requests at the front of the queue, and returns what the connection
+    /// must write. Updates `received`, the session's set of QoS 2 packet IDs, as if the batch had
+    /// succeeded.
     pub(super) fn begin(
         &mut self,
         received: &mut BTreeSet<NonZeroU16>,
@@ -142,7 +145,8 @@ impl Inbound {
                         batch.changes_session |= received.insert(id);
                     }
                 }
-                // The rejection may end the connection, and then nothing after it must be written.
+                // End the batch at a rejected message. The rejection may end the connection, and
+                // then no later message may have been written.
                 Request::Publish {
                     message: Err(_), ..
                 } => break,
@@ -221,8 +225,8 @@ impl Inbound {
                 }
             };
 
-            // Keep the first error, but continue. The messages behind a rejected message are
-            // written, and the client would repeat them if they were not acknowledged.
+            // Keep the first error, but continue. The later messages of the batch are already in
+            // Kafka, and the client would send them again if they were not acknowledged.
             result = result.and(responded);
         }
 

@@ -1,4 +1,4 @@
-//! The task that serves one client.
+//! The task that serves one MQTT client.
 //!
 //! [`serve`] runs the handshake and then [`Connection::run`], a loop that connects three state
 //! machines without I/O to the socket and to Kafka:
@@ -10,9 +10,16 @@
 //!   socket <-- Outbox <------------- Sender
 //! ```
 //!
-//! A connection writes one batch at a time. A *checkpoint* copies the progress of delivery into the
-//! session, and a *gap* is a range of records that were deleted before the session had received
-//! them.
+//! A connection writes one *batch* of its client's messages at a time. If the session or a retained
+//! message changes too, the batch is one transaction with the *state topic*, the Kafka topic in
+//! which all gateways store those. Other terms:
+//!
+//! - A *claim* is the cluster-wide lock on the client ID.
+//! - A *checkpoint* copies the progress of delivery into the session.
+//! - A *gap* is a range of records that were deleted before the session had received them.
+//! - A *page* has the messages of a range of one partition's offsets.
+//! - A *lease* is a message of a shared subscription, lent to this connection until its PUBACK.
+//! - A *turn* is a share of CPU time, for which all connections of a user queue.
 
 mod aliases;
 mod handshake;
@@ -129,7 +136,8 @@ struct LoadedPage {
     page: Arc<Page>,
 }
 
-/// A turn of the user, which allows one round of expensive matching.
+/// The result of waiting in the user's queue for CPU time. It allows the [`Sender`] one round of
+/// expensive matching.
 struct Turn {
     /// The page that the previous round has asked for.
     loaded: Option<LoadedPage>,
@@ -137,10 +145,12 @@ struct Turn {
 
 /// An accepted connection.
 struct Connection {
+    /// The client's identity, its claim, and the gateway's shared state.
     peer: Peer,
     transport: Transport,
     outbox: Outbox,
     inbound: Inbound,
+    /// The limit on unacknowledged messages, and the leases among them.
     window: Window,
     session: Session,
     subscriptions: Subscriptions,
@@ -160,13 +170,15 @@ struct Connection {
     /// Whether a write has failed with an unknown outcome. The session in memory may then differ
     /// from the stored session, and must not replace it.
     is_in_doubt: bool,
-    /// One and a half times the Keep Alive.
+    /// The silence after which the client is disconnected: one and a half times the Keep Alive, or
+    /// `None` without one.
     silence_max: Option<Duration>,
     last_heard: Instant,
     /// The time until which the rate limit stops reading.
     paused_until: Instant,
     next_checkpoint: Instant,
-    /// The time from which a gap closes the connection.
+    /// The time from which a gap closes the connection. Closing is how the client is told of the
+    /// gap.
     next_gap_report: Instant,
 }
 
@@ -281,8 +293,8 @@ impl Connection {
         decoded.inspect_err(|error| self.peer.log_rejection(None, error))
     }
 
-    /// Stores a shared subscription's gap in the session, and only then confirms it, so that no
-    /// failure loses the notice.
+    /// Stores a shared subscription's gap in the session, and then confirms the notice. An
+    /// unconfirmed gap is reported again, so a failure in between loses nothing.
     async fn store_gap(&mut self, notice: &GapNotice) -> Result<()> {
         self.peer
             .report_gap(&mut self.session.gap, &notice.to_string());
@@ -398,6 +410,8 @@ impl Connection {
             in_flight_bytes: 0,
             postponed: Vec::new(),
         };
+
+        // Find out what the sender needs to continue: only a turn (`None`), or also a page.
         let load = match sender.run() {
             Ok(()) | Err(Pause::Idle) => return,
             // A page or a turn has already been requested.
@@ -511,7 +525,8 @@ impl Connection {
                     vec![Ok(()); messages]
                 }
                 // Nothing was committed. Repeat the requests one by one to find the rejected
-                // message.
+                // message: `isolate` leaves them queued for the next batches. If the batch has only
+                // one request, that request is the rejected one.
                 Err(error @ MqttError::Rejected(_)) if messages > 0 => {
                     self.must_store |= has_session;
                     if self.inbound.isolate(&mut self.session.received) {
@@ -597,8 +612,8 @@ impl Connection {
         } = *self;
         drop((subscriptions, window));
 
-        // Store the session. If this is skipped or fails, the janitor settles the session as it was
-        // last stored.
+        // Store the session. If this is skipped or fails, the session stays as it was last stored,
+        // and the background task in `janitor` publishes its will and expires it.
         if self.is_stored && !self.is_in_doubt {
             error = error.or(peer.instance.settle(&peer.claim, session).await.err());
         }

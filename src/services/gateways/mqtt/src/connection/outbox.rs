@@ -1,8 +1,11 @@
-//! The packets that a connection has yet to send.
+//! The packets that an MQTT connection has yet to send.
 //!
-//! A client must not see a step of an exchange that its stored session could forget in a crash.
-//! Such a PUBLISH or PUBREL is therefore *held* until the session is stored, and later ones queue
-//! behind it to keep their order. Responses are never held.
+//! A client must not see a step of a QoS 1 or 2 delivery that its stored session could forget in a
+//! crash. Such a PUBLISH or PUBREL is therefore *held* until the session is stored in Kafka, and
+//! later PUBLISH and PUBREL packets queue behind it to keep their order. Responses are never held.
+//!
+//! The connection calls [`Outbox::begin_store`] when it starts to write the session, and
+//! [`Outbox::finish_store`] when that write has committed.
 
 use bytes::BytesMut;
 use rmqtt_codec::v5::Packet;
@@ -48,8 +51,8 @@ impl Outbox {
         }
     }
 
-    /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the
-    /// client.
+    /// Adds a PUBLISH or PUBREL behind the earlier ones, and holds the packet if it `needs_store`.
+    /// Returns `false` if it is too large for the client.
     pub(super) fn push(&mut self, packet: Packet, needs_store: bool) -> bool {
         let buffer = if needs_store || self.is_holding() {
             &mut self.held

@@ -1,8 +1,13 @@
-//! The handling of the packets that follow CONNECT.
+//! The handling of the MQTT packets that follow CONNECT, which the connection's loop calls for each
+//! decoded packet.
 //!
-//! PUBLISH, PUBREL and PINGREQ join the inbound queue, and acknowledgements advance the session's
-//! exchanges at once. SUBSCRIBE and UNSUBSCRIBE first wait for the queue to drain, and the
-//! connection reads nothing else until they are complete.
+//! PUBLISH, PUBREL and PINGREQ join the inbound queue, which is written to Kafka in batches.
+//! Acknowledgements at once advance the session's *exchanges*, the QoS 1 and 2 deliveries that are
+//! in progress. SUBSCRIBE and UNSUBSCRIBE first wait for the queue to drain, and the connection
+//! reads nothing else until they are complete.
+//!
+//! A shared subscription is a Kafka share group. Its stored record is a *share*, and a message that
+//! it has lent to this connection is a *lease*.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -160,8 +165,8 @@ impl Connection {
     fn admit(&self, message: &mut Message) -> Result<()> {
         message.topic = self.peer.device.authorize_publish(&message.name)?;
 
-        // A retained message needs quota, except for the size of the user's message that it
-        // replaces.
+        // A retained message needs quota. If it replaces a message of the same user, only the
+        // growth counts. An empty payload deletes the retained message, and needs no quota.
         if message.retain && !message.payload.is_empty() {
             let table = self.peer.instance.store.table();
             let principal = &self.peer.principal;
@@ -211,13 +216,15 @@ impl Connection {
                 }
             }
 
+            // After each filter, stop if the connection must end, and yield the CPU to other users.
             self.peer.mailbox.check()?;
             self.peer.device.limits().take_turn().await;
         }
 
         if !attached.is_empty() {
-            // Bring the retained messages up to date. The transactions before the starting offsets
-            // have ended, so the table will include their retained messages.
+            // Bring this gateway's copy of the retained messages up to date. All transactions
+            // before the subscriptions' starting offsets have ended, so the copy then includes
+            // their retained messages.
             self.peer.instance.store.catch_up().await?;
         }
         Box::pin(track_shared_topics(&self.peer, &mut self.session)).await?;
@@ -232,8 +239,8 @@ impl Connection {
         self.outbox.respond(Packet::SubscribeAck(ack))
     }
 
-    /// Adds one subscription. `attached` has the topics that were brought up to date for the same
-    /// packet.
+    /// Adds one subscription. `attached` has the Kafka topics that earlier filters of the same
+    /// SUBSCRIBE have attached, so that each topic is attached only once.
     async fn subscribe(
         &mut self,
         subscription: Subscription,
@@ -264,6 +271,7 @@ impl Connection {
             }
         }
 
+        // A new shared subscription joins its share group. A repeated one only changes its options.
         if filter.is_shared() {
             if is_new {
                 return self.join_share(subscription).await;
@@ -272,6 +280,8 @@ impl Connection {
             return Ok(());
         }
 
+        // Attach each topic: wait until the gateway's reader is at the topic's end, and register
+        // the connection with that reader.
         for topic in &topics {
             if !attached.contains(topic) {
                 Box::pin(
@@ -291,8 +301,9 @@ impl Connection {
         let filter = &subscription.filter;
         let group = Box::pin(self.peer.device.authorize_group(filter)).await?;
 
-        // Keep the share's claim until the session is stored. The janitor deletes a share that no
-        // stored session subscribes to.
+        // Keep the claim, a lock on the share, until the session is stored. Otherwise the
+        // background cleanup could delete the share, because no stored session subscribes to it
+        // yet.
         let _claim = Box::pin(open_share(
             &self.peer.instance,
             filter,

@@ -1,4 +1,7 @@
-//! The identity of a connected client, and the reports about it.
+//! The identity of a connected MQTT client, with the helpers that write to Kafka and to the log on
+//! its behalf.
+//!
+//! The handshake creates the [`Peer`], and all parts of the connection then share it.
 
 use std::sync::Arc;
 
@@ -14,17 +17,21 @@ use crate::message::Message;
 use crate::store::{Claim, Retained};
 use crate::write::AtomicWrite;
 
-/// The length at which a name is truncated in the log, and the description of a gap for the client.
+/// The length at which a topic name in the log, or a description of lost records, is truncated.
 const TEXT_BYTES_MAX: usize = 400;
 
 /// The part of a connection that does not change.
 pub(super) struct Peer {
     pub(super) instance: Arc<Instance>,
+    /// The client's credentials, permissions and rate limit.
     pub(super) device: Device,
     pub(super) principal: Arc<str>,
     pub(super) client_id: Arc<str>,
+    /// The lock on the client ID among all gateways.
     pub(super) claim: Arc<Claim>,
+    /// The notifications from other tasks.
     pub(super) mailbox: Arc<Mailbox>,
+    /// The entry in the list of connected clients, which counts the client's messages.
     pub(super) registration: ConnectedClient,
 }
 
@@ -45,8 +52,8 @@ impl Peer {
         })
     }
 
-    /// Returns whether a retained message is from this user and client ID. Only gateways can write
-    /// those fields.
+    /// Returns whether a retained message is from this user and client ID. Those fields can be
+    /// trusted, because only gateways write the stored retained messages.
     pub(super) fn has_published(&self, retained: &Retained) -> bool {
         let has_users = self.instance.environment.context.requires_credentials();
         retained.message.client_id == self.client_id

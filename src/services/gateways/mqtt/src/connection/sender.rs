@@ -1,12 +1,21 @@
-//! The choice of the next messages for a client, without I/O.
+//! The choice of the next messages for an MQTT client, without I/O.
 //!
-//! A [`Sender`] lives for one *round*. [`Sender::run`] first repeats the unfinished exchanges of
-//! the previous connection, and then takes new messages from each *source* in rotation: each topic
-//! of the session, and then the shared subscriptions.
+//! The connection's loop creates a [`Sender`] after every event, and calls [`Sender::run`] once.
+//! That call is a *round*. It first repeats the *exchanges* (QoS 1 and 2 deliveries) that the
+//! previous connection has left unfinished. Then it takes new messages from each *source* in
+//! rotation:
 //!
-//! Matching costs CPU time, so a round counts its work. It may do a little at once. For more, or
-//! for a page that is not in memory, it returns a [`Pause`], and the connection starts a new round
-//! in the user's next turn.
+//! - Each Kafka topic of the session is a source. The topic's *hub*, one reader for all
+//!   connections, gives this connection's *listener* a *backlog* of offsets that may match its
+//!   filters. The messages themselves are in the hub's *pages*, which are cached ranges of a
+//!   partition. A new subscription also has a *scan*, one pass over the retained messages.
+//! - The shared subscriptions together are the last source. Their messages arrive as *leases*,
+//!   which go to another client unless this client accepts them.
+//!
+//! Matching costs CPU time, so a round counts its work. It may do a little at once. For more, it
+//! needs a *turn*, a share of CPU time for which all connections of the user queue. A round that
+//! needs a turn, or a page that is not in memory, returns a [`Pause`]. The connection waits for
+//! what is missing, and starts a new round.
 
 use std::num::NonZeroU16;
 use std::ops::Range;
@@ -25,7 +34,7 @@ use crate::delivery::{Lease, Listener, Page, PartitionRange, Suspended};
 use crate::message::Message;
 use crate::session::{Awaited, Delivery, InFlight, Location, SendOptions, Session};
 
-/// The most comparisons of a name with a filter in a round that has a turn of the user.
+/// The most comparisons of a topic name with a filter in a round that has a turn.
 const TURN_WORK_MAX: usize = 4096;
 /// The most comparisons in a round without a turn.
 const FREE_WORK_MAX: usize = 256;
@@ -35,17 +44,18 @@ const WORK_UNIT_BYTES: usize = 64;
 /// small.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
-/// The reason why a [`Sender`] has stopped.
+/// The reason why a [`Sender`] has stopped early. It is returned as an `Err` only so that `?` ends
+/// the round, and is no failure.
 pub(super) enum Pause {
-    /// There is nothing to send, or the client cannot take more.
+    /// The client cannot take more until its socket drains or it acknowledges messages.
     Idle,
-    /// There may be more, which needs a turn of the user.
+    /// There may be more to send, in a new round that has a turn.
     Yield,
     /// The page with this record is needed. The number is an index of [`Session::topics`].
     Load(usize, Location),
 }
 
-/// The part of the outgoing state that is not stored.
+/// The flow control of outgoing messages. Unlike the session, it ends with the connection.
 pub(super) struct Window {
     /// The client's Receive Maximum, or less.
     pub(super) size: usize,
@@ -103,6 +113,7 @@ pub(super) struct Sender<'a> {
     /// The result of the last [`Pause::Load`], which the cache may have evicted already.
     pub(super) loaded: Option<LoadedPage>,
     pub(super) now_ms: u64,
+    /// Whether the connection has waited for a turn, so that this round may do more work.
     pub(super) has_turn: bool,
     /// The comparisons that this round has made.
     pub(super) work: usize,
@@ -125,7 +136,9 @@ fn unsent_partition(exchange: &InFlight) -> Option<SessionPartition> {
 }
 
 impl Sender<'_> {
-    /// Adds packets until it has to pause.
+    /// Adds packets to the outbox. Returns `Ok` when no source has anything left, and otherwise the
+    /// reason for stopping early. The connection treats `Ok` like [`Pause::Idle`]: it waits for its
+    /// next event.
     pub(super) fn run(mut self) -> Result<(), Pause> {
         self.resend()?;
         self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_partition));
@@ -137,6 +150,10 @@ impl Sender<'_> {
         while idle_sources < source_count {
             self.check_room_for_new()?;
             let source = self.window.next_source % source_count;
+
+            // The last index is past the topics, so it has no listener, and stands for the shared
+            // subscriptions. A topic that the session no longer reads has no listener either, and
+            // gives its place to them.
             let has_progressed = match self.subscriptions.listener(source) {
                 Some(listener) => {
                     self.send_backlog(source, listener)? || self.send_retained(source)
@@ -196,8 +213,8 @@ impl Sender<'_> {
         self.peer.report_gap(&mut self.session.gap, &records);
     }
 
-    /// Reports the deleted and undecodable records among a page's `offsets`, unless the session has
-    /// passed them.
+    /// Notes the deleted and undecodable records among a page's `offsets` in the session, so that
+    /// the client is told of them. Ignores the records before the session's cursor.
     fn report_missing(&mut self, topic: usize, page: &Page, offsets: &Range<i64>) {
         let progress = &self.session.topics[topic];
         let partition = page.partition;
@@ -241,7 +258,9 @@ impl Sender<'_> {
 
     /// Repeats the unfinished exchanges of the previous connection (section 4.4).
     fn resend(&mut self) -> Result<(), Pause> {
-        // A PUBREL needs neither a record nor room in the window.
+        // Repeat the PUBRELs first, which need neither a record nor room in the window. Each
+        // reports its packet ID as known (`true`), and need not wait for the session to be stored
+        // (`false`).
         for exchange in &mut self.session.in_flight {
             if !exchange.is_sent && exchange.delivery.is_none() {
                 exchange.is_sent = true;
@@ -252,6 +271,7 @@ impl Sender<'_> {
             }
         }
 
+        // Repeat the PUBLISH packets, in their original order within each partition.
         while let Some(index) = self.next_to_resend() {
             let sent = self
                 .session
@@ -280,8 +300,10 @@ impl Sender<'_> {
     fn abandon(&mut self, id: NonZeroU16) {
         let was_qos_1 = self.session.complete(id, Awaited::Puback);
         if !was_qos_1 {
-            // Release the ID. The client may have the message, and would then discard the next
-            // message with this ID as a duplicate.
+            // End the QoS 2 exchange with a PUBREL. The client may have the message, and would
+            // otherwise discard the next message with this ID as a duplicate. The PUBREL reports
+            // the ID as known (the first `true`), and is held until the session is stored (the
+            // second).
             self.session.release(id);
             self.outbox
                 .push(Packet::PublishRelease(release_ack(id, true)), true);
@@ -298,12 +320,14 @@ impl Sender<'_> {
         let mut partitions = self.session.in_flight.iter().map(unsent_partition);
         let available = partitions.clone().flatten().find(has_leader)?;
 
-        // Search again for the partition's first exchange. The leader may have returned after the
-        // first search had passed it.
+        // Search again, for the first unsent exchange of that partition. The hub's task updates the
+        // leaders concurrently. If a leader returns during the first search, that search can skip
+        // one exchange of a partition and then find a later one, which would reorder the messages.
         partitions.position(|partition| partition == Some(available))
     }
 
-    /// Returns a message that was sent before, unless it has been deleted.
+    /// Returns a message that was sent before. If the message has been deleted, notes the loss in
+    /// the session and returns `Ok(None)`.
     fn find(&mut self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
         let Delivery {
             topic,
@@ -338,9 +362,11 @@ impl Sender<'_> {
         Ok(None)
     }
 
-    /// Sends the next messages of a topic's backlog, from at most one page. Returns `false` if the
-    /// backlog has nothing before the next scan of retained messages.
+    /// Sends the next messages of a topic's backlog, from at most one page. Returns whether it has
+    /// made progress, even if no message matched.
     fn send_backlog(&mut self, topic: usize, listener: &Listener) -> Result<bool, Pause> {
+        // Stop at the offsets of the oldest pending scan. The retained messages must be sent there,
+        // before any newer record.
         let limit = self.session.topics[topic]
             .scans
             .front()
@@ -348,6 +374,9 @@ impl Sender<'_> {
         let PartitionRange { partition, offsets } = match listener.first(limit) {
             Ok(Some(first)) => first,
             Ok(None) => return Ok(false),
+            // The backlog is used up, but the hub has stopped matching for this listener, which had
+            // fallen behind. Resuming adds all records since then to the backlog. That is
+            // expensive, so it needs a turn.
             Err(Suspended) if self.has_turn => {
                 listener.resume();
                 self.work += self.session.subscriptions.len();
@@ -367,12 +396,18 @@ impl Sender<'_> {
 
         let at = |offset| Location { partition, offset };
         let page = self.page(topic, listener, at(offsets.start))?;
+
+        // Without filters, the client has unsubscribed from this topic, so missing records are no
+        // loss.
         if listener.has_filters() {
             self.report_missing(topic, &page, &offsets);
         }
 
         let attached_at = listener.attached_at(partition);
         let mut next_offset = offsets.end.min(page.offsets.end);
+
+        // Match and send the page's messages. `next_offset` becomes the first offset that remains
+        // in the backlog.
         for (offset, message) in page.messages(offsets) {
             if self.check_room_for_new().is_err() {
                 next_offset = *offset;
@@ -385,8 +420,8 @@ impl Sender<'_> {
                 return Err(Pause::Yield);
             }
 
-            // Skip what the session has passed. This hub may be behind the previous connection's
-            // hub.
+            // Skip the records before the session's cursor. The previous connection has handled
+            // them, possibly on a gateway whose hub was ahead of this one.
             let location = at(*offset);
             if location.is_before(&self.session.topics[topic].cursor) {
                 continue;
@@ -423,14 +458,15 @@ impl Sender<'_> {
         message.signature.is_some() && message.client_id == self.peer.client_id
     }
 
-    /// Returns whether this session has published a record. Any producer can write its client ID,
-    /// but not its signature.
+    /// Returns whether this session has published a message, which matters for the No Local option.
+    /// Any Kafka producer can forge the client ID in a record, but only this session has the key
+    /// for the signature.
     fn is_own(&self, message: &Message) -> bool {
         self.may_be_own(message) && message.signature == self.session.sign(message)
     }
 
-    /// Considers the next retained message of a topic's first scan. Returns `false` if there is no
-    /// scan.
+    /// Advances a topic's oldest scan by one retained message, and sends that message if it
+    /// matches. Returns `false` if there is no scan.
     fn send_retained(&mut self, topic: usize) -> bool {
         let progress = &mut self.session.topics[topic];
         let instance = &self.peer.instance;

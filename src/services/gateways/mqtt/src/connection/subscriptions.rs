@@ -1,8 +1,13 @@
-//! The links between a connected session and the hubs and share groups that it reads.
+//! The links between a connected MQTT session and the Kafka topics and share groups that it reads.
 //!
-//! The [`Session`] has what is stored: filters, cursors and starting offsets. [`Subscriptions`] has
-//! what exists only while the client is connected: a listener in each topic's hub, and a membership
-//! in each shared subscription.
+//! Each Kafka topic has one *hub*, a reader that matches its records for all connections. A
+//! connection *attaches* to a hub by registering a *listener*, which collects a *backlog* of
+//! offsets that may match. A new subscription also gets a *scan*, one pass over the retained
+//! messages.
+//!
+//! The [`Session`] has what is stored: filters, cursors (the offsets up to which records are
+//! delivered) and starting offsets. [`Subscriptions`] has what exists only while the client is
+//! connected: the listeners, and a membership in each shared subscription.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,7 +58,8 @@ impl Subscriptions {
             }
         }
 
-        // An unfinished exchange needs its topic even if the client has unsubscribed since.
+        // An unacknowledged message needs its topic to be sent again, even if the client has
+        // unsubscribed since.
         for exchange in &session.in_flight {
             if let Some(delivery) = &exchange.delivery {
                 topics.push(Arc::clone(&session.topics[delivery.topic].topic));
@@ -148,9 +154,11 @@ impl Subscriptions {
                 continue;
             }
 
-            // A new subscription starts at the high watermarks. If the hub is behind them, the
-            // retained messages in between are delivered too, because the scan will not include
-            // them.
+            // `at` is the first record that the hub will match against the filter, and the scan
+            // covers the retained messages before it. A new subscription starts at the high
+            // watermarks, `end`. If an open transaction holds the hub back, say at 90 with `end` at
+            // 100, the scan misses the messages with RETAIN from 90 to 99. The subscription then
+            // starts at 90 for those messages, and at 100 for all others.
             let at = listener.add(filter).merge(&progress.cursor, i64::max);
             if is_new {
                 let end = listener.hub.last_high_watermarks().merge(&at, i64::max);
@@ -254,8 +262,9 @@ pub(super) fn reconcile_progress(
     }
     let records = format!("{topic} was truncated to offsets {to:?}, with the session at {from:?}");
 
-    // Other records will take the truncated offsets. Clear the topic ID of the messages that were
-    // there, so that those records are not repeated in their place.
+    // New records will take the truncated offsets. Clear the topic ID of each unacknowledged
+    // message that was there. An ID that is not the topic's makes the sender treat the message as
+    // deleted, rather than send a new record in its place.
     for exchange in &mut session.in_flight {
         if let Some(delivery) = &mut exchange.delivery
             && delivery.topic == index
@@ -271,8 +280,9 @@ pub(super) fn reconcile_progress(
     Some(records)
 }
 
-/// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates
-/// missing topics.
+/// Updates [`Session::shared_topics`], the IDs of the topics that the shared subscriptions read. A
+/// changed ID means that the topic was deleted, which is reported as lost records. Creates missing
+/// topics.
 pub(super) async fn track_shared_topics(peer: &Peer, session: &mut Session) -> Result<()> {
     let mut topics = BTreeSet::new();
     let mut ids = BTreeMap::new();

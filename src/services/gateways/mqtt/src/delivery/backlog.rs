@@ -1,4 +1,9 @@
-//! A connection's queue in one topic, which consists of offsets.
+//! An MQTT connection's queue of unsent messages in one Kafka topic.
+//!
+//! The queue has no messages, only ranges of offsets that may match the connection's filters. The
+//! topic's reader calls [`Backlog::push`] for each match. The connection takes [`Backlog::first`],
+//! matches those records again, sends them, and calls [`Backlog::advance`]. A range may therefore
+//! include records that do not match, which lets a long queue merge its ranges and stay small.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -49,7 +54,8 @@ impl Backlog {
         self.ranges.push_back(PartitionRange { partition, offsets });
     }
 
-    /// Returns the oldest range, cut off at `limit`. Skips the `postponed` partitions.
+    /// Returns the oldest range that begins before `limit`, cut off at `limit`. Skips the
+    /// `postponed` partitions, which have no leader.
     pub(super) fn first(
         &self,
         limit: Option<&Offsets>,
@@ -81,7 +87,8 @@ impl Backlog {
         }
     }
 
-    /// Returns each partition's first offset in the backlog, or else its end.
+    /// Returns the offsets before which nothing is left to send: each partition's first offset in
+    /// the backlog, or its offset in `ends` if it has none there.
     pub(super) fn cursor(&self, ends: &Offsets) -> Offsets {
         // Go from newest to oldest, so that each partition's oldest range is assigned last.
         let mut cursor = ends.clone();

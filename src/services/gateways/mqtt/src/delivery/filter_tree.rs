@@ -1,4 +1,6 @@
-//! An index that finds the filters that may match a name.
+//! An index that finds the MQTT topic filters that may match a topic name. The reader of a Kafka
+//! topic looks up every record in it, to find the *listeners* (connections, known by an ID) that
+//! may want the record.
 //!
 //! The tree has a node for each level of a filter. A long or complex filter is indexed by its
 //! beginning only, as if `#` followed: `+/+/+/+/a` has the *path* `+/+/+/#`. A name therefore

@@ -1,12 +1,16 @@
-//! The reader of one topic, which matches each record once for all connections.
+//! The *hub* of a Kafka topic: the gateway's single reader of that topic, which matches each record
+//! once for all MQTT connections.
 //!
-//! [`Hubs::get`] starts a [`Hub`] at the end of its topic. The hub's task ([`Hub::run`]) follows
-//! the topic, adds each record's offset to the backlogs of the [`Listener`]s that it may match, and
-//! caches the messages in pages. A connection that is further behind fetches older pages with
-//! [`Hub::load`].
+//! [`Hubs::get`] starts a [`Hub`] at the end of its topic. A connection registers its filters as a
+//! [`Listener`]. The hub's task ([`Hub::run`]) follows the topic, and adds each record's offset to
+//! the *backlog*, a queue of offsets, of every listener that the record may match. It caches the
+//! messages in *pages*, which are ranges of one partition. A connection that is further behind
+//! fetches older pages with [`Hub::load`].
 //!
 //! A *probe* asks the leaders for the start and the end of each partition. It tells the hub which
-//! records are deleted, which partitions have no leader, and where a new subscription begins.
+//! records are deleted, which partitions have no leader, and where a new subscription begins. A
+//! partition is *unlocated* while the hub has no offset in it, because it has had no leader since
+//! the hub started.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -41,8 +45,9 @@ const FETCHES_MAX: usize = 8;
 /// The longest wait for the end of the topic, which another producer's open transaction can delay.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The high watermark of a partition without a leader. No cursor is beyond it, so none counts as
-/// truncated.
+/// The high watermark that a probe reports for a partition without a leader. A session whose offset
+/// is beyond the high watermark concludes that the log was truncated, and no offset is beyond this
+/// value.
 const UNKNOWN_END: i64 = i64::MAX;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -123,7 +128,7 @@ struct HubState {
     high_watermarks: Offsets,
     /// The log start offsets as of the last probe. Cached messages before them are not delivered.
     log_starts: HashMap<usize, i64>,
-    /// See [`Subscriber::unlocated`].
+    /// The partitions in which the hub has no offset yet. See [`Subscriber::unlocated`].
     unlocated: Vec<usize>,
     /// The offsets at which the hub has started to read the partitions that were unlocated.
     late_starts: HashMap<usize, i64>,
@@ -214,7 +219,8 @@ impl Hub {
                     self.dispatch(events, subscriber.position().offsets());
                 }
                 Err(error) => {
-                    // The hub can continue only if retention has overtaken it.
+                    // If retention has deleted the records at the hub's position, skip them and
+                    // continue. Any other error stops the hub.
                     let has_skipped = error.is_out_of_range()
                         && Box::pin(self.skip_deleted(&mut subscriber)).await?;
                     if !has_skipped {
@@ -228,8 +234,9 @@ impl Hub {
         }
     }
 
-    /// Passes the records that were deleted before the hub had read them, and returns whether there
-    /// were any. Each listener finds the gap in its backlog.
+    /// Skips the records that were deleted before the hub had read them, and returns whether there
+    /// were any. Their offsets join every backlog, so that each connection notices the loss and
+    /// reports it.
     async fn skip_deleted(&self, subscriber: &mut Subscriber) -> Result<bool> {
         self.probe().await?;
         let state = &mut *lock(&self.state);
@@ -332,7 +339,8 @@ impl Hub {
         };
         let offsets = previous.of(partition)..ends[partition];
 
-        // An undecodable record has no name, so every listener must look at its page.
+        // An undecodable record has no topic name to match, so all these offsets join every
+        // backlog.
         if undecodable.is_empty() {
             for (offset, message) in &messages {
                 let location = Location {
@@ -476,8 +484,9 @@ impl Hub {
             .or_else(|| state.older.get(location))
     }
 
-    /// Fetches the page with an offset, unless another caller has done so in the meantime. With
-    /// `None`, the caller must retry.
+    /// Fetches the page with an offset, unless another caller has done so in the meantime. The
+    /// fetch counts against the limits of `principal`. Returns `Ok(None)` after a pause if the page
+    /// is not available yet, and the caller must then retry.
     pub(crate) async fn load(
         self: Arc<Self>,
         principal: Arc<str>,
@@ -647,6 +656,9 @@ impl Listener {
 
     /// Returns the oldest offsets that may have unsent messages, cut off at `limit`. Skips the
     /// partitions without a leader.
+    ///
+    /// Fails with [`Suspended`] if the backlog has no such offsets, and the hub has stopped
+    /// matching for this listener because it was slow. The caller must then call [`Self::resume`].
     pub(crate) fn first(
         &self,
         limit: Option<&Offsets>,

@@ -1,11 +1,15 @@
-//! The filters and backlogs of a hub's listeners, without I/O.
+//! The matching of one Kafka topic's records against the filters of all MQTT connections, without
+//! I/O.
 //!
-//! [`Matcher::dispatch`] looks a record's name up in the tree of all filters, and adds the record's
-//! offset to the backlog of each listener that it finds.
+//! The topic's single reader, its *hub*, owns a [`Matcher`]. Each connection is a *listener* with a
+//! *backlog*, a queue of the offsets that it has yet to send. [`Matcher::dispatch`] looks a
+//! record's MQTT topic name up in the tree of all filters, and adds the record's offset to the
+//! backlog of each listener that it finds.
 //!
 //! All users wait while a hub matches, so a listener that does not keep up is *suspended*. Its
-//! filters leave the tree, and it costs the hub nothing. When it resumes, in a turn of its user,
-//! all records that it has missed join its backlog, and its own task matches them.
+//! filters leave the tree, and it costs the hub nothing. The connection resumes the listener when
+//! it has emptied the backlog. All records that it has missed then join its backlog, and its own
+//! task matches them, at its own user's expense.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -30,7 +34,8 @@ pub(super) struct ListenerQueue {
     mailbox: Arc<Mailbox>,
     /// The matches since the backlog was last empty.
     matches: usize,
-    /// The cursor with which the listener has registered.
+    /// The offsets at which a resumed session has registered, or `None` if the listener began at
+    /// the end of the topic.
     resumed_at: Option<Offsets>,
     /// The records from these offsets on have not been matched.
     suspended_at: Option<Offsets>,
@@ -190,8 +195,9 @@ impl Matcher {
         }
     }
 
-    /// Adds what resumed listeners have missed in a partition that the hub only now starts to read,
-    /// at `start`.
+    /// Starts a partition that has had no leader since the hub started. The hub now reads it from
+    /// `start` on, so each resumed session gets the records from its own offset up to `start` as
+    /// backlog.
     pub(super) fn start_partition(&mut self, partition: usize, start: i64) {
         for queue in self.queues.values_mut() {
             if let Some(suspended_at) = &mut queue.suspended_at {
@@ -205,7 +211,8 @@ impl Matcher {
             if cursor < start {
                 queue.backlog.push(partition, cursor..start);
             } else if cursor > start {
-                // Close the connection. The next one checks for truncation, and reports the gap.
+                // The session is beyond the end of the log. Close the connection, so that the next
+                // connection detects the truncation and reports the lost records.
                 let reason = format!("partition {partition} ends before offset {cursor}");
                 queue.mailbox.close(&MqttError::unavailable(reason));
             }

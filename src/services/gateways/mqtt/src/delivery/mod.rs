@@ -1,9 +1,9 @@
-//! Reading of the routes' topics for all subscribers of an instance.
+//! The reading of Kafka topics for all MQTT subscribers of one gateway.
 //!
 //! Each topic has one `hub`, which reads it and matches every record against the filters of all
 //! connections. A match only adds the record's offset to the connection's `backlog`. The connection
-//! later takes the message from the hub's `pages`. Shared subscriptions bypass the hubs, and use
-//! share groups (`share`).
+//! later takes the message from the hub's cache, its `pages`. Shared subscriptions bypass the hubs,
+//! and use share groups (`share`).
 
 mod backlog;
 mod filter_tree;

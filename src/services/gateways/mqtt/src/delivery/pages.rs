@@ -1,4 +1,8 @@
-//! The cache of a topic's messages.
+//! The cache of a Kafka topic's records, converted to MQTT messages.
+//!
+//! A connection's queue consists only of offsets. To send a message, the connection looks up the
+//! [`Page`] with that offset, a range of one partition that was read at once. A page also records
+//! why offsets have no message, so that the client can be told of a loss.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

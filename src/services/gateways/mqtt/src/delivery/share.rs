@@ -1,8 +1,12 @@
-//! Shared subscriptions (MQTT 5, section 4.8.2), each of which is a share group.
+//! MQTT shared subscriptions (MQTT 5, section 4.8.2), each of which is a Kafka share group.
 //!
-//! An instance runs one [`Worker`], a share consumer, for each group and topic. Its *members* are
-//! the instance's connections that have the subscription. The worker acquires records, accepts
-//! those that do not match the filter, and lends the others to the members in rotation:
+//! A *share* is the stored record of such a subscription. [`open_share`] creates it at the first
+//! SUBSCRIBE, and the gateway's background task, the *janitor*, calls [`delete_share`] once no
+//! session subscribes to it. Both need the share's *claim*, a lock among all gateways.
+//!
+//! A gateway runs one [`Worker`], a share consumer, for each group and topic. Its *members* are the
+//! gateway's connections that have the subscription. The worker acquires records, accepts those
+//! that do not match the filter, and lends the others to the members in rotation:
 //!
 //! ```text
 //!   broker --poll--> held and waiting --lend--> a member's Lease --accept--> acknowledged
@@ -10,7 +14,8 @@
 //!                           +-------- dropped -------+
 //! ```
 //!
-//! A member's *credit* is the number of further leases that it may take.
+//! A member's *credit* is the number of further leases that it may take. A *gap* is a range of
+//! records that were deleted before the group had delivered them.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -34,8 +39,8 @@ use crate::message::Message;
 use crate::session::Filter;
 use crate::store::{Claim, SHARE_BYTES, Share, ShareStatus, StateKey, share_name};
 
-/// The configuration of each share group. With `earliest`, a topic that is recreated or routed
-/// later loses nothing.
+/// The configuration of each share group. With `earliest`, the group reads a topic from its
+/// beginning if the topic is recreated or gets its route later, so no message is lost.
 const GROUP_CONFIGS: [(&str, &str); 2] = [
     ("share.auto.offset.reset", "earliest"),
     ("share.isolation.level", "read_committed"),
@@ -65,6 +70,7 @@ pub(crate) async fn open_share(
         instance.topics.get(&topic, Duration::ZERO).await?;
     }
 
+    // Lock the share. The claim belongs to no connection, so it has no mailbox (`None`).
     let claim = store.claim(&share_name(&group), None).await?;
     let existing = store.table().share(claim.name());
     match existing {
@@ -96,6 +102,8 @@ pub(crate) async fn open_share(
         .apply(StateKey::Share(Arc::clone(claim.name())).with(&share))
         .await?;
 
+    // Configure the group. The argument `false` applies the changes rather than only validating
+    // them.
     let mut client = instance.environment.connect().await?;
     let changes =
         GROUP_CONFIGS.map(|(key, value)| ConfigChange::Set(key.to_owned(), value.to_owned()));
@@ -106,8 +114,8 @@ pub(crate) async fn open_share(
     ))
     .await?;
 
-    // Move the group to the start. This only saves reading, because the workers skip older records,
-    // so it may fail for a group that still has members.
+    // Move the group to the subscription's starting offsets. The broker refuses that for a group
+    // that still has members. That failure is harmless: the workers skip older records in any case.
     match Box::pin(client.reset_share_offsets(&share.group, &offsets)).await {
         Err(error) if error.error_code() != Some(ErrorCode::NonEmptyGroup) => Err(error.into()),
         _ => Ok(claim),
@@ -185,12 +193,12 @@ impl Drop for Lease {
 /// The connections of this instance that have a shared subscription.
 struct Members {
     share: Arc<Share>,
-    /// In the order of their turns.
+    /// The members' mailboxes. The first member is offered the next record.
     mailboxes: Mutex<VecDeque<Arc<Mailbox>>>,
 }
 
-/// Gives a notice to all members, and waits for one of them to confirm it. Otherwise a later poll
-/// finds the gap again.
+/// Gives the notice of a gap to all members, and waits until one has confirmed that its session
+/// stores the notice. Without a confirmation, a later check finds the same gap again.
 async fn report_gap(members: &Weak<Members>, notice: GapNotice) {
     let notice = Arc::new(notice);
     let start = Instant::now();
@@ -398,6 +406,8 @@ impl Worker {
         let mut renewed = Instant::now();
         let mut succeeded = Instant::now();
         let mut skipped = 0_usize;
+
+        // More held than waiting records means that some are lent out.
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
             // Acquire a record for each unit of credit, and more if the filter has been skipping
             // records.

@@ -1,8 +1,13 @@
-//! The state topic, which every instance follows, and the claims that decide who may write a
-//! session.
+//! The *state topic*, the compacted Kafka topic in which all MQTT gateways store sessions, shared
+//! subscriptions (*shares*) and retained messages.
 //!
-//! A *claim* is a record that requests a session. The earliest claim without a tombstone holds the
-//! session. When a client reconnects to another instance, the topic reads:
+//! Each running gateway is an *instance*. [`Store::load`] reads the topic into an in-memory
+//! *table*, and keeps following it. An instance stops when it falls behind, or reads a *fence*, a
+//! record by which another instance declares it dead.
+//!
+//! Only one instance may write a session at a time. A *claim* is a record that requests a session.
+//! The earliest claim without a tombstone holds the session. When a client reconnects to another
+//! instance, the topic reads:
 //!
 //! ```text
 //!   A: claim 1       A holds the session.
@@ -73,7 +78,8 @@ pub(crate) struct Store {
     table: Mutex<StateTable>,
     /// Notified after every change to the table. Has the error that has stopped the instance.
     changes: watch::Sender<Result<()>>,
-    /// The claims that are in use, by serial number, with their connections.
+    /// This instance's claims that are in use, by serial number. The value is the mailbox through
+    /// which the claim's connection is closed, or `None` for a claim without a connection.
     claims: Mutex<HashMap<u64, Option<Arc<Mailbox>>>>,
     next_serial: AtomicU64,
     /// The time at which the table was last at the end of the topic.
@@ -101,7 +107,8 @@ impl Drop for Claim {
     fn drop(&mut self) {
         lock(&self.store.claims).remove(&self.serial);
 
-        // The write needs no waiting. If it fails, `repeat_releases` tries again.
+        // The record is written even though the future is dropped. If the write fails,
+        // `repeat_releases` tries again.
         drop(self.store.append(self.key().tombstone()));
     }
 }
@@ -160,7 +167,8 @@ impl Store {
             caught_up: Mutex::new(Instant::now()),
         });
 
-        // Write a barrier and read up to it, so that the table has everything that came before.
+        // Write a barrier, a record without meaning, and read up to it. The table then has
+        // everything that came before.
         let end = store.append(StateKey::Barrier.tombstone()).await?.offset;
         while store.table().next_offset <= end {
             store
@@ -280,6 +288,7 @@ impl Store {
 
     /// Writes a record outside a transaction, whether or not the result is awaited.
     pub(crate) fn append(&self, record: Record) -> impl Future<Output = Result<Location>> + use<> {
+        // The empty principal marks the record as the gateway's own.
         self.appender
             .append((STATE_TOPIC.into(), 0), record, Arc::default())
     }
@@ -298,8 +307,11 @@ impl Store {
         self.apply(StateKey::Barrier.tombstone()).await
     }
 
-    /// Waits for a claim. A claim with a mailbox ends an earlier connection. A claim without a
-    /// mailbox fails if there is a connection.
+    /// Waits until this instance holds the claim on a session or share.
+    ///
+    /// A connection passes its `mailbox`, and its claim ends any earlier connection with this
+    /// client ID. Background work passes `None`, and then fails with [`MqttError::TakenOver`] if
+    /// there is a connection.
     pub(crate) async fn claim(
         self: &Arc<Self>,
         name: &Arc<str>,
@@ -317,6 +329,8 @@ impl Store {
             key: DELETION_HEADER.into(),
             value: None,
         };
+
+        // Only a claim with a mailbox ends other connections, so pass a mailbox that nobody reads.
         self.claim_with(name, Some(&Mailbox::new(0)), vec![header])
             .await
     }

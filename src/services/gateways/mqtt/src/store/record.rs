@@ -1,4 +1,8 @@
-//! The records of the state topic. A key or value is a version byte followed by CBOR.
+//! The format of the *state topic*, the compacted Kafka topic that all MQTT gateways follow. A key
+//! or value is a version byte followed by CBOR.
+//!
+//! An *instance* is one run of a gateway. A *claim* requests the lock on a session or a shared
+//! subscription, and its tombstone releases the lock. A *fence* declares an instance dead.
 
 use std::collections::BTreeMap;
 use std::fmt;

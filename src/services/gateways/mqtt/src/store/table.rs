@@ -1,8 +1,13 @@
-//! The contents of the state topic, without I/O.
+//! The in-memory copy of the *state topic*, the Kafka topic that all MQTT gateways (*instances*)
+//! share. There is no I/O here.
 //!
 //! [`StateTable::apply`] takes the topic's records in order, so all instances arrive at the same
-//! claims, sessions, shares and retained messages. The table also derives the memory that each
-//! principal uses, the instances that seem dead, and the entries that are *due* for the janitor.
+//! sessions, *shares* (shared subscriptions), retained messages and *claims*. A claim requests the
+//! lock on a session or share: the earliest claim holds the lock, and the others wait in log order.
+//!
+//! The table also derives the memory that each principal uses, the instances that seem dead, and
+//! the entries that are *due*. An entry is due when the *janitor*, each instance's background task,
+//! must publish its will or delete it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -15,8 +20,8 @@ use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, deco
 use crate::error::{MqttError, Result};
 use crate::session::Session;
 
-/// The number of this instance's heartbeats after which another instance that has sent none counts
-/// as dead. Unlike a clock, this count stands still while the broker is down.
+/// Another instance counts as dead once this instance has sent this many heartbeats and the other
+/// has sent none. Unlike a clock, this count stands still while the broker is down.
 const SILENT_HEARTBEATS_MAX: u32 = 6;
 /// The time after which a shared subscription without sessions is deleted. Its consumers have left
 /// by then.
@@ -526,8 +531,9 @@ impl StateTable {
         self.usage.total
     }
 
-    /// Fails if a principal exceeds its quarter of the memory by more than half. This bounds the
-    /// sessions, which grow without a check while they have messages in flight.
+    /// Fails if a principal uses more than three eighths of the memory, which is one and a half
+    /// times its quota. A session grows without a quota check while it has messages in flight, and
+    /// this limit bounds that growth.
     pub(crate) fn check_hard_limit(&self, principal: &str) -> Result<()> {
         match self.usage.by_principal.get(principal) {
             Some(own) if *own > self.bytes_max / 8 * 3 => Err(STATE_QUOTA),

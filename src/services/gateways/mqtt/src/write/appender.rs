@@ -1,7 +1,11 @@
-//! Writes that need no transaction.
+//! The MQTT gateway's writes that need no transaction.
 //!
-//! [`Appender::append`] queues a record for its partition's [`PartitionWriter`], which writes one
-//! round at a time. [`Appender::publish`] first finds the partitions of a connection's messages.
+//! [`Appender::append`] queues a record for its partition's [`PartitionWriter`]. The writer takes a
+//! *round*, the waiting records of all clients that fit into one batch, and writes one round at a
+//! time. One bad record makes the broker reject the whole batch, so a rejected round is retried in
+//! halves until that record is alone.
+//!
+//! Connections call [`Appender::publish`], which first finds the partitions of their messages.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -18,15 +22,15 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::session::Location;
 
-/// The size of a round. It fits into one batch, so no record can overtake a rejected one of its
-/// partition.
+/// The size of a round. A round fits into one batch, which the broker accepts or rejects as a
+/// whole, so no record can overtake a rejected record of its partition.
 const ROUND_BYTES_MAX: usize = 900_000;
 const ROUND_RECORDS_MAX: usize = 8192;
 /// The largest buffer of a producer. It is so large that unavailable partitions do not fill it,
 /// because the connections' memory is the real limit.
 const BUFFER_BYTES: usize = 1 << 30;
-/// The number of one principal's rejected records in a round after which its other records are not
-/// retried. Each retry delays everyone.
+/// Once this many records of one principal have been rejected in a round, its other records in
+/// rejected batches fail without a retry. Each retry delays all clients.
 const REJECTIONS_MAX: usize = 8;
 
 /// A queued record.

@@ -1,7 +1,10 @@
-//! The deletion of retained messages that have expired or whose topic is deleted.
+//! The background task that deletes retained MQTT messages when they expire or their Kafka topic is
+//! deleted.
 //!
-//! Every instance attempts it, without a claim. A client may replace a message at the same time, so
-//! the tombstones are written in a transaction, which is aborted if a new message has come first.
+//! Retained messages are records in the *state topic*, which every gateway follows into an
+//! in-memory *table*. Every gateway attempts the deletion, without a lock. A client may replace a
+//! message at the same time, so the tombstones are written in a transaction. Before it commits, the
+//! cleaner reads the topic up to its tombstones, and aborts if a new message has come first.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -79,9 +82,10 @@ impl RetainedCleaner {
 
     /// Returns whether all brokers agree that a topic ID is gone.
     ///
-    /// A single broker may not know of the topic yet. But the broker that once reported the ID is
-    /// either among those asked, or they know of its later removal, and so also of the topic's
-    /// creation.
+    /// One broker's word is not enough, because a lagging broker may not know of the topic yet.
+    /// Some broker once reported this ID, though. If that broker is still in the cluster, it is
+    /// asked too. If it has been removed, the other brokers know of the removal, and therefore also
+    /// of the topic's earlier creation.
     async fn is_deleted(&mut self, topic: &TopicKey) -> Result<bool> {
         let client = match &mut self.client {
             Some(client) => client,

@@ -1,8 +1,10 @@
-//! Writing, with one request or one transaction for all clients that are waiting.
+//! The writing of MQTT messages and sessions to Kafka, with one request or one transaction for all
+//! clients that are waiting.
 //!
-//! `appender` writes plain messages, and `transactions` writes those that must be atomic with a
-//! record in the state topic. Both take a *round* of writes from their queue at a time. The broker
-//! rejects a batch as a whole, so a rejected round is halved until the responsible write is alone.
+//! `appender` writes plain messages. `transactions` writes the messages that must be atomic with a
+//! record in the *state topic*, which stores sessions and retained messages. Both take a *round*,
+//! all writes that are waiting up to a size limit, from their queue at a time. The broker rejects a
+//! batch as a whole, so a rejected round is halved until the responsible write is alone.
 //!
 //! The queues have no limit of their own: each connection has at most one batch in them, which
 //! counts as its memory.

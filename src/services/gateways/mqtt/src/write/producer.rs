@@ -1,8 +1,12 @@
-//! The transactional producer, and its fencing through the state topic.
+//! The MQTT gateway's transactional producer, and its fencing.
+//!
+//! Each running gateway is an *instance*, and all instances store their sessions in one partition,
+//! the *state topic*. Before an instance takes over the sessions of another that seems dead, it
+//! writes a *fence* to that topic: a record with the dead instance's ID.
 //!
 //! An instance commits a transaction only if no fence of that instance precedes the transaction's
-//! first record in the state topic. A later fence becomes readable only after the transaction has
-//! ended:
+//! first record in the state topic. A later fence becomes readable with `read_committed` only after
+//! the transaction has ended:
 //!
 //! ```text
 //!   fence of A, record of A           A finds the fence, and does not commit.
@@ -49,7 +53,8 @@ pub(super) struct StateProducer {
     aborts: JoinSet<Option<String>>,
     producer: Option<TransactionalProducer>,
     last_used: Instant,
-    /// A consumer with `read_uncommitted`.
+    /// The consumer that searches the state topic. It uses `read_uncommitted`, to read past this
+    /// producer's open transaction.
     reader: Option<Consumer<Tokio>>,
     /// The instance has no fence before this offset.
     unfenced_before: i64,
@@ -161,8 +166,8 @@ impl StateProducer {
             }
         }
 
-        // Trust the search only if the instance is current. Otherwise compaction may have removed
-        // the record.
+        // No record matches. Trust that only if the instance has kept up with the topic, because
+        // compaction may otherwise have removed the record.
         self.store.check_lag().map(|()| false)
     }
 

@@ -1,7 +1,10 @@
-//! The metadata of the routes' topics, and which of their partitions transactions must avoid.
+//! The metadata of the Kafka topics that MQTT messages are written to, and the partitions that
+//! transactions must avoid.
 //!
-//! [`Topics`] caches metadata and maps keys to partitions. [`StalledPartitions`] keeps one
-//! unavailable partition from holding up the transactions that all clients share.
+//! [`Topics`] caches metadata and maps keys to partitions. One transaction has the writes of many
+//! clients, so a partition that does not respond (*stalls*) would hold them all up.
+//! [`StalledPartitions`] keeps such a partition out of further transactions until it responds
+//! again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -68,8 +71,8 @@ impl Lookup {
 /// The cached metadata of the topics that messages are written to.
 pub(crate) struct Topics {
     environment: Arc<Environment>,
-    /// The lookups by topic. They are not limited to the routes, because a stored will can name a
-    /// topic that no longer has a route.
+    /// The lookups by topic. They are not limited to the configured topics, because a stored will
+    /// can name a topic that has since been removed from `--services-routes`.
     lookups: Mutex<HashMap<Arc<str>, Arc<Lookup>>>,
 }
 
@@ -226,9 +229,11 @@ impl StalledPartitions {
         let probed = Box::pin(probe).await;
 
         match probed {
-            // A rejection stalls nothing, so admit the partition and let the publishers learn of
-            // it.
+            // The partition has responded, even if with a rejection. Admit it again, so that
+            // publishers get the rejection rather than wait.
             Ok(()) | Err(MqttError::Rejected(_)) => lock(&self.partitions).remove(&partition),
+            // The partition is still stalled. Mark its probe as ended, so that the next write
+            // starts another.
             Err(_) => lock(&self.partitions).insert(partition, false),
         };
     }

@@ -1,12 +1,14 @@
-//! Writes of messages together with a session or with their retained copies.
+//! Atomic writes of MQTT messages together with records in the *state topic*, the Kafka topic in
+//! which all gateways store sessions and the copies of retained messages.
 //!
 //! [`Transactions::submit`] queues a write, and a [`TransactionWriter`] commits the queued writes
-//! of all clients as one *round*: first the messages, then the records of the state topic.
+//! of all clients in one transaction, a *round*: first the messages, then the records of the state
+//! topic.
 //!
-//! An open transaction in the state topic holds up all instances, so that topic is written only
-//! after all messages are acknowledged. If a partition stalls the transaction before that, the
-//! transaction is abandoned and its writes are repeated. The writes for the stalled partition then
-//! wait outside of any transaction.
+//! All gateways read the state topic with `read_committed`, so an open transaction there holds them
+//! all up. That topic is therefore written only after all messages are acknowledged. If a partition
+//! *stalls* (does not acknowledge in time), the transaction is abandoned and its writes are
+//! repeated. The writes for the stalled partition then wait outside of any transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +37,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What one client writes atomically. It includes a session or a retained message.
 pub(crate) struct AtomicWrite {
-    /// The client's claim, which is kept until the transaction has ended.
+    /// The lock on the client ID. It is kept until the transaction has ended, so that no other
+    /// connection takes the session over in between.
     pub(crate) claim: Arc<Claim>,
     /// The principal whose quota the retained messages use.
     pub(crate) principal: Arc<str>,
@@ -110,8 +113,8 @@ impl Transactions {
         }
     }
 
-    /// Commits a write. After an error other than [`MqttError::Rejected`], only the next holder of
-    /// the claim learns the outcome.
+    /// Commits a write. After an error other than [`MqttError::Rejected`], the outcome is unknown.
+    /// The next connection with this client ID learns it by reading the stored session.
     pub(crate) fn submit(&self, write: AtomicWrite) -> impl Future<Output = Result<()>> + use<> {
         self.clone().commit(Arc::new(write))
     }
@@ -166,7 +169,7 @@ impl Transactions {
 enum Failure {
     /// A partition has not acknowledged its messages in time.
     Stalled,
-    /// A retained message may be in another topic than the one whose ID it would get.
+    /// A topic has been recreated, so the copy of a retained message could get the wrong topic ID.
     Recreated,
     /// Nothing is committed, and the cause may be a single write.
     OfWrite(MqttError),
