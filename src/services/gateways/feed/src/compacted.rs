@@ -1,4 +1,5 @@
-//! Finding the offsets that compaction has removed.
+//! Finding the offsets that compaction has removed, so that a gateway can tell its client of the
+//! lost messages.
 //!
 //! A consumer sees missing offsets for transaction markers, aborted records and compacted records
 //! alike. Only the batch headers tell them apart: compaction removes whole batches, or leaves a
@@ -77,8 +78,8 @@ fn scan_headers(mut batches: &[u8], offsets: &mut Range<i64>) -> Option<Vec<Rang
         let span = i64::from(field(LAST_OFFSET_DELTA)) + 1;
         let end = base.checked_add(span)?;
 
-        // The offsets before the batch have lost their records. So have some of the batch's own
-        // offsets, unless it has a record for each.
+        // Compaction has removed all offsets before the batch. If the batch has fewer records than
+        // offsets, its header does not say which are gone, so all of its offsets count too.
         let is_complete = i64::from(field(RECORD_COUNT)) == span;
         let removed_end = if is_complete { base } else { end };
         if offsets.start < removed_end {

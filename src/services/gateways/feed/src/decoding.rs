@@ -1,4 +1,8 @@
-//! The process's limits on decoding expensive batches, which all gateways share.
+//! The process's limits on decoding record batches that are expensive to decompress, and the
+//! reports about records that cannot be decoded.
+//!
+//! Each of the gateways' consumers gets its principal's [`decode_queue`], and waits there before it
+//! decodes such a batch. One user's batches therefore cannot take all CPU time or memory.
 
 use std::sync::{Arc, LazyLock};
 
@@ -6,10 +10,11 @@ use futures_util::future::BoxFuture;
 use tailwater_client::{DecodePermits, DecodeQueue, Fetched, Record, Undecodable};
 use tailwater_service::Budget;
 
-/// The limit on batches that are being decoded. A principal decodes one batch at a time, so waiting
-/// principals take turns.
+/// The limit on batches that are being decoded: three in total, and one for each principal. Waiting
+/// principals therefore take turns.
 static THREADS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(3, 1));
-/// The limit on decoded batches whose records no other limit counts yet.
+/// The limit on decoded batches whose records no other memory limit counts yet: 16 in total, and
+/// two for each principal.
 static RECORDS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(16, 2));
 
 /// The queue of the principal with this name.

@@ -34,13 +34,13 @@ pub enum FeedError {
     /// This partition of this topic has no leader, so a starting offset cannot be found.
     #[error("partition {0}-{1} has no leader; retry later")]
     NoLeader(Arc<str>, usize),
-    /// The instance or the user is at its limit of feeds.
+    /// The gateway or the user is at its limit of feeds, the shared fetches of a topic.
     #[error("too many streamed topics; retry later")]
     TooManyFeeds,
     /// A fetcher panicked.
     #[error("the fetch has failed")]
     FetchFailed,
-    /// A fallback fetch took too long.
+    /// A fetch for a single subscriber that is behind took too long.
     #[error("the fetch has timed out")]
     FetchTimedOut,
     /// The gateway could not render records.

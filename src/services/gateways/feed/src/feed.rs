@@ -1,8 +1,11 @@
-//! The fetch that the subscribers of one topic share.
+//! A *feed*: the fetch of one topic that a gateway's subscribers share, if they have the same
+//! credentials (*login*) and want the same format.
 //!
 //! [`Feed::run`] watches the topic's metadata and keeps one *fetcher* task running for each leader.
-//! The fetchers render new records into chunks, and append those to the ring. A subscriber that is
-//! behind the ring makes a *fallback fetch* instead, whose chunk only that subscriber reads.
+//! A fetcher *renders* the new records, which converts them to the gateway's format. The result of
+//! one fetch in one partition is a *chunk*, and the *ring* is a bounded buffer of the newest
+//! chunks. A subscriber that is behind the ring makes a *fallback fetch* instead, whose chunk only
+//! that subscriber reads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -88,7 +91,8 @@ impl Feed {
         while !self.feeds.remove_if_unused(self) {
             sleep(METADATA_INTERVAL).await;
 
-            // The ring's share of the memory shrinks when other feeds start.
+            // The ring's share of the memory shrinks when other feeds start. Also close one idle
+            // consumer in each interval.
             lock(&self.ring).trim(self.feeds.ring_bytes_max());
             lock(&self.idle_consumers).pop();
         }
@@ -245,8 +249,8 @@ impl Feed {
                 None => Ok(None),
             };
 
-            // Release the buffers only now. The consumer's permit had to count the records until
-            // the chunk had its own.
+            // Release the consumer's buffers only now. Its decoding permit has accounted for the
+            // records' memory until the chunk got a permit of its own.
             consumer.release_buffers();
             lock(&self.idle_consumers).push(consumer);
             chunk
@@ -256,8 +260,8 @@ impl Feed {
         fetched.map_err(|_| FeedError::FetchTimedOut)?
     }
 
-    /// Polls, and then checks the topic's ID. Fetches name the topic, so the records or the error
-    /// could come from a recreated topic.
+    /// Polls, and then checks the topic's ID. A fetch identifies the topic by name, so the records
+    /// or the error could come from a recreated topic.
     async fn poll(
         &self,
         consumer: &mut Consumer<Tokio>,

@@ -1,4 +1,9 @@
-//! The feeds of an instance, and their limits.
+//! The running feeds of one gateway, and their limits.
+//!
+//! A *feed* fetches a topic once for all subscribers with the same credentials and format. It keeps
+//! the newest *chunks* of converted records in a buffer, its *ring*. A subscriber that is behind
+//! the ring makes a *fallback fetch* of its own. [`Feeds::join`] starts a feed for its first
+//! subscriber, and the feed removes itself after its last.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

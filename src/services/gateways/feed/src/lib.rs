@@ -1,10 +1,11 @@
-//! What gateways share, whatever their protocol: writing records ([`send_records`]) and following a
-//! topic.
+//! What the protocol gateways (HTTP, gRPC, MQTT, AMQP and others) share: writing records
+//! ([`send_records`]), following a topic, and consuming a share group ([`QueueMember`]).
 //!
-//! A *feed* fetches a topic for one login into a bounded ring, in the gateway's format
-//! ([`Render`]). Each [`Subscriber`] is only a position: it reads the ring when its connection can
-//! take more, and makes fallback fetches while it is behind the ring. The gateway must limit its
-//! subscribers, and end them when their credentials are revoked.
+//! A *feed* fetches a topic once for all subscribers with the same credentials (a *login*). It
+//! converts the records to the gateway's format ([`Render`]), and keeps the newest in a bounded
+//! buffer, its *ring*. Each [`Subscriber`] is only a position: it reads the ring when its
+//! connection can take more, and makes *fallback fetches* of its own while it is behind the ring.
+//! The gateway must limit its subscribers, and end them when their credentials are revoked.
 //!
 //! ```no_run
 //! # async fn follow(subscription: tailwater_feed::Subscription) -> Result<(), tailwater_feed::FeedError> {

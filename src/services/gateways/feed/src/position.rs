@@ -1,4 +1,7 @@
 //! The position of a subscriber in all partitions of a topic.
+//!
+//! A gateway sends the position as text with each record, and the client sends that text back to
+//! resume. The gateway therefore stores nothing for the client.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,8 +13,10 @@ pub(crate) const PARTITIONS_MAX: usize = 1024;
 /// The length of a topic ID in hexadecimal.
 const TOPIC_ID_DIGITS: usize = 32;
 
-/// A topic's ID and the next offset in each partition. As text: the ID in hexadecimal, then
-/// `.OFFSET` for each.
+/// A topic's ID and the next offset in each partition.
+///
+/// As text, it is the ID in 32 hexadecimal digits, then `.OFFSET` for each partition. With two
+/// partitions: `0123456789abcdef0123456789abcdef.17.0`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     pub(crate) topic_id: u128,

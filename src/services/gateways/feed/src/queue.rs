@@ -1,10 +1,14 @@
-//! Consuming a share group for clients that prefetch messages and may never look at them.
+//! The share consumer behind AMQP queues and MQTT shared subscriptions, whose clients prefetch
+//! messages and may never look at them.
 //!
 //! Each acquisition counts as a delivery, so such clients could use up a record's deliveries
-//! unread. A [`QueueMember`] therefore asks the broker to waive the delivery limit. The limit still
-//! applies in two cases: with a dead-letter topic, which keeps the records, and on Apache Kafka,
-//! where the member logs each last delivery. Asking for the waiver also makes Tailwater deliver
-//! only committed records.
+//! unread. A [`QueueMember`] therefore asks the broker to waive the delivery limit, which is an
+//! extension of Tailwater. The limit still applies in two cases: with a dead-letter topic, which
+//! keeps the records, and on Apache Kafka, where the member logs each last delivery. Asking for the
+//! waiver also makes Tailwater deliver only committed records.
+//!
+//! A *gap* is a range of records that were deleted before the group had received them. The member
+//! stops at a gap until the gateway has confirmed a *notice* of it to a client.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -95,8 +99,8 @@ struct KnownLimit {
 struct SlowStart {
     /// The number of records that all polls have returned.
     returned: usize,
-    /// The time of the first delivery, for as long as all records have been redeliveries under a
-    /// limit.
+    /// The time of the first delivery, if every record so far has been a redelivery that counts
+    /// against a delivery limit. Otherwise prefetching is not restricted.
     started_at: Option<Instant>,
 }
 
@@ -118,6 +122,8 @@ impl SlowStart {
             return if self.returned == 0 { 1 } else { usize::MAX };
         };
 
+        // Allow as many held records as the client has settled, and double that with each second.
+        // After 3 settlements and 2 seconds, that is 12.
         let settled = self.returned.saturating_sub(unsettled).max(1);
         let elapsed_s = now().duration_since(started_at).as_secs();
         let factor = 2_usize.saturating_pow(elapsed_s as u32);
@@ -142,7 +148,8 @@ pub struct QueueMember {
 
 impl QueueMember {
     /// Creates a member, which joins at its first poll. Expensive batches wait in the
-    /// [`decode_queue`] of `principal`. `client` must be one of `caller`.
+    /// [`decode_queue`] of `principal`. `client` must be connected with the credentials of
+    /// `caller`.
     #[must_use]
     pub fn new(
         client: Client<Tokio>,
@@ -229,7 +236,8 @@ impl QueueMember {
     /// poll, if there is one.
     #[must_use]
     pub fn delivery_limit(&self) -> Option<i16> {
-        // Tailwater has either waived the limit, or keeps the records in a dead-letter topic.
+        // Only Tailwater responds to the request for a waiver. It has either waived the limit, or
+        // keeps the records in a dead-letter topic.
         if self.consumer.report().is_limit_waived.is_some() {
             return None;
         }

@@ -1,16 +1,18 @@
-//! Reporting records that were deleted before a share group had received them.
+//! Reporting records that were deleted before a share group had received them, for AMQP queues and
+//! MQTT shared subscriptions.
 //!
 //! A *gap* is a range of such offsets. It is *partial* if only some of its records are gone, as
-//! after compaction. A [`GapDetector`] collects gaps into a [`GapNotice`], and the gateway confirms
-//! the notice once a client is sure to be told.
+//! after compaction. Each member of the group has a [`GapDetector`], which collects gaps into a
+//! [`GapNotice`]. The gateway *confirms* the notice once a client is sure to be told.
 //!
 //! **Invariant:** on Tailwater, a member passes a gap only after the gateway has confirmed a notice
 //! that covers it. A failure can therefore repeat a notice, but not lose it.
 //!
-//! A periodic check serves the members that do not fetch, and brokers that skip gaps without a
-//! trace, as Apache Kafka does. It compares the log start offset with the group's progress at the
-//! previous check, plus the member's own deliveries since. Records that another member has received
-//! since then cannot be told from lost records, and are reported too.
+//! Fetches do not reveal every gap: a member may not be fetching, and Apache Kafka skips gaps
+//! without a trace. A periodic check therefore compares the log start offset with the group's known
+//! progress, which is its progress at the previous check plus this member's deliveries since. If
+//! that is 100 and the log now starts at 120, offsets 100 to 119 are reported. Another member may
+//! have received them meanwhile, but the check cannot tell.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -59,8 +61,8 @@ struct Generations {
     older: BTreeMap<GapKey, ShareGap>,
 }
 
-/// The gaps that a gateway has confirmed. All members share them, because a notice disconnects a
-/// member, and only its successor can pass the gap.
+/// The gaps that a gateway has confirmed. All members share them, because a notice disconnects its
+/// client. The member that later passes the gap is a new one.
 #[derive(Clone, Default)]
 pub(crate) struct ConfirmedGaps(Arc<Mutex<Generations>>);
 
@@ -143,8 +145,8 @@ pub struct GapDetector {
 struct DetectorState {
     /// For each partition, the offset before which records are known to be delivered or reported.
     next_offsets: BTreeMap<i32, i64>,
-    /// For each partition, the part of the backlog at the first check that has not been examined
-    /// for compaction.
+    /// For each partition, the offsets that the group had yet to receive at the first check, and
+    /// that have not been examined for compaction since.
     backlogs: BTreeMap<i32, Range<i64>>,
     /// Whether a leader does not stop at gaps, so that the backlogs must be examined.
     may_skip_gaps: bool,
@@ -205,8 +207,8 @@ impl DetectorState {
         let next = next.max(reached).max(log.start);
         self.next_offsets.insert(partition, next);
 
-        // Examine the part of the first backlog that the group has passed since, and is still in
-        // the log.
+        // The backlog is what the group had yet to receive at the first check. Examine the part
+        // that the group has passed since, as far as it is still in the log.
         let backlog = self
             .backlogs
             .entry(partition)

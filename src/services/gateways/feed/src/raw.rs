@@ -1,4 +1,8 @@
-//! The format of gateways that encode a record differently for each subscriber.
+//! The format in which shared fetches keep records for gateways such as MQTT and AMQP, which encode
+//! a record differently for each subscriber.
+//!
+//! The shared fetch calls [`Render::render_fetched`] to pack the records into one buffer, and each
+//! subscriber calls [`RawFormat::decode`] to get a record back:
 //!
 //! ```text
 //!   decoded:      0  partition  offset  timestamp  key  value  (header key, header value)*
@@ -98,6 +102,7 @@ fn encode(out: &mut Vec<u8>, partition: i32, record: &Record) {
 
 impl Render for RawFormat {
     fn format_id(&self) -> u32 {
+        // Any number would do that the gateway's other formats do not use.
         u32::MAX
     }
 

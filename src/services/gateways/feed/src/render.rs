@@ -1,4 +1,7 @@
-//! The conversion of records to a gateway's format.
+//! *Rendering*, the conversion of records to a gateway's format.
+//!
+//! A gateway implements [`Render`]. A *feed*, the fetch that a topic's subscribers share if they
+//! have the same credentials (*login*), calls it once for each fetch.
 
 use std::ops::Range;
 

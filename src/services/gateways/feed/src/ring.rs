@@ -1,7 +1,8 @@
-//! The most recent rendered records of a topic.
+//! The *ring*: a bounded buffer of a topic's newest records, already converted (*rendered*) to a
+//! gateway's format. The topic's shared fetch appends to it, and all subscribers read from it.
 //!
-//! Each partition has a run of consecutive chunks, and [`Ring::look_up`] says where a subscriber's
-//! offset is relative to that run:
+//! Each partition has a run of consecutive *chunks*, one for each fetch. [`Ring::look_up`] says
+//! where a subscriber's offset is relative to that run:
 //!
 //! ```text
 //!     Behind  |  Found  |  Found  | Pending | Ahead

@@ -85,10 +85,10 @@ struct Route {
 pub struct Routes(Vec<Route>);
 
 impl Routes {
-    /// A route is invalid, or hidden by an earlier route. The error is a message for the user.
+    /// Parses `FILTER=TOPIC,...`, such as `sensors/#=sensors,#=rest`.
     ///
     /// # Errors
-    /// A route is invalid, or hidden by an earlier one. The error is a message for the user.
+    /// A route is invalid, or hidden by an earlier route. The error is a message for the user.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut routes = Self(Vec::new());
         for route in text.split(',').map(str::trim) {
@@ -112,8 +112,8 @@ impl Routes {
                 return Err(format!("expected at most {ROUTES_MAX} routes"));
             }
 
-            // Derive a default name by filling in the wildcards. If earlier routes take both
-            // candidates, this route counts as hidden.
+            // Derive a default name by filling in the wildcards: `a/+/#=t` has the candidates `a/t`
+            // and `a/_/_`. If earlier routes take both candidates, this route counts as hidden.
             let names = [
                 filter.trim_end_matches("/#").replace(['+', '#'], topic),
                 filter.replace(['+', '#'], "_"),
@@ -177,7 +177,8 @@ impl Routes {
                 topics.push(Arc::clone(&route.topic));
             }
 
-            // No later route gets a name of the filter if this route takes them all.
+            // Stop if this route takes every name of the filter, because no later route can get
+            // any.
             if covers(&route.filter, filter) {
                 break;
             }

@@ -1,4 +1,8 @@
-//! Writing without a transaction, through the producer that a login's requests share.
+//! Writing a gateway request's records without a transaction.
+//!
+//! All requests with the same credentials share one producer, so one request's invalid record can
+//! make the broker reject a batch with another request's records. [`send_records`] tries the shared
+//! producer first, and then resends such records through a temporary producer.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,8 +32,9 @@ pub type Outcome = Result<RecordMetadata, Error>;
 /// Writes records in order, and returns the outcome of each.
 ///
 /// The shared producer can fail a valid record: another request's record may be in its batch, or
-/// its partition may be new. Such a record has not been written, so it is resent through a producer
-/// of the request's own, if the caller's name gets a permit of `own_clients`.
+/// its partition may be new. Such a record has not been written, so it is resent through a
+/// temporary producer. `own_clients` limits the number of these producers by principal, and without
+/// a permit the record stays failed.
 ///
 /// # Errors
 /// Fails like [`Caller::producer`], and has then written nothing.
@@ -104,8 +109,8 @@ fn may_succeed_alone(error: &Error) -> bool {
     }
 }
 
-/// Selects the failed records to resend. Leaves out a record that would then be written after a
-/// later record of the same key or partition.
+/// Selects the failed records to resend. Leaves out a record if a later record of the same key or
+/// partition may have been written, because resending would reverse their order.
 fn indexes_to_resend(records: &[Outgoing], outcomes: &[Result<impl Sized, Error>]) -> Vec<usize> {
     // Go backwards, and collect the keys and partitions of the records that may have been written.
     let mut later_keys = HashSet::new();

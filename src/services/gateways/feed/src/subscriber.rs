@@ -1,8 +1,13 @@
-//! One subscriber's progress through a topic.
+//! One subscriber's progress through a topic. A gateway calls [`Subscriber::next`] whenever its
+//! client can take more records.
 //!
-//! The [`Cursor`] decides, without I/O, which partition to read next and whether its records are in
-//! the feed's ring. [`Subscriber::next`] acts on that: it takes events from the ring, makes a
-//! fallback fetch, or waits for the feed.
+//! The subscribers of a topic share a *feed*, one fetch that keeps the newest *chunks* of records
+//! in a buffer, the *ring*. The [`Cursor`] decides, without I/O, which partition to read next and
+//! whether its records are in the ring. [`Subscriber::next`] acts on that: it takes events from the
+//! ring, waits for the feed, or makes a *fallback fetch* of its own if it is behind the ring.
+//!
+//! A partition is *unlocated* while the subscriber has no offset in it, because the partition has
+//! had no leader since the subscription began.
 
 use std::sync::Arc;
 
@@ -77,8 +82,9 @@ impl Cursor {
             let source = match ring.look_up(partition, self.position.offsets[partition]) {
                 Lookup::Found(chunk) => Source::Ring(chunk),
                 Lookup::Behind => Source::Fallback(partition),
-                // Ask a broker whether the offset is valid. Another instance may be ahead of this
-                // instance, or the log may have been truncated.
+                // The offset came from a client, and is ahead of the feed. Ask a broker whether it
+                // is valid: the client may come from a gateway that is further ahead, or the log
+                // may have been truncated.
                 Lookup::Ahead if !self.is_confirmed[partition] => Source::Fallback(partition),
                 Lookup::Ahead | Lookup::Pending => continue,
             };
@@ -178,8 +184,8 @@ impl Subscriber {
         loop {
             let failure = self.changes.borrow_and_update().clone();
             match failure {
-                // The feed has ended, but its offset need not be this subscriber's. Join a new
-                // feed, and have a broker confirm the position.
+                // The feed has ended, but this subscriber's own offset may still be valid. Join a
+                // new feed, with the position unconfirmed (`false`), so that a broker checks it.
                 Some(error) if error.is_out_of_range() || error.is_transient() => {
                     sleep(RETRY_PAUSE).await;
                     *self = Self::new(subscription, self.position().clone(), false)?
@@ -219,7 +225,8 @@ impl Subscriber {
         let mut task = self.feed.spawn_fallback(partition, offset);
         match task.join_next().await.and_then(Result::ok) {
             Some(Ok(chunk)) => {
-                // The broker has accepted the offset, even if it has no records there yet.
+                // The broker has accepted the offset, even if it has no records there yet. That
+                // counts as progress the first time.
                 let was_confirmed =
                     std::mem::replace(&mut self.cursor.is_confirmed[partition], true);
                 self.current = chunk.map(Arc::new);
@@ -230,6 +237,8 @@ impl Subscriber {
             Some(Err(error)) if !error.is_transient() && !error.is_unknown_topic() => {
                 return Err(error);
             }
+            // Retry after a transient error, an unknown topic or a panic. If the topic is really
+            // gone, the feed ends with that error.
             _ => {}
         }
         sleep(RETRY_PAUSE).await;

@@ -1,7 +1,8 @@
-//! A caller's request to follow a topic.
+//! The start of following a topic for a gateway's client, the *caller*.
 //!
 //! [`Subscription::locate`] checks the caller's access and turns the starting point into offsets.
-//! [`Subscription::subscribe`] then joins the topic's feed.
+//! [`Subscription::subscribe`] then joins the topic's *feed*, the fetch that all subscribers with
+//! the same credentials share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,6 +121,7 @@ impl Subscription {
             topic = describe(&mut client, name).await?;
         }
 
+        // There is no earlier topic ID to compare with, so this checks only the partition count.
         check_topic(&topic, topic.id.as_u128())?;
         self.resolve_offsets(&mut client, &topic, at).await
     }
@@ -139,8 +141,9 @@ impl Subscription {
             Vec::from_iter(partitions.map(|index| (Arc::clone(&self.topic), *index as i32, at)))
         };
 
-        // Look up the ends first. They apply where no record is at or after the time, and a record
-        // that is written between the two lookups must not be skipped.
+        // Look up the ends first. A partition without a record at or after the requested time
+        // starts at its end. If the ends were looked up second, a record written between the two
+        // lookups would be skipped.
         let end_query = match at {
             OffsetQuery::HighWatermark => at,
             _ => OffsetQuery::Latest,

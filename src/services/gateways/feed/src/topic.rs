@@ -1,4 +1,6 @@
-//! Topic lookups.
+//! Looking up and creating topics for the gateways.
+//!
+//! The lookups bypass the client's cache, and report an unknown topic at once rather than retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +61,9 @@ pub async fn create_topic(
         replicas: None,
         configs: Vec::new(),
     };
+
+    // Another client may create the topic at the same time, which is no error. The argument `false`
+    // is `only_validate`.
     match Box::pin(client.create_topic(&topic, false)).await {
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
             return Err(error.into());

@@ -1,4 +1,7 @@
-//! Audit entries for the results of operations.
+//! Writing the outcomes of API operations to the audit log.
+//!
+//! An operation passes its result through [`Audit::access`] or [`Audit::change`], which log it if
+//! necessary and return it with the error converted.
 
 use axum::http::StatusCode;
 use tailwater_service::Caller;

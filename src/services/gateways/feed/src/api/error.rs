@@ -1,4 +1,8 @@
-//! The errors of the stateless API, with their statuses and codes.
+//! The errors of the API that the HTTP, gRPC and GraphQL gateways share, and the mapping of all
+//! other errors to them.
+//!
+//! An error code is an HTTP status followed by two digits for the cause: 40402 has the status 404,
+//! and means that a partition does not exist.
 
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::StatusCode;

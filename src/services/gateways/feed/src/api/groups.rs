@@ -1,4 +1,8 @@
-//! Consumer group administration.
+//! The operations on consumer groups that the HTTP, gRPC and GraphQL gateways share: listing,
+//! describing, setting offsets and deleting.
+//!
+//! Each operation checks its arguments, and makes Kafka requests with the credentials of the
+//! gateway's client, the *caller*.
 
 use std::collections::BTreeMap;
 
@@ -170,8 +174,8 @@ pub async fn set_offsets(
         committed.insert((new.topic.into(), new.partition), new.offset);
     }
 
-    // Check the highest partition of each topic. The keys are sorted, so that is the entry that
-    // remains in the map.
+    // Check that the highest partition of each topic exists. `committed` is sorted by topic and
+    // partition, so collecting its keys into a map leaves each topic with its highest partition.
     let mut client = caller.client().await?;
     let highest: BTreeMap<_, _> = committed.keys().cloned().collect();
     for (topic, partition) in &highest {

@@ -1,5 +1,8 @@
-//! Topic lookups that fail promptly, where the client would retry an unknown topic until its
-//! timeout.
+//! Topic lookups for the HTTP, gRPC and GraphQL gateways.
+//!
+//! The Kafka client would retry an unknown topic until its timeout, so the operations call these
+//! functions first, which fail promptly. [`prepare_write`] runs before every write, and therefore
+//! caches its results for each set of credentials (a *login*).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -16,8 +19,8 @@ use super::error::{ApiError, UNKNOWN_PARTITION, UNKNOWN_TOPIC};
 /// The time for which a producer trusts that a topic exists.
 const CACHE_TTL: Duration = Duration::from_secs(2);
 const CACHED_TOPICS_MAX: usize = 1024;
-/// The time allowed for a new topic to appear. Kafka's response is the same whether it is creating
-/// the topic or never will.
+/// The time allowed for a new topic to appear. It needs a limit, because Kafka's response is the
+/// same whether it is creating the topic or never will.
 const CREATION_WAIT: Duration = Duration::from_secs(2);
 const CREATION_POLL: Duration = Duration::from_millis(50);
 const METADATA_VERSION: i16 = 12;

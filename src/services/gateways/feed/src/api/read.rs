@@ -1,4 +1,7 @@
-//! Reading one partition by offset or time.
+//! Reading one page of a partition by offset or time, for the HTTP, gRPC and GraphQL gateways.
+//!
+//! [`read`] keeps no state between requests. It connects a new consumer, fetches until it has
+//! records or the wait is over, and returns the offset at which the client can continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +55,7 @@ pub async fn read(
     let fetched = Box::pin(fetch(caller, topic, range)).await;
     let mut fetched = Audit::topic(caller, "Read", topic).access(fetched)?;
 
-    // Cut the result off after `limit` records, of which the undecodable records count too.
+    // Cut the result off after `limit` records. Undecodable records count too.
     let mut offsets = Vec::from_iter(fetched.records.iter().map(|record| record.offset));
     offsets.extend(fetched.undecodable.iter().map(|record| record.offset));
     offsets.sort_unstable();

@@ -1,7 +1,9 @@
-//! Rendering of records as single lines of JSON.
+//! *Rendering*, the conversion of records to single lines of JSON, for the HTTP, gRPC and GraphQL
+//! gateways.
 //!
-//! [`Renderer::render`] converts a fetch to a page of [`RenderedRecord`]s. Each key and value gets
-//! the first encoding that fits its bytes, and the record states which one that is.
+//! [`Renderer::render`] converts a fetch to a *page*, one buffer of [`RenderedRecord`]s. Each key
+//! and value gets the first encoding that fits its bytes: decoded with its schema, JSON, text, or
+//! Base64. The record states which encoding that is.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -243,7 +245,7 @@ impl Render for Renderer {
 
 impl Renderer {
     /// Renders at least the first record. The page separates the records with commas. An
-    /// undecodable one is `omitted`.
+    /// undecodable record is rendered with the encoding `omitted`.
     ///
     /// # Errors
     /// Fails while the registry is needed and unavailable, so that an outage does not change a
@@ -263,6 +265,8 @@ impl Renderer {
             return self.page(partition, fetched.into_entries(), next_offset);
         }
 
+        // Otherwise use a worker thread, from the pool for blocking calls or from the pool for CPU
+        // work.
         let renderer = self.clone();
         let pool = if may_block {
             WorkerPool::Calls

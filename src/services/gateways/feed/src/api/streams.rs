@@ -1,7 +1,9 @@
-//! Admitting live streams, and ending them at shutdown or when their credentials are revoked.
+//! The *live streams* of the HTTP, gRPC and GraphQL gateways: responses that follow a topic and
+//! send its records as they arrive.
 //!
 //! [`Streams::admit`] counts a request against the limits, and [`AdmittedStream::open`] turns it
-//! into a stream of events.
+//! into a stream of events. The records come from a *feed*, a fetch that is shared with other
+//! streams. A stream ends at an error, at shutdown, or when its credentials are revoked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,8 +191,9 @@ impl AdmittedStream {
     }
 
     fn into_events(self, subscriber: Option<Subscriber>) -> Events {
-        // Watch for an interruption in a task. Verifying the credentials holds a lock of the login,
-        // and a stalled stream is not polled.
+        // Watch for an interruption in a separate task. Verifying the credentials holds a lock that
+        // all requests with these credentials need, and a stream whose client stalls is not polled,
+        // so it could keep that lock.
         let caller = self.subscription.caller.clone();
         let mut is_stopping = self.streams.is_stopping.subscribe();
         let interrupted = JoinSet::from_iter([async move {
@@ -200,7 +203,8 @@ impl AdmittedStream {
             }
         }]);
 
-        // An error leaves no state, which ends the stream and releases its permit.
+        // The stream's state is `Some(running)`. After an error it becomes `None`, which ends the
+        // stream and releases its permit.
         let progress = Progress {
             subscriber,
             has_begun: false,

@@ -1,4 +1,8 @@
-//! Topic administration.
+//! The operations on topics that the HTTP, gRPC and GraphQL gateways share: listing, describing,
+//! creating, altering and deleting.
+//!
+//! Each operation checks its arguments, and makes Kafka requests with the credentials of the
+//! gateway's client, the *caller*. The last `bool` of the client's admin calls is `only_validate`.
 
 use std::collections::BTreeMap;
 
@@ -224,6 +228,9 @@ pub async fn delete(caller: &Caller, topic: &str) -> Result<(), ApiError> {
     let mut client = caller.client().await?;
     let deleted = Box::pin(client.delete_topic(topic)).await;
     Audit::topic(caller, "Delete", topic).change(deleted, json!({}))?;
+
+    // Remove the topic from the cache of writable topics, so that the caller's next write looks it
+    // up again.
     forget(caller, topic);
     Ok(())
 }

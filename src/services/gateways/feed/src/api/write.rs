@@ -1,4 +1,7 @@
-//! Writing a batch of records to one topic. The caller of these functions audits denials.
+//! Writing a batch of records to one topic, for the HTTP, gRPC and GraphQL gateways.
+//!
+//! A gateway builds each record with [`outgoing`], checks the topic with [`prepare`], and then
+//! calls [`send`]. The gateway itself must write denials to the audit log.
 
 use std::sync::Arc;
 
