@@ -1,4 +1,5 @@
-//! The errors that clients are sent.
+//! The errors that AMQP clients are sent. A [`Failure`] has one of the protocol's error conditions
+//! and a description, and the errors of Kafka requests are converted to it here.
 
 use fe2o3_amqp_types::definitions::{self, AmqpError, ErrorCondition, LinkError};
 use tailwater_client::Error;

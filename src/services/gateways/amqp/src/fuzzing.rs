@@ -1,4 +1,6 @@
-//! The entry point of the fuzz target.
+//! The entry point of the fuzz target for the AMQP gateway. [`check_decoders`] gives arbitrary
+//! bytes to every decoder of untrusted input, and checks that messages survive the conversion to a
+//! record and back.
 
 use bytes::{Bytes, BytesMut};
 use tailwater_client::{Header, Record};

@@ -1,4 +1,9 @@
-//! The state that all connections share, and the state that the links of one connection share.
+//! The shared state of the AMQP gateway. All connections share the [`Gateway`], with its limits and
+//! metrics. The *links* of one connection, each a one-way route for messages with its own *worker*
+//! task, share a [`Peer`].
+//!
+//! A receiver reads a topic either as a *queue*, through a share group, or as a *stream*, from an
+//! offset.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,7 +31,9 @@ pub(crate) struct Gateway {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) idle_timeout: Duration,
     pub(crate) is_stopping: watch::Sender<bool>,
+    /// The fetches that the receivers of streams share.
     pub(crate) feeds: Arc<Feeds>,
+    /// The quota of links, by principal.
     pub(crate) links: Quota<String>,
     /// The quota of receivers on queues, each of which has its own Kafka connections.
     pub(crate) queue_receivers: Quota<String>,

@@ -113,8 +113,9 @@ impl Transport {
         }
     }
 
-    /// Authenticates the client and sends the gateway's open frame. Returns the client's first
-    /// frame.
+    /// Authenticates the client and sends the gateway's open frame. Returns the authenticated
+    /// client and its first frame. If that frame is invalid, the inner error must be reported in a
+    /// close frame.
     ///
     /// # Errors
     /// The socket must be flushed and closed.
@@ -135,6 +136,7 @@ impl Transport {
         if header == SASL_HEADER {
             caller = Some(self.authenticate(context, address).await?);
             header = self.read_header().await?;
+        // Without authentication, empty credentials give the anonymous user.
         } else if !context.requires_credentials() {
             caller = Some(Box::pin(context.authenticate("", "", address)).await?);
         }

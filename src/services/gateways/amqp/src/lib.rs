@@ -1,9 +1,11 @@
-//! The AMQP 1.0 gateway. `docs/amqp.md` describes its behaviour.
+//! The AMQP 1.0 gateway, which lets AMQP clients send to and receive from Kafka topics.
+//! `docs/amqp.md` describes its behaviour.
 //!
 //! Each connection is a task in `server`. After the `handshake`, the task decodes frames with
-//! `codec` and passes them to the state machines in `protocol`. Each link has a `worker`, which
-//! makes Kafka requests with the client's credentials. `terminus` maps a link's source or target to
-//! a topic, and `message` converts between messages and records.
+//! `codec` and passes them to the state machines in `protocol`. Each *link*, AMQP's one-way route
+//! for messages, has a `worker` task, which makes Kafka requests with the client's credentials.
+//! `terminus` maps a link's source or target to a topic, and `message` converts between messages
+//! and records.
 
 mod codec;
 mod error;
@@ -54,6 +56,7 @@ impl Service for AmqpService {
         Some(("amqp", "amqps"))
     }
 
+    /// Returns the idle timeout as JSON, which is all that `run` needs.
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let parse = |text: &str| duration(text, Duration::from_secs(1), Duration::from_hours(24));
         let idle_timeout = context.settings.parse("amqp-idle-timeout", parse);

@@ -1,8 +1,9 @@
-//! The task of a connection, which moves bytes between the socket and the protocol state.
+//! The task of an AMQP connection, which moves bytes between the socket and the protocol state.
 //!
 //! [`serve`] does the handshake and sends the final close frame. In between, [`run`] loops: it
 //! passes the received frames and the workers' events to the [`Connection`], collects the frames
-//! that are due, and waits for the socket, a worker or the heartbeat timer.
+//! that are due, and waits for the socket, a worker or the heartbeat timer. A *worker* is the task
+//! that makes the Kafka requests of one link.
 
 use std::future::poll_fn;
 use std::io;
@@ -52,6 +53,8 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
     let handshake = timeout(HANDSHAKE_TIMEOUT.min(gateway.idle_timeout), handshake).await;
     match handshake.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok((caller, first_frame)) => {
+            // Exempt the connection from the listener's eviction and idle timeout, because AMQP has
+            // its own heartbeats. Then count it against its user's limit.
             permit.set_busy(true);
             permit.keep_open();
             let served = async {
@@ -73,7 +76,6 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
 
     // Read until the client closes its side. Closing with unread input would reset the connection,
     // and the client could miss the error.
-    // Closing with unread input would reset the connection, and the client could miss the error.
     let linger = async {
         transport.flush().await?;
         transport.stream.shutdown().await?;
@@ -159,6 +161,8 @@ async fn run(
         while let Ok(event) = events.try_recv() {
             connection.handle_event(event, output);
         }
+
+        // End without an error once the client has closed and all workers have finished.
         if connection.poll_frames(output)? {
             return Ok(());
         }

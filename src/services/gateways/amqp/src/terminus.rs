@@ -256,7 +256,8 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
         // Repeat the filter in the response, which tells the client that it is in effect.
         let filter = Described {
             descriptor: serde_amqp::descriptor::Descriptor::Name(Symbol::new(OFFSET_FILTER)),
-            // The value is now known to be a number or text, which the library decodes safely.
+            // The value is now known to be a number or text, so the library's recursive decoder is
+            // safe to use on it.
             value: serde_amqp::from_slice(value.encoded).map_err(|_| invalid())?,
         };
         let mut set = FilterSet::new();

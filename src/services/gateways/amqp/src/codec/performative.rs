@@ -39,6 +39,7 @@ pub(crate) struct Attach<'a> {
     pub(crate) name: &'a str,
     pub(crate) handle: u32,
     pub(crate) is_receiver: bool,
+    /// The `snd-settle-mode`: 0 for unsettled, 1 for settled, and 2 for mixed.
     pub(crate) sender_settle_mode: Option<u8>,
     /// Whether the receiver settles only after the sender has settled (`rcv-settle-mode` second).
     pub(crate) settles_second: bool,
@@ -73,7 +74,8 @@ pub(crate) struct Transfer {
     pub(crate) is_aborted: bool,
 }
 
-/// The state of the deliveries from `first` to `last`, inclusive.
+/// The state of the deliveries from `first` to `last`, inclusive. A *delivery* is one transferred
+/// message, and a peer *settles* it when it is done with it.
 pub(crate) struct Disposition {
     pub(crate) is_receiver: bool,
     pub(crate) first: u32,
@@ -186,7 +188,6 @@ fn transfer(list: Value<'_>) -> Result<Performative<'_>> {
 
     // Decode the state only to reject a transactional transfer, which must not be treated as an
     // ordinary one.
-    // Fails for a transactional state, which must not be ignored.
     outcome(state)?;
 
     Ok(Performative::Transfer(Transfer {

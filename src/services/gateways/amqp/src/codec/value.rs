@@ -1,8 +1,11 @@
-//! Encoded values (AMQP 1.0, 1.2).
+//! Reading and writing AMQP's encoded values (AMQP 1.0, 1.2), which make up all frames and
+//! messages.
 //!
-//! A value starts with a format code, which gives its type and says how to find its length.
+//! A value starts with a format code, which gives its type and says how to find its length. A
+//! *described* value is a value with a *descriptor*, a number or symbol that says what it means.
 //! [`Value::read`] only finds the end of a value, and the accessors decode the content on demand.
-//! Reading allocates nothing, and only [`Value::validate`] recurses, to a fixed depth.
+//! The input is untrusted, so reading allocates nothing, and only [`Value::validate`] recurses, to
+//! a fixed depth.
 //!
 //! ```text
 //! fixed width   code data                          71 00 00 00 07       int 7
@@ -100,7 +103,7 @@ pub(crate) const INTEGER_TYPES: &[IntegerType] = &[
     integer("timestamp", &[TIMESTAMP], 8, true),
 ];
 
-/// A value whose extent has been checked, but not its content.
+/// A value whose length has been checked against the input, but whose content has not been checked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Value<'a> {
     code: u8,
@@ -132,6 +135,7 @@ fn take_length(input: &mut &[u8], code: u8) -> Result<usize> {
 
 /// Takes the data of a value whose format code has been read.
 fn take_data<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8]> {
+    // The upper half of a format code gives the width of a fixed type.
     let bytes = match code {
         0x40..=0x45 => 0,
         0x50..=0x56 => 1,

@@ -1,9 +1,11 @@
-//! The conversion of a record to a message.
+//! The conversion of a Kafka record to an AMQP message, for each delivery to a receiver.
 //!
-//! [`from_record`] writes the sections in order. Each section takes the headers that belong to it
-//! out of [`Headers`], and the headers that remain become application properties. Any producer can
-//! write the `amqp.` headers, so they may be invalid. An invalid header also remains and becomes an
-//! application property, which keeps the message well formed.
+//! [`from_record`] writes the message's sections in order. Each section takes the record headers
+//! that belong to it out of [`Headers`], and the headers that remain become application properties.
+//! A *type header*, `amqp.type.NAME`, declares the AMQP type of the header `NAME`.
+//!
+//! Any producer can write the `amqp.` headers, so they may be invalid. An invalid header also
+//! remains and becomes an application property, which keeps the message well formed.
 
 use std::collections::BTreeMap;
 
@@ -162,6 +164,8 @@ pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
     let mut message = Vec::with_capacity(256 + value.map_or(0, <[u8]>::len));
     let out = &mut message;
     put_compound(begin(out, Section::Header), LIST, |out| {
+        // Only the first delivery from a queue is a first acquisition. A stream, which has a
+        // position, can have any number of readers.
         let is_first_acquirer = origin.position.is_none() && origin.earlier_deliveries == 0;
         // The five fields are durable, priority, ttl, first-acquirer and delivery-count.
         out.push(TRUE);

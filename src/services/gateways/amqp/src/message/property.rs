@@ -1,5 +1,8 @@
-//! The conversion between typed properties and header values. Header values are text where
-//! possible, so that clients of other protocols can read them.
+//! The conversion between typed AMQP properties and the values of record headers.
+//!
+//! Header values are text where possible, so that clients of other protocols can read them: the
+//! `int` 7 becomes `7`, with the type name `int`. A value without a text form, such as a list,
+//! keeps its AMQP encoding and has the type name `encoded`.
 
 use bytes::{Buf, Bytes};
 use uuid::Uuid;

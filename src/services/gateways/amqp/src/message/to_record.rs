@@ -1,6 +1,9 @@
-//! The conversion of a received message to a record.
+//! The conversion of a received AMQP message to a Kafka record.
 //!
-//! [`to_record`] validates one section after another, and adds its fields to the record as headers.
+//! [`to_record`] validates one section of the message after another. The body becomes the record's
+//! value, the `x-opt-key` annotation or the subject becomes its key, and the other fields become
+//! headers. A field that does not have its usual AMQP type also gets a *type header*, such as
+//! `amqp.type.count=int`, so that a receiver gets the same type back.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +54,7 @@ pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
                 add_field(&mut record, PRIORITY, priority)?;
                 add_field(&mut record, TTL, ttl)?;
             }
+            // Delivery annotations are meant only for the next hop, so they are not stored.
             Section::DeliveryAnnotations => {}
             Section::Annotations => add_annotations(&mut record, content)?,
             Section::Properties => to = add_properties(&mut record, content)?,

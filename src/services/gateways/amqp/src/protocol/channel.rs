@@ -1,8 +1,14 @@
-//! The numbering, flow control and settlement that the links of a session share (AMQP 1.0, 2.5.6).
+//! The numbering, flow control and settlement that the links of an AMQP session share (AMQP 1.0,
+//! 2.5.6).
 //!
 //! A session counts two things. Transfer IDs count frames, and the session's window limits them.
-//! Delivery IDs count messages, each of which takes one or more frames, and dispositions refer to
-//! them.
+//! Delivery IDs count messages, each of which takes one or more frames. A *disposition* frame gives
+//! a range of deliveries an *outcome*, such as accepted, and may *settle* them, which ends them for
+//! its sender.
+//!
+//! A receiver reads either a *queue* (a share group) or a *stream* (a topic from an offset). Only
+//! the outcomes of queue deliveries are stored, by the link's *worker*, the task that makes its
+//! Kafka requests.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -138,7 +144,8 @@ impl Channel {
         out: &mut Output,
         store: &mut impl FnMut(u32, Settlement),
     ) {
-        // Only the first outcome of a queue delivery counts, because it takes the sequence number.
+        // Pass each queue delivery's outcome to its worker. Taking the sequence number ensures that
+        // only the first outcome counts. A delivery that is settled without an outcome is released.
         let mut tracked = Vec::new();
         for (&id, delivery) in self.unsettled.range_mut(ids.clone()) {
             if let Some(sequence) = delivery.sequence.take() {

@@ -1,7 +1,10 @@
-//! An open connection and its sessions (AMQP 1.0, 2.4).
+//! An open AMQP connection and its sessions (AMQP 1.0, 2.4), without I/O.
 //!
-//! [`Connection::handle_frame`] begins and ends sessions, and routes all other frames to the
-//! session on their channel. [`Connection::poll_frames`] lets the sessions take turns at sending.
+//! The connection's task calls [`Connection::handle_frame`] for each received frame. That begins
+//! and ends sessions, and routes all other frames to the session on their channel.
+//! [`Connection::handle_event`] does the same for the events of the *workers*, the tasks that make
+//! each link's Kafka requests. [`Connection::poll_frames`] then lets the sessions take turns at
+//! sending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +31,8 @@ pub(crate) struct Connection {
     channels: BTreeMap<u16, u16>,
     channel_max: u16,
     is_closing: bool,
-    /// The first link failure that the client's close kept from being reported. The gateway's close
-    /// frame reports it instead.
+    /// The first link failure that could not be reported in a detach, because the client had
+    /// already closed. The gateway's close frame reports it instead.
     failure: Option<Failure>,
     /// The number of links that the list of connected clients shows for this connection.
     listed_links: usize,

@@ -1,9 +1,10 @@
-//! A link on which the client sends.
+//! An AMQP link on which the client sends messages, without I/O.
 //!
-//! [`IncomingLink::handle_transfer`] joins the frames of a delivery, converts the message to a
-//! record and passes it to the link's worker. Every delivery uses one unit of link credit (AMQP
-//! 1.0, 2.6.7). [`IncomingLink::poll_flow`] renews the credit as the worker writes the records,
-//! which bounds the worker's backlog.
+//! [`IncomingLink::handle_transfer`] joins the frames of a *delivery* (one message), converts the
+//! message to a record and passes it to the link's *worker*, the task that writes to Kafka. A
+//! delivery that the client has *settled* expects no response. Every delivery uses one unit of link
+//! credit (AMQP 1.0, 2.6.7). [`IncomingLink::poll_flow`] renews the credit as the worker writes the
+//! records, which bounds the worker's backlog.
 
 use fe2o3_amqp_types::definitions::LinkError;
 use tailwater_client::Header;
@@ -97,7 +98,8 @@ impl IncomingLink {
     }
 
     /// Adds a frame to the current delivery. After the last frame, passes the message to the
-    /// worker, or returns why it is rejected. Memory is charged to `principal`.
+    /// worker. Returns `Ok(Some(_))` if only this message is rejected, and otherwise `Ok(None)`.
+    /// Memory is charged to `principal`.
     ///
     /// # Errors
     /// The client has broken the protocol or a limit, and the link must be detached.

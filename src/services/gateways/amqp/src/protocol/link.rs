@@ -1,8 +1,10 @@
-//! Attaching and detaching a link of either direction (AMQP 1.0, 2.6).
+//! Attaching and detaching an AMQP link of either direction (AMQP 1.0, 2.6).
 //!
-//! [`Link::new`] starts the link's worker. The gateway responds to the attach when the worker is
-//! ready, and sends its detach when the worker has ended. Leaving the first state drops the
-//! channels to the worker, which makes the worker finish.
+//! A link is *incoming* if the client sends on it. Otherwise it is *outgoing*, and reads a *queue*
+//! (a share group) or a *stream* (a topic from an offset). [`Link::new`] starts the link's
+//! *worker*, the task that makes its Kafka requests. The gateway responds to the attach when the
+//! worker is ready, and sends its detach when the worker has ended. Leaving the first state drops
+//! the channels to the worker, which makes the worker finish.
 //!
 //! ```text
 //! Incoming or Outgoing --(detach or failure)--> Stopping --(worker ends)--> Stopped

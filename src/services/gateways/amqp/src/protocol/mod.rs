@@ -2,7 +2,8 @@
 //!
 //! A [`Connection`] has sessions, each on its own channel. A session has links, each with its own
 //! handle, and a link carries messages in one direction. The two peers number channels and handles
-//! independently, so both levels map the client's numbers to the gateway's.
+//! independently, so both levels map the client's numbers to the gateway's. Each link has a
+//! *worker*, a task that makes its Kafka requests.
 //!
 //! Frames and the workers' events go in through `handle_*` methods, and frames come out of `poll_*`
 //! methods. The gateway responds to a detach, end or close only after the affected workers have

@@ -1,8 +1,10 @@
-//! A link on which the client receives.
+//! An AMQP link on which the client receives messages, without I/O.
 //!
-//! The link publishes the client's credit to its worker as a [`Demand`], and the worker responds
-//! with one batch of messages at a time. [`OutgoingLink::transfer`] sends the batch frame by frame.
-//! Once the batch is gone, [`OutgoingLink::poll_flow`] publishes the new demand.
+//! The link's *worker* is a task that reads Kafka, either as a *queue* (through a share group) or
+//! as a *stream* (from an offset). The link publishes the client's *credit*, the number of messages
+//! that it may send, to the worker as a [`Demand`]. The worker responds with one batch of messages
+//! at a time. [`OutgoingLink::transfer`] sends the batch frame by frame. Once the batch is gone,
+//! [`OutgoingLink::poll_flow`] publishes the new demand.
 //!
 //! A client can ask to *drain* the link (AMQP 1.0, 2.6.7): the gateway sends the messages that are
 //! available and gives back the remaining credit. Drain requests are numbered, so that the worker's

@@ -1,8 +1,9 @@
-//! A session and its links (AMQP 1.0, 2.5).
+//! An AMQP session and its links (AMQP 1.0, 2.5), without I/O.
 //!
-//! [`Session::handle`] routes each frame to the link that its handle names.
-//! [`Session::poll_transfers`] lets the links send messages in round-robin order, within the
-//! client's session window.
+//! The connection calls [`Session::handle`] for each frame on the session's channel, which routes
+//! the frame to the link that its handle names. [`Session::poll_transfers`] lets the links send
+//! messages in round-robin order, within the client's session window. Each link has a *worker*, a
+//! task that makes its Kafka requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +85,7 @@ impl Session {
         )
     }
 
-    /// Handles the client's end by detaching all links.
+    /// Handles the client's end by detaching all links, as if the client had closed each of them.
     pub(super) fn end(&mut self) {
         self.channel.is_ending = true;
         for link in self.links.values_mut() {

@@ -1,10 +1,12 @@
-//! The Kafka side of links. Each link has a worker task, so that a slow request delays no other
-//! link.
+//! The Kafka side of AMQP links. Each link has a *worker* task, so that a slow request delays no
+//! other link.
 //!
-//! There are three kinds of worker: `publish` for a sender, and `queue` and `stream` for a
-//! receiver. A link sends its worker messages, demand and settlements through channels, and the
-//! worker responds with [`WorkerEvent`]s. A worker ends when it fails, or when the link drops the
-//! channels. In the second case it first stores everything that it was sent.
+//! There are three kinds of worker. `publish` writes a sender's messages. For a receiver, `queue`
+//! consumes through a share group, and `stream` reads from an offset. A link sends its worker
+//! messages, *demand* (how many messages the client wants) and *settlements* (the client's
+//! outcomes) through channels, and the worker responds with [`WorkerEvent`]s. A worker ends when it
+//! fails, or when the link drops the channels. In the second case it first stores everything that
+//! it was sent.
 
 pub(crate) mod publish;
 pub(crate) mod queue;
@@ -44,8 +46,10 @@ pub(crate) struct Demand {
     /// The number of messages that the link has sent or released. A worker reads more only when
     /// this equals the number of messages that it has given to the link.
     pub(crate) taken: u64,
+    /// The number of further messages that the client accepts.
     pub(crate) credit: u32,
-    /// The number of the client's request to drain, while that is pending.
+    /// The number of the client's pending request to *drain*: to get the available messages now,
+    /// and give up the remaining credit.
     pub(crate) drain: Option<u64>,
 }
 

@@ -1,7 +1,9 @@
-//! The worker of a link on which the client sends.
+//! The task that writes the messages of one AMQP link to Kafka, for a link on which the client
+//! sends.
 //!
-//! [`run`] takes all waiting messages, writes them topic by topic, and reports the results. The
-//! messages that arrive in the meantime form the next batch.
+//! [`run`] takes all waiting messages, writes them topic by topic, and reports the results to the
+//! connection, which then accepts or rejects each delivery. The messages that arrive in the
+//! meantime form the next batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,7 +26,7 @@ const CONCURRENT_TOPICS_MAX: usize = 16;
 
 /// A received message.
 pub(crate) struct Publication {
-    /// `None` if the client has settled it.
+    /// `None` if the client has settled the delivery itself, and expects no outcome.
     pub(crate) delivery_id: Option<u32>,
     pub(crate) address: Address,
     pub(crate) record: Record,

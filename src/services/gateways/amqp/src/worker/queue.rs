@@ -1,8 +1,14 @@
-//! The worker of a receiver that consumes a queue, as a member of a share group (KIP-932).
+//! The task behind an AMQP receiver that consumes a *queue*: a topic that is read as a member of a
+//! share group (KIP-932).
 //!
 //! [`run`] joins the group, and [`QueueReader::consume`] then alternates between storing the
-//! client's outcomes and fetching records. It acquires only as many records as the link has credit
-//! for, and renews their acquisition locks until the client settles them or detaches.
+//! client's outcomes and fetching records. It acquires only as many records as the link has
+//! *credit* for, which is the number of messages that the client has asked for. It renews their
+//! acquisition locks until the client *settles* them (accepts, releases or rejects them) or
+//! detaches.
+//!
+//! A client can also ask to *drain* the link. The request is complete once the queue has no more
+//! messages for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -102,6 +108,7 @@ pub(crate) async fn run(
         .try_acquire(peer.principal.clone());
     let _permit = permit.ok_or_else(|| Failure::limit("receivers on queues"))?;
 
+    // Check the permission, and create the topic if it is missing (`true`).
     let topic = Box::pin(worker.open(&address, Operation::Read, true)).await?;
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
@@ -149,9 +156,10 @@ pub(crate) async fn run(
     };
 
     // Release the unsettled records. If this fails, the end of the share session releases them.
-    // If this fails, the end of the share session releases the records.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
     _ = Box::pin(reader.member.consumer.close()).await;
+
+    // Check for gaps a last time. The link is detaching, so a gap is only logged and counted.
     if result.is_ok() {
         gaps.check().await;
     }
@@ -182,7 +190,6 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
 
     // The offsets of a group with members cannot be reset. That is harmless if another receiver has
     // just initialized the group, or if the group is configured to start at the beginning.
-    // Another receiver may have been faster.
     if has_started(client, group, &topic.name).await? {
         return Ok(());
     }

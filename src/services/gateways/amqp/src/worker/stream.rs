@@ -1,9 +1,13 @@
-//! The worker of a receiver that reads a topic from an offset, without consuming it.
+//! The task behind an AMQP receiver that reads a *stream*: a topic from an offset, without
+//! consuming it.
 //!
-//! [`run`] resolves the starting position and subscribes to the topic's feed.
-//! [`StreamReader::follow`] then reads a batch whenever the link has credit and has sent the
-//! previous batch. A feed always covers the whole topic, so a link to one partition drops the
-//! records of the others.
+//! [`run`] resolves the starting position and subscribes to the topic's *feed*, a fetch that
+//! receivers with the same credentials share. [`StreamReader::follow`] then reads a batch whenever
+//! the link has sent the previous batch and has *credit*, which means that the client wants more. A
+//! feed always covers the whole topic, so a link to one partition drops the records of the others.
+//!
+//! A client can ask to *drain* the link. That request is complete once the reader has reached the
+//! end that the topic had at the time.
 
 use std::sync::Arc;
 
@@ -41,6 +45,7 @@ pub(crate) async fn run(
     start: StreamStart,
     demand: watch::Receiver<Demand>,
 ) -> Result<()> {
+    // Check the permission. Unlike a queue, a stream does not create a missing topic (`false`).
     let topic = Box::pin(worker.open(&address, Operation::Read, false)).await?;
     let mut reader = StreamReader {
         worker: worker.clone(),
@@ -97,7 +102,7 @@ impl StreamReader {
             }
             StreamStart::Query(query) => self.locate(*query).await?,
             StreamStart::Resume(position) => position.clone(),
-            // Both are checked against the start of the partition below.
+            // Begin with the log start offsets, which the loop below uses as lower bounds.
             StreamStart::Last | StreamStart::Offset(_) => {
                 self.locate(OffsetQuery::Earliest).await?
             }
@@ -135,7 +140,6 @@ impl StreamReader {
 
             // Keep this future across changes of the demand, because dropping it would abort its
             // fetch.
-            // It outlives changes of the demand, because dropping it would abort its fetch.
             let mut next = Box::pin(subscriber.next(subscription));
             let events = loop {
                 let demand = *self.demand.borrow_and_update();
