@@ -1,5 +1,9 @@
-//! Runs `tailwater apply` on the site. The command is a child process, so it takes no memory while
-//! the site is idle.
+//! Applies a configuration to the local broker by running `tailwater apply`.
+//!
+//! This broker is an edge *site*, and a central *upstream* cluster assigns it a *site file*: YAML
+//! with the *sections* of `tailwater apply`, such as `topics` and `acls`. The configurator task
+//! uses [`ApplyCommand`] to apply that file, and to save and restore the sections that a rollback
+//! needs. The command is a child process, so it takes no memory while the site is idle.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -14,7 +18,8 @@ use tokio::task::spawn_blocking;
 
 use crate::error::{EdgeError, Result};
 
-/// The sections that can keep the service from reading its topics, and that hold no records.
+/// The sections that a rollback restores exactly. A mistake in them can keep the edge service from
+/// reading its topics, and restoring them deletes no records.
 const ACCESS_SECTIONS: [&str; 3] = ["acls", "brokers", "quotas"];
 
 /// The flag for files from upstream, which must not read the site's files or environment.
@@ -95,7 +100,8 @@ impl ApplyCommand {
     /// Runs `tailwater apply WORDS...` with `input`, and returns its standard output. This needs no
     /// timeout, because the command has one for each of its requests.
     async fn run(&self, words: &[&str], input: String) -> Result<Vec<u8>> {
-        // Unlike the binary's path, this still works after an upgrade has replaced the file.
+        // Run this same binary. Unlike the binary's path, `/proc/self/exe` still works after an
+        // upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command.arg("apply").args(words).args(&self.flags);
         command
@@ -118,6 +124,7 @@ impl ApplyCommand {
             return Ok(output.stdout);
         }
 
+        // The command prints its error after the prefix `tailwater: `.
         let stderr = String::from_utf8_lossy(&output.stderr);
         let message = match stderr.split_once("tailwater: ") {
             Some((_, error)) => error.trim().replace('\n', " "),

@@ -1,7 +1,10 @@
-//! How far a site has forwarded, and the records of its positions topic.
+//! How far an edge *site* (this broker) has forwarded its topics to the central *upstream* cluster,
+//! and how that progress is stored.
 //!
-//! The [`Checkpoint`] is stored upstream, in the same transaction as the forwarded records. Most
-//! commits write only a small delta, and after [`DELTAS_MAX`] of them a commit writes a snapshot:
+//! The [`Checkpoint`] has a position for each local partition, and the *incidents*: counts and
+//! descriptions of records that were lost or may be repeated. It is stored upstream in the site's
+//! *positions topic*, in the same transaction as the forwarded records. Most commits write only a
+//! small delta, and after [`DELTAS_MAX`] deltas a commit writes a snapshot:
 //!
 //! ```text
 //!   key:  snapshot  1  2  ...  64  snapshot  1  2
@@ -28,8 +31,8 @@ const PARTITIONS_MAX: usize = 512;
 const RECENT_INCIDENTS_MAX: usize = 5;
 const SNAPSHOT_KEY: &str = "snapshot";
 
-/// The offset and the hash of a forwarded record. A log that has this record is, up to this offset,
-/// the log that was forwarded.
+/// The offset and the hash of a forwarded record. If the local log still has this record, the log
+/// is taken to be unchanged up to this offset.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Fingerprint(i64, u64);
 
@@ -59,15 +62,19 @@ impl Fingerprint {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub(crate) topic_id: Uuid,
-    /// The number of resets, which tells apart the records that have had the same offset.
+    /// The number of times that the local log was found replaced or rolled back. It tells apart
+    /// different records that have had the same offset.
     pub(crate) generation: u32,
     /// The next offset to forward.
     pub(crate) offset: i64,
     /// The greatest timestamp below `offset`, in Unix milliseconds.
     pub(crate) timestamp_max: i64,
-    /// Fingerprints of forwarded records, in ascending order. They are sparser towards the past:
-    /// their distances from the last one at most double from one to the next. So few fingerprints
-    /// suffice, and after a rollback the site repeats at most as many records as were lost.
+    /// Fingerprints of forwarded records, in ascending order. After a rollback of the log,
+    /// forwarding resumes behind the newest fingerprint that still matches.
+    ///
+    /// They are sparser towards the past, for example 0, 10, 20, 40 and 80 offsets back. The
+    /// distance at most doubles from one to the next, so few fingerprints suffice, and the site
+    /// repeats at most as many records as the rollback has lost.
     pub(crate) fingerprints: Vec<Fingerprint>,
     /// The upstream partition and offset of the last forwarded record.
     pub(crate) written_at: Option<(i32, i64)>,
@@ -99,7 +106,8 @@ pub(crate) struct Advance {
     /// The fingerprint of the last record, if there was any.
     pub(crate) last: Option<Fingerprint>,
     pub(crate) written_at: Option<(i32, i64)>,
-    /// The number of records that were left out because they had already passed this site.
+    /// The number of records that were left out because this site had forwarded them before, and
+    /// they had come back to it.
     pub(crate) looped: u64,
 }
 

@@ -1,4 +1,9 @@
-//! Fetches the site's file, tries it, and keeps it or rolls it back.
+//! The task that keeps an edge *site* (this broker) configured as the central *upstream* cluster
+//! wants.
+//!
+//! The configuration is the *site file*, YAML in a topic of the upstream cluster, and each version
+//! of it is a *revision*. [`Configurator::run`] looks for a new revision once in each heartbeat
+//! interval, and makes a *trial* of it.
 //!
 //! Nobody may be at the site to repair it, so a bad file must not cut it off.
 //! [`Configurator::try_revision`] therefore stores the current ACLs, quotas and broker settings,
@@ -111,6 +116,8 @@ impl Configurator {
             let fetched = Box::pin(self.fetch()).await;
             let is_connected = self.site.report(Activity::Fetch, fetched).is_some();
 
+            // Try a new revision. The rollback does nothing unless a trial has failed. The attempt
+            // counts as a success if neither a revision nor a rollback is left to do.
             if self.retry.is_due() {
                 if is_connected && let Some(wanted) = self.pending() {
                     let tried = Box::pin(self.try_revision(wanted.clone())).await;
@@ -195,7 +202,8 @@ impl Configurator {
 
         // Store what a rollback needs before anything changes.
         let mut undo = self.command.export_access(&file).await?;
-        // After a rollback that failed, the older state is the one that worked.
+        // If an earlier rollback has failed, its stored sections replace the exported ones, because
+        // they are the last state that worked.
         undo.extend(self.stored.undo.clone().unwrap_or_default());
         self.store(StoredState {
             undo: Some(undo),
@@ -229,8 +237,9 @@ impl Configurator {
         };
         self.command.restore_access(undo).await?;
 
-        // Applying the previous file can fail for good, as after added partitions. So a failure is
-        // reported, but the rollback counts as done.
+        // Apply the previous file again. That can fail for good, for example if the trial has added
+        // partitions, which cannot be removed. So a failure is reported, but the rollback counts as
+        // done.
         let reapplied = self.command.reapply(&self.file).await;
         self.store(StoredState {
             undo: None,
@@ -263,7 +272,8 @@ impl Configurator {
     }
 
     /// Checks on a new connection that the service may read the forwarded topics, which need not
-    /// exist yet, and that the downloads work.
+    /// exist yet. Also checks the file's new or changed links, which copy topics from other
+    /// clusters.
     async fn check_local(&self, file: &SiteFile) -> Result<()> {
         let mut client = connect(&self.site.local).await?;
         downloads::check_changed(&mut client, file, &self.file).await?;

@@ -1,5 +1,9 @@
-//! Checks the links in a site's file. These are the site's *downloads*: its broker runs them to
-//! copy topics from other clusters.
+//! Health checks of an edge site's *downloads*: the cluster links with which its broker copies
+//! topics from other clusters.
+//!
+//! The links are defined in the *site file*, the configuration that the central cluster assigns to
+//! this broker. [`check_changed`] runs when a new file is tried, and [`check_running`] for each
+//! status report.
 
 use std::io;
 
@@ -36,6 +40,8 @@ pub(crate) async fn check_changed(
         json!(LinkAction::Sync).to_string(),
     )];
 
+    // Make each such link sync now, which succeeds only if it can read its source. The argument
+    // `false` is `only_validate`.
     let previous_links = links(previous);
     for (name, settings) in links(file) {
         let is_changed = !previous_links.contains(&(name, settings));

@@ -1,9 +1,17 @@
-//! Forwards the topics in turn. Each topic has commits of its own, so a topic that fails or has a
-//! backlog blocks no other.
+//! The task that forwards the topics of an edge *site* (this broker) to the central *upstream*
+//! cluster.
 //!
-//! One turn is [`Forwarder::forward`]. It moves the positions into the local log if that has lost
-//! records, reads as much as the pacer's budget allows, checks the positions again, and commits the
-//! records upstream together with the new positions.
+//! The topics take *turns*, and a *round* is one turn for each. Each turn is a transaction of its
+//! own, so a topic that fails or has a backlog blocks no other. A turn is [`Forwarder::forward`]:
+//!
+//! 1. Compare the *positions* (the next offsets to forward) with the local log. If the log has lost
+//!    records, move the positions and record an *incident* for the site's status.
+//! 2. Read as many bytes as the *pacer*, which limits the bandwidth, allows.
+//! 3. Check the positions again, and commit the records upstream together with the new positions.
+//!
+//! The *session* owns the site's transactional ID, and its *checkpoint* has the committed
+//! positions. A *clone* is another process with this site's credentials, such as a copy of its
+//! disk. Forwarding pauses while a clone is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -127,8 +135,8 @@ impl Forwarder<'_> {
         self.site.report(activity, outcome)
     }
 
-    /// Replaces broken connections. While a clone is running there are none, because each new
-    /// session would fence the clone's.
+    /// Replaces broken connections. Stays disconnected while a clone is running, because the two
+    /// processes would keep fencing each other's sessions.
     async fn connect_if_needed(&mut self, current: &mut Option<Connections>) {
         let has_conflict = self.site.progress().clones.has_conflict();
         current.take_if(|connections| connections.session.is_broken || has_conflict);
@@ -143,7 +151,8 @@ impl Forwarder<'_> {
         let session = Session::open(&self.site.upstream, self.settings, self.pacer.timeout).await?;
         let converter = Converter::new(self.site, self.settings, &session.cluster_id)?;
 
-        // Without topics no turn publishes the checkpoint, so do it here.
+        // Show the checkpoint to the status reporter. Each turn does that, but without topics there
+        // are no turns.
         if self.settings.forward.is_empty() {
             self.site.progress().checkpoint = Some(Arc::clone(&session.checkpoint));
         }
@@ -216,8 +225,8 @@ impl Forwarder<'_> {
             converter,
             ..
         } = connections;
-        // Check the positions again. If they also hold after the fetch, the records are from the
-        // same logs.
+        // Check the positions again. If they also hold after the fetch, the log was not replaced or
+        // rolled back meanwhile. Otherwise the next turn corrects them.
         let topic = TopicBounds::load(local.client(), name).await?;
         let mut chunks = Vec::new();
         for fetched in fetched {
@@ -272,8 +281,8 @@ impl Forwarder<'_> {
                     break;
                 };
 
-                // Reset only when no clone is running. Clones would keep resetting each other's
-                // positions.
+                // Reset a position only when it is certain that no clone is running. Clones have
+                // different logs, and would keep resetting each other's positions.
                 if found.verdict == Verdict::Reset && !self.site.progress().clones.is_alone() {
                     return Err(EdgeError::AwaitingReset);
                 }
@@ -332,8 +341,8 @@ fn memory_bytes(record: &Record) -> usize {
     size_of::<Record>() + record.bytes()
 }
 
-/// Moves a position into the log, and records the incident. It skips no record that may not have
-/// been forwarded.
+/// Moves a position to where forwarding can resume, and records the incident. Records may then be
+/// repeated, but no record is skipped that is still in the log and may not have been forwarded.
 fn correct(
     checkpoint: &mut Checkpoint,
     topic: &TopicBounds,

@@ -1,13 +1,16 @@
-//! The edge service, which makes a broker a site of a fleet. See `docs/decisions/edge.md`.
+//! The edge service, which runs beside a small, remote broker and makes it a *site* of a *fleet*. A
+//! site forwards its topics to a central *upstream* cluster, and gets its configuration, the *site
+//! file*, from there. See `docs/decisions/edge.md`.
 //!
 //! Three tasks share a `Site`. Each has its own connections, so that a site whose forwarding is
 //! stuck can still be observed and reconfigured:
 //!
-//! - `configurator` fetches the site's file, applies it through `apply`, and rolls it back if it
+//! - `configurator` fetches the site file, applies it through `apply`, and rolls it back if it
 //!   fails.
 //! - `forwarder` reads the local topics (`source`), converts the records (`outgoing`), and commits
 //!   them with their `checkpoint` in an upstream `session`, at the rate that the `pacer` allows.
-//! - `reporter` writes the status, updates the `metrics` and detects clones.
+//! - `reporter` writes the status, updates the `metrics` and detects *clones*, which are other
+//!   processes with the same site's credentials.
 //!
 //! ```
 //! use tailwater_service_host::Service;

@@ -1,4 +1,5 @@
-//! The metrics of a site.
+//! The Prometheus metrics of the edge service. The forwarding task increments the counters, and the
+//! reporting task sets the gauges from each status that it reports.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;

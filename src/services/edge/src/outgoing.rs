@@ -1,8 +1,10 @@
-//! Converts local records for the upstream cluster.
+//! Converts the records of an edge *site* (this broker) before they are forwarded to the central
+//! *upstream* cluster.
 //!
 //! [`Converter::convert`] adds a header that names the site. A record that already has this site's
-//! header has *looped* back to the site, and is not forwarded again. Schema IDs are replaced with
-//! those of the upstream registry.
+//! header has *looped*: it was forwarded before and then copied back to the site. It is not
+//! forwarded again. Schema IDs are replaced with the IDs of the same schemas in the upstream
+//! registry.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,8 +23,8 @@ use crate::site::Site;
 /// The header `SITE@UPSTREAM_CLUSTER_ID`, which a record has once for each site that it has passed.
 /// It includes the cluster, because the names of sites are unique only within a fleet.
 const SITE_HEADER: &str = "tailwater.site";
-/// `TOPIC_ID/PARTITION/GENERATION/OFFSET`, which is the same in each copy of a record that is
-/// delivered at least once.
+/// The header `TOPIC_ID/PARTITION/GENERATION/OFFSET` of a record that is delivered at least once.
+/// It is the same in each copy of the record, so consumers can drop duplicates.
 const ORIGIN_HEADER: &str = "tailwater.origin";
 
 /// The converted records of one partition.
@@ -52,6 +54,7 @@ impl Registries {
         match self {
             Self::Both(translator) => translator.translate(topic, record).map_err(failed),
             Self::OnlyLocal(registry) => {
+                // The last argument is `is_key`.
                 let value_id = registered_schema_id(registry, &record, false).map_err(failed)?;
                 let key_id = registered_schema_id(registry, &record, true).map_err(failed)?;
                 match value_id.or(key_id) {
@@ -106,8 +109,8 @@ impl Converter {
             ..
         } = fetched;
 
-        // Describe the advance before any record changes, because it is compared with the local
-        // log.
+        // Compute the new position first. Its fingerprint will be compared with the local log, so
+        // it must hash the record before any header is added.
         let has_looped = |record: &Record| record.headers.contains(&self.site_header);
         let advance = Advance {
             partition,

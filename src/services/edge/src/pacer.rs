@@ -1,7 +1,9 @@
-//! The size and rate of commits.
+//! The size and rate of the transactions (*commits*) in which an edge site forwards records over a
+//! possibly slow link.
 //!
-//! The *budget* is the size of the decoded records in one commit. It doubles while commits are fast
-//! and within the bandwidth limit, and shrinks when they are not. The forwarder waits only between
+//! The *budget* is the size of the decoded records in one commit. The forwarding task reports each
+//! commit's size and duration to the [`Pacer`]. The budget doubles while commits are fast and
+//! within the bandwidth limit, and shrinks when they are not. The task waits only between
 //! transactions, so a bandwidth limit does not keep a transaction open.
 
 use std::time::Duration;
@@ -10,8 +12,8 @@ use std::time::Duration;
 const BUDGET_BYTES_MIN: usize = 4 << 10;
 const BUDGET_BYTES_MAX: usize = 4 << 20;
 const BUDGET_BYTES_FIRST: usize = 16 << 10;
-/// The compression ratio that the budget may count on. It limits the burst when records stop
-/// compressing.
+/// The highest compression ratio that the budget counts on: the budget is at most this many seconds
+/// of bandwidth. That limits the burst when records stop compressing.
 const RATIO_MAX: u64 = 16;
 const TIMEOUT_MIN: Duration = Duration::from_secs(15);
 /// Kafka's default `transaction.max.timeout.ms`.
@@ -51,8 +53,8 @@ impl Pacer {
             self.set_budget(self.budget_bytes * 2);
         }
 
-        // Adapt the timeout only to a large commit. A small one says nothing about the large record
-        // that another topic may be retrying.
+        // Adapt the timeout only after a large commit. Another topic may be retrying a large
+        // record, and a small, fast commit must not shorten the timeout that this record needs.
         if sent_bytes > BUDGET_BYTES_FIRST {
             self.timeout = (elapsed * 2).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
         }

@@ -1,7 +1,12 @@
-//! Reports the site's status upstream once in each heartbeat interval, and detects clones.
+//! The task that reports the status of an edge *site* (this broker) to the central *upstream*
+//! cluster.
 //!
-//! A *clone* is another process with the same site's credentials, such as a copy of the site's
-//! disk.
+//! Once in each heartbeat interval, [`run`] measures the forwarding lag, checks the *downloads*
+//! (the broker's links from other clusters), and writes the result and the other tasks' errors to
+//! the site's status topic.
+//!
+//! The offsets of those records also reveal *clones*. A clone is another process with the same
+//! site's credentials, such as a copy of the site's disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,8 +28,9 @@ const NOT_ISOLATED: &str = "the upstream cluster does not enforce its ACLs";
 const CONFLICT: &str = "another process uses this site's credentials, so forwarding is paused; \
                         stop it, or enroll it under its own name";
 
-/// Detects clones by the offsets of this process's statuses: a gap means that another process has
-/// written a status. This needs no identity, which a clone would share, and no clock.
+/// Detects clones by the offsets of this process's statuses. If one status gets offset 7 and the
+/// next gets 9, another process has written offset 8. This needs no identity, which a clone would
+/// share, and no clock.
 #[derive(Default)]
 pub(crate) struct CloneDetector {
     /// The highest offset that the next status can get without another writer.
@@ -85,6 +91,7 @@ pub(crate) async fn run(site: Arc<Site>) {
         let status = Box::pin(reporter.status(&settings)).await;
         site.metrics.update(&status);
 
+        // Log only the first failure after a success. `set` returns the gauge's previous value.
         let sent = Box::pin(reporter.send(&status)).await;
         let was_connected = site.metrics.connected.set(sent.is_ok().into()) == 1;
         if was_connected && let Err(error) = &sent {
@@ -196,8 +203,8 @@ impl Reporter {
         self.site.progress().clones.record(offset);
         delivered?;
 
-        // No ACL allows a site to write its own file. If the broker says that it may, the ACLs are
-        // not enforced.
+        // No ACL allows a site to write its own config topic. If the broker says that the site may,
+        // the ACLs are not enforced.
         let topic = upstream.site.config_topic();
         let allowed = Box::pin(producer.client().topic_operations(&[&topic])).await?;
         let is_open = allowed[&topic].contains(&Operation::Write);

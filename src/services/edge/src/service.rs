@@ -1,4 +1,14 @@
-//! The settings and startup of the edge service in the `tailwater` binary.
+//! The startup of the edge service, an optional part of the `tailwater` binary that runs beside a
+//! small, remote broker.
+//!
+//! The service makes that broker a *site*: it forwards the broker's topics to a central *upstream*
+//! cluster, and configures the broker with the *site file*, YAML that the upstream cluster's
+//! administrators assign to it. `tailwater fleet enroll` registers a site upstream, and writes the
+//! credentials that `--edge-upstream` names.
+//!
+//! The binary calls `validate` to check the settings, and later `run` with the result. `run` starts
+//! three tasks, which apply the site file, forward records and report the site's status. The
+//! service's own port has only metrics and health checks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,22 +54,26 @@ const NEEDS_CLIENT_CONFIG: &str = "the edge service needs --edge-client-config F
 #[derive(Debug)]
 pub struct EdgeService;
 
-/// The result of the validation, which is passed to the service's process.
+/// The result of the validation, which `run` receives as JSON.
 #[derive(Serialize, Deserialize)]
 struct Paths {
+    /// The client properties file for the upstream cluster.
     upstream: PathBuf,
+    /// The client properties file for the local broker, if it needs credentials.
     client_config: Option<PathBuf>,
+    /// The directory that keeps the last working site file across restarts.
     directory: PathBuf,
 }
 
-/// Reads `--edge-upstream`. The error is a message for the user.
+/// Reads the client properties file that `--edge-upstream` names. The error is a message for the
+/// user.
 fn load_upstream(path: &Path) -> Result<Upstream, String> {
     let target = Target::of_file(path);
     let describe = |error: &dyn std::fmt::Display| format!("edge-upstream: {error:#}");
     let config = target.config().map_err(|error| describe(&error))?;
     let trust = target.truststore().map_err(|error| describe(&error))?;
 
-    // The user name says which site this is.
+    // The user name says which site this is, because an enrollment derives it from the site's name.
     let site = match &config.sasl {
         Some(SaslCredentials::Scram { user, .. }) => SiteName::of_user(user),
         _ => None,
@@ -95,15 +109,18 @@ impl Service for EdgeService {
         false
     }
 
+    /// Returns the `Paths` as JSON, or `Ok(None)` if the service is not to be started.
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let settings = context.settings;
         let upstream = match settings.path("edge-upstream") {
             Some(path) => path,
+            // Without `--services`, the service is enabled only by default. A broker without an
+            // upstream cluster is then simply not a site, which is no error.
             None if !settings.is_set("services") => return Ok(None),
             None => return Err(NEEDS_UPSTREAM.to_owned()),
         };
 
-        // Check the file now, so that a mistake stops the startup.
+        // Read the upstream credentials now, so that a mistake in them stops the startup.
         load_upstream(&upstream)?;
 
         let client_config = settings.path("edge-client-config");
@@ -131,6 +148,8 @@ impl Service for EdgeService {
             let paths: Paths = serde_json::from_value(context.settings)?;
             let server =
                 ServiceContext::new("edge", context.service, context.listener.local_addr()?)?;
+
+            // The client configuration for the local broker. Only committed records are forwarded.
             let local = Config {
                 sasl: context.identity.sasl.clone(),
                 reads_uncommitted: false,
@@ -149,7 +168,10 @@ impl Service for EdgeService {
                 progress: Mutex::default(),
             });
 
+            // Load the stored site file before the other tasks start, so that they begin with its
+            // settings even if the upstream cluster is unreachable.
             let configurator = Configurator::open(Arc::clone(&site), command, paths.directory);
+
             // The tasks end only if they panic.
             tokio::select! {
                 ended = tokio::spawn(configurator.run()) => ended?,

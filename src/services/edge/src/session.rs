@@ -1,4 +1,10 @@
-//! A site's ownership of its transactional ID in the upstream cluster.
+//! The transactional connection over which an edge *site* (this broker) forwards records to the
+//! central *upstream* cluster.
+//!
+//! A [`Session`] owns the site's transactional ID. It also has the site's *checkpoint*: the
+//! *position* (next offset to forward) of each local partition, and the *incidents*, which describe
+//! lost records. The checkpoint is stored upstream in the *positions topic*, as snapshots and
+//! deltas.
 //!
 //! [`Session::forward`] writes records and the site's new positions in one transaction. The records
 //! of a topic that is delivered at least once are written outside the transaction, but before it
@@ -109,8 +115,9 @@ impl Session {
         let name = self.site.data_topic(topic);
         let bounds = TopicBounds::load(self.reader.client(), &name).await?.bounds;
 
-        // Check that the last record that was forwarded from each partition is still below the
-        // upstream log's end.
+        // Check that the upstream log still reaches past the last record that was forwarded from
+        // each partition. Clear the location of a lost record, so that the loss is reported only
+        // once.
         let mut checkpoint = Checkpoint::clone(&self.checkpoint);
         let mut has_loss = false;
         for (_, position) in checkpoint.positions.get_mut(topic).into_iter().flatten() {
@@ -175,7 +182,8 @@ impl Session {
             for delivery in deliveries {
                 let written = delivery.await?;
                 advance.written_at = written.offset.map(|offset| (written.partition, offset));
-                // An offset is assigned again only if the log has lost its end.
+                // If the upstream log assigns an offset that an earlier record had, it has been
+                // truncated and has lost that record.
                 if let Some((last_partition, last_offset)) = previous
                     && let Some(offset) = written.offset
                 {
@@ -232,7 +240,8 @@ async fn read_checkpoint(
     let mut bounds = TopicBounds::load(reader.client(), topic).await?.bounds;
     let Range { start, end } = bounds.remove(&0).ok_or_else(|| unavailable_end(topic))?;
 
-    // Each commit has a record and a marker.
+    // Begin with enough offsets for a snapshot and all its deltas. Each commit takes two offsets,
+    // for its record and its transaction marker.
     let mut window = 2 * i64::from(DELTAS_MAX + 1);
     loop {
         let from = start.max(end.saturating_sub(window));

@@ -1,4 +1,9 @@
-//! What the tasks of a site share.
+//! The state that the edge service's three tasks share.
+//!
+//! The service makes this broker a *site*, which forwards its topics to a central *upstream*
+//! cluster. The *configurator* applies the *site file*, the configuration from that cluster, and
+//! publishes the file's settings. The *forwarder* copies the records. Both note their errors with
+//! [`Site::report`], and the *reporter* sends those upstream in the site's status.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -42,8 +47,11 @@ impl Upstream {
 /// The configuration and the state that the configurator, the forwarder and the reporter share.
 pub(crate) struct Site {
     pub(crate) upstream: Upstream,
+    /// The client configuration for this site's own broker.
     pub(crate) local: Config,
+    /// This site's own schema registry, if it has one.
     pub(crate) registry: Option<RegistryClient>,
+    /// The section `edge` of the site file that is in effect.
     pub(crate) settings: watch::Sender<Arc<EdgeSettings>>,
     pub(crate) metrics: EdgeMetrics,
     pub(crate) progress: Mutex<Progress>,
@@ -56,8 +64,9 @@ pub(crate) struct Progress {
     pub(crate) revision: Option<i64>,
     /// The names of the links in that revision.
     pub(crate) links: Vec<String>,
-    /// The last checkpoint that is known to be committed.
+    /// The last forwarding positions that are known to be committed upstream.
     pub(crate) checkpoint: Option<Arc<Checkpoint>>,
+    /// The check for other processes with this site's credentials.
     pub(crate) clones: CloneDetector,
     pub(crate) errors: BTreeMap<Activity, String>,
 }

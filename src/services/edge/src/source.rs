@@ -1,9 +1,11 @@
-//! Reads the local topics, and checks that they are still the logs that the positions refer to.
+//! Reads the local topics of an edge *site* (this broker) for forwarding, and checks that they are
+//! still the logs that the stored positions refer to.
 //!
-//! An [`InputCursor`] compares a position with the log's offsets and judges each loss, as it does
-//! for jobs. A job stops after a rollback, but a site continues, so a site must also find out how
-//! much of the log is unchanged. [`LogReader::check`] does that with the fingerprints of a
-//! [`Position`].
+//! A site's disk can be restored from an image, which *rolls back* its logs. An [`InputCursor`]
+//! compares a position with the log's offsets and judges each loss, as it does for stream
+//! processing jobs. A job stops after a rollback, but a site continues, so a site must also find
+//! out how much of the log is unchanged. [`LogReader::check`] does that with the *fingerprints* of
+//! a [`Position`], which are the offsets and hashes of some forwarded records.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -51,8 +53,10 @@ impl TopicBounds {
 /// The reason why forwarding cannot continue at a position.
 pub(crate) struct Discontinuity {
     pub(crate) loss: Loss,
+    /// Whether the log has only lost old records (`Warn`), or was replaced or rolled back
+    /// (`Reset`).
     pub(crate) verdict: Verdict,
-    /// The offset from which forwarding skips no record that may not have been forwarded.
+    /// The offset at which to resume. Every record before it is forwarded or gone.
     pub(crate) resume_at: i64,
 }
 
@@ -114,6 +118,8 @@ impl LogReader {
             resume_at,
         };
 
+        // Compare the topic ID and the offsets first. A recreated topic resumes at 0, and a
+        // position before the log start resumes there.
         let truncation = match cursor.check(partition, topic.id, topic.bounds.get(&partition)) {
             Some(loss @ Loss::Recreated) => return Ok(Some(discontinuity(loss, 0))),
             Some(loss @ Loss::Deleted { log_start, .. }) => {
@@ -134,8 +140,9 @@ impl LogReader {
             return Ok(Some(discontinuity(loss, verified_end)));
         }
 
-        // If the last forwarded records are gone, only a timestamp can show that others replace
-        // them.
+        // If compaction has removed the last forwarded records, their fingerprints prove nothing. A
+        // rollback then shows only as a record below the position that is newer than all forwarded
+        // records.
         let has_diverged = has_replaced_record
             || (verified_end < position.offset
                 && self
@@ -184,6 +191,7 @@ impl LogReader {
         partition: i32,
         offset: i64,
     ) -> Result<Option<Fingerprint>> {
+        // The second value lists the offsets for which the broker has not answered yet.
         match Box::pin(self.client().records_at(topic, partition, &[offset], 1)).await? {
             (records, []) => Ok(records.first().map(Fingerprint::of)),
             _ => Err(EdgeError::Unavailable(format!(
