@@ -1,10 +1,12 @@
-//! The checks that a log still has the records that were read from it, and has lost none in
-//! between.
+//! The checks that a log still has the records that a long-running reader has read from it, and has
+//! lost none in between.
 //!
 //! A log can be truncated and grow past a reader's position again, after a restore from a backup or
-//! an unclean leader election. The position is then valid, but the records before it are different
-//! ones. To notice that, a reader keeps a [`Fingerprint`] of each partition, and its
-//! [`DivergenceWatch`] compares the fingerprints with the log whenever the log may have changed.
+//! an unclean leader election. For example, a reader is at offset 100, the log is restored to
+//! offset 80, and producers extend it to 120. The position is valid, but the reader would miss the
+//! new records 80 to 99. The log has *diverged*. To notice that, a reader keeps a [`Fingerprint`]
+//! of each partition, and its [`DivergenceWatch`] compares the fingerprints with the log whenever
+//! the log may have changed.
 //!
 //! A fingerprint combines several kinds of evidence, because none is enough alone. A restored disk
 //! uses the same leader epochs (KIP-320) again, and compaction can remove the record whose checksum
@@ -21,8 +23,8 @@ use tailwater_client::{Client, ErrorCode, Fetched, OffsetQuery, Record, Tokio, T
 
 use crate::{Offsets, SourceError, TopicSnapshot};
 
-/// The time without a refresh in which a log may have been truncated, grown again, and lost the new
-/// records too.
+/// After this time without a refresh, the reader counts as having been absent. The log may
+/// meanwhile have been truncated, have grown again, and have lost the new records too.
 const ABSENCE: Duration = Duration::from_secs(4);
 /// Maximum fetches at one offset. A broker returns nothing while it waits for tiered storage.
 const LOOKUPS_MAX: usize = 10;
@@ -39,9 +41,9 @@ pub type Fingerprints = BTreeMap<i32, Fingerprint>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[i64; 6]", into = "[i64; 6]")]
 pub struct Fingerprint {
-    /// The offset from which on every committed record was read. It can exceed `end`. Replicas
-    /// compact independently, so below this offset another replica may have records where the
-    /// reader found a gap.
+    /// The reader has seen every committed record from this offset to `end`. Below this offset, it
+    /// has skipped offsets or found compacted ones. Replicas compact independently, so another
+    /// replica may still have records there, and those prove no divergence. It can exceed `end`.
     start: i64,
     /// The reader's position.
     end: i64,
@@ -77,8 +79,8 @@ pub struct MissingRecord {
     pub was_observed: bool,
 }
 
-/// What the fetches of a partition have shown, up to the reader's position or beyond. See
-/// [`Fingerprint`].
+/// The fields of a [`Fingerprint`] that come from the fetch responses, and not from the records.
+/// They can cover more than the reader has processed.
 #[derive(Clone, Copy)]
 pub(crate) struct FetchSummary {
     start: i64,
@@ -282,8 +284,9 @@ impl Fingerprint {
         let log_start = log.offset(OffsetQuery::Earliest).await?;
         let available = log_start..log.offset(OffsetQuery::Latest).await?;
         if self == Self::at_log_start(self.end) && available.start < self.end {
-            // The log has offsets before what the reader took for its start. Their records are new
-            // or were unreadable, or this replica has deleted less.
+            // The reader has read nothing, and took `end` for the log start, but the log now has
+            // earlier offsets. Their records may be new. They may also have been unreadable, or
+            // this replica may have deleted less.
             return Ok(Comparison::Inconclusive);
         }
 
@@ -291,11 +294,14 @@ impl Fingerprint {
         let mut is_replaced = false;
         let mut is_gone = false;
         if last < 0 {
+            // The reader has seen no committed record, so only the start of what it has read can be
+            // gone.
             is_gone = self.start < available.start;
         } else if let Some(uncommitted) = log.record_at(last).await? {
             is_replaced = checksum(&uncommitted) != self.checksum;
         } else {
-            // Compaction leaves a gap. A transaction marker at this offset is from another log.
+            // The offset has no record. If compaction has removed the record, no batch covers the
+            // offset. If a transaction marker is there instead, the log has been replaced.
             is_gone = true;
             is_replaced =
                 is_covered(log.client, topic, partition, last..last + 1, Cover::Markers).await?;
@@ -494,7 +500,8 @@ impl DivergenceWatch {
         }
     }
 
-    /// Fails with [`SourceError::Diverged`] if a partition contradicts its fingerprint.
+    /// Fails with [`SourceError::Diverged`] if a partition contradicts its fingerprint. If the
+    /// comparison is inconclusive, notes a [`MissingRecord`] with `was_observed`.
     pub(crate) async fn compare(
         &mut self,
         client: &mut Client<Tokio>,
@@ -534,8 +541,9 @@ impl DivergenceWatch {
         self.last.remove(&partition);
     }
 
-    /// Notes the last records that retention has deleted. After an [`ABSENCE`], compares all
-    /// partitions instead.
+    /// Notes the last records that retention has deleted since the previous refresh. After an
+    /// [`ABSENCE`], compares all partitions instead, and a missing record then counts as not
+    /// observed.
     pub(crate) async fn refresh(
         &mut self,
         client: &mut Client<Tokio>,
@@ -544,7 +552,7 @@ impl DivergenceWatch {
         let was_absent = self.refreshed.elapsed() > ABSENCE;
         for (&partition, available) in &topic.partitions {
             match self.last.get(&partition) {
-                // The next fetch fails and says why.
+                // The position is outside the log. The next fetch fails and says why.
                 Some(read) if !read.is_in_range(available) => {}
                 Some(_) if was_absent => {
                     self.compare(client, &topic.name, partition, false).await?

@@ -1,7 +1,8 @@
 //! The position of a continuous reader in its topic, and what the reader does about lost records.
 //!
-//! Jobs and edge sites follow a topic for months and store how far they have come. Meanwhile the
-//! log can change in ways that a plain consumer would not notice:
+//! *Jobs* (sinks, processors and indexes) and *edge sites* (brokers that forward their topics to
+//! another cluster) follow a topic for months and store how far they have come. Meanwhile the log
+//! can change in ways that a plain consumer would not notice:
 //!
 //! ```text
 //!                          position
@@ -14,7 +15,8 @@
 //!
 //! An [`InputCursor`] names such a change as a [`Loss`], and gives the [`Verdict`] of the reader's
 //! [`LossPolicy`] on it. The cursor does no I/O. Its callers supply the log's offsets, and a
-//! [`TopicReader`](crate::TopicReader) compares its fingerprints with the log.
+//! [`TopicReader`](crate::TopicReader) compares the log with the cursor's *fingerprints*, which
+//! summarize the records that were read.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -329,8 +331,9 @@ impl InputCursor {
                 .get(&partition)
                 .is_some_and(|limit| position < *limit),
             Loss::Diverged { position } => accepted_end.is_some_and(|end| position <= *end),
-            // The tombstones after the accepted offsets are intact until the horizon passes the
-            // time of the acceptance.
+            // The user has accepted any loss below the accepted offsets. Tombstones after those
+            // offsets were written after the acceptance, so they cannot have been removed while the
+            // horizon is still before that time.
             Loss::LaggedPastTombstones {
                 position,
                 horizon_ms,

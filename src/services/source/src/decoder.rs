@@ -1,4 +1,9 @@
-//! Conversion of keys and values in Confluent's wire format to JSON.
+//! Converts keys and values that were written with a schema to JSON, for SQL queries and the jobs
+//! that process topics.
+//!
+//! In Confluent's wire format, a key or value begins with a zero byte and the ID of its schema, or
+//! has that ID in a header. [`ValueDecoder`] gets the schema from the registry and decodes the
+//! bytes with it. Bytes without a schema ID are returned unchanged.
 
 use std::borrow::Cow;
 
@@ -68,6 +73,7 @@ impl ValueDecoder {
             .transpose()
     }
 
+    /// Decodes `bytes`, which are the record's key if `is_key`, and otherwise its value.
     fn decode<'a>(
         &mut self,
         record: &Record,

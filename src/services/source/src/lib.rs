@@ -1,4 +1,5 @@
-//! Reads committed records from topics and decodes their values, for queries and jobs.
+//! Reads committed records from topics and decodes their values, for SQL queries and for *jobs*,
+//! the long-running sinks, processors and indexes that follow a topic.
 //!
 //! A [`TopicReader`] returns every committed record of the assigned ranges or fails: it never skips
 //! deleted records, and never mixes two topics that had the same name. A reader that stores its

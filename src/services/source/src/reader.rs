@@ -1,8 +1,11 @@
-//! Reading of offset ranges.
+//! Reads ranges of offsets from one topic, for SQL queries and for *jobs*, which follow a topic
+//! continuously.
 //!
-//! A [`TopicReader`] wraps a consumer. It checks each fetch before it returns any record: the topic
-//! must still have its ID, and the log must still match the fingerprints if the caller has asked
-//! for that. The records then wait in a queue, divided into [`RecordChunk`]s.
+//! A [`TopicReader`] wraps a consumer. The caller assigns ranges and calls [`TopicReader::next`] or
+//! [`TopicReader::poll`]. The reader checks each fetch before it returns any record: the topic must
+//! still have its ID. If the caller has asked for it, the log must also still match the
+//! *fingerprints*, which summarize what was read before and reveal a log that was truncated and has
+//! grown again. The records then wait in a queue, divided into [`RecordChunk`]s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
@@ -67,7 +70,8 @@ pub struct TopicReader {
     ends: Offsets,
     /// The chunks that have been fetched and not returned yet.
     ready: VecDeque<RecordChunk>,
-    /// Present after [`TopicReader::continue_after`].
+    /// The comparison of the fingerprints with the log. Present after
+    /// [`TopicReader::continue_after`].
     watch: Option<DivergenceWatch>,
 }
 
@@ -106,6 +110,8 @@ impl TopicReader {
             .watch
             .insert(DivergenceWatch::new(cursor.fingerprints.clone()));
 
+        // Compare each partition. The reader was not following the log until now, so a missing
+        // record counts as not observed (`false`).
         let mut accepted_divergence = None;
         for (partition, fingerprint) in cursor.fingerprints.clone() {
             let loss = Loss::Diverged {
@@ -275,8 +281,8 @@ impl TopicReader {
         Ok(oldest)
     }
 
-    /// Returns the first records of `offsets`, within the share of a sample that one end of one
-    /// partition has.
+    /// Returns the first records of `offsets`. The sample's bytes are divided equally among the two
+    /// ends of each sampled partition, and this call takes one such part.
     async fn first_records(
         &mut self,
         partition: i32,
@@ -310,6 +316,7 @@ impl TopicReader {
             }
         };
 
+        // Restore the fetch size, and unassign the partition.
         self.consumer.poll_bytes_max = POLL_BYTES_MAX;
         self.assign(partition, 0..0);
         records.truncate(SAMPLE_RECORDS as usize);

@@ -55,10 +55,12 @@ fn id_header(record: &Record, is_key: bool) -> Option<usize> {
     Some(index)
 }
 
-/// Returns the ID of the schema with which a record's key or value was written. Blocks.
+/// Returns the ID of the schema with which a record's key or value was written, or `None` if it has
+/// no schema. Blocks.
 ///
-/// Other bytes can look like an ID, so the registry must have it, and a key with such a prefix must
-/// match the schema.
+/// Other bytes can look like an ID: the key 42, as eight bytes, begins like schema ID 0. An ID
+/// therefore counts only if the registry has it. A key whose ID is a prefix must also match the
+/// schema.
 ///
 /// # Errors
 /// [`SourceError::Undecodable`] if the schema is invalid or may not be read, and otherwise
@@ -187,7 +189,8 @@ impl SchemaTranslator {
             let key = (reference.subject.clone(), reference.version);
             reference.subject.insert_str(0, &self.reference_prefix);
             if !copied.contains_key(&key) {
-                // Count the schema before copying it, so that the limit also bounds the recursion.
+                // Count the schema before copying it, with 0 as a placeholder for its version, so
+                // that the limit also bounds the recursion.
                 copied.insert(key.clone(), 0);
                 check_limit(
                     "the number of referenced schemas",
@@ -205,6 +208,7 @@ impl SchemaTranslator {
             reference.version = copied[&key];
         }
 
+        // Look the schema up again after registering it, to learn its version.
         let mut found = self.target.lookup(subject, &schema)?;
         if found.is_none() {
             self.target.register(subject, &schema)?;
