@@ -1,4 +1,13 @@
-//! Enrolling, configuring and revoking sites.
+//! Enrolling, configuring and revoking edge *sites*, the remote brokers that forward their topics
+//! to this *upstream* cluster. The command line, the HTTP API and the console call [`FleetAdmin`].
+//!
+//! Each site has a user, a *data topic* for each topic that it forwards, and three topics for
+//! control:
+//!
+//! - The *config topic* has the site's *file*, its configuration in YAML. Each version is a
+//!   *revision*.
+//! - The *status topic* has the site's reports.
+//! - The *positions topic* says how far the site has forwarded.
 //!
 //! Each operation reads the site's revision, changes the cluster's topics, users, ACLs and quotas,
 //! and writes the config topic last. It can therefore be repeated after a failure. The last write
@@ -32,7 +41,8 @@ const COMPACTION_CONFIGS: [(&str, &str); 3] = [
     ("min.compaction.lag.ms", "0"),
     ("min.cleanable.dirty.ratio", "0.2"),
 ];
-/// A site's clock may be wrong, so the broker sets the timestamps.
+/// The settings of the status and positions topics. A site's clock may be wrong, so the broker sets
+/// the timestamps.
 const CONTROL_CONFIGS: &[(&str, &str)] = &[
     ("cleanup.policy", "compact"),
     ("segment.bytes", "4194304"),
@@ -165,7 +175,8 @@ impl<R: Runtime> FleetAdmin<R> {
     /// # Errors
     /// The site has never been enrolled, or a request fails.
     pub async fn revoke(&mut self, site: &SiteName) -> Result<()> {
-        // This includes the users of interrupted enrollments.
+        // Match the users by the site in their names, which includes the users of interrupted
+        // enrollments.
         let is_own = |user: &str| SiteName::of_user(user).as_ref() == Some(site);
         for _ in 0..REVOKE_ATTEMPTS_MAX {
             // Read the revision before removing the users, so that the write below detects a
@@ -284,9 +295,9 @@ impl<R: Runtime> FleetAdmin<R> {
             }
         }
 
+        // Set the new size limits of the remaining topics, which existed already.
         for (topic, limit) in limits {
-            // This topic existed already. If it is not a data topic, it is the status or the
-            // positions topic.
+            // A topic that is not a data topic is the status or the positions topic.
             let mut changes = vec![set((PARTITION_LIMIT, &limit.to_string()))];
             if !counts.contains_key(&topic) {
                 changes.extend(COMPACTION_CONFIGS.map(set));
@@ -299,7 +310,8 @@ impl<R: Runtime> FleetAdmin<R> {
         Ok(())
     }
 
-    /// Sets the limits that are below their minimums. Lowering one could delete records.
+    /// Raises each of a topic's settings that is below its minimum. Never lowers a setting, because
+    /// that could delete records.
     async fn raise_configs(&mut self, topic: &str, minimums: &[(&str, &str)]) -> Result<()> {
         let client = self.producer.client();
         for &(key, minimum) in minimums {

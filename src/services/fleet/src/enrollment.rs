@@ -1,4 +1,10 @@
-//! A site's credentials and permissions.
+//! The credentials and ACLs of an edge *site*, a remote broker that forwards its topics to this
+//! *upstream* cluster.
+//!
+//! To *enroll* a site, an administrator generates an [`Enrollment`], creates its user and ACLs with
+//! `FleetAdmin::enroll`, and copies [`Enrollment::properties`] to the site. A site can be stolen,
+//! so its ACLs cover only its own topics and the topics that it may *download* (copy from this
+//! cluster).
 
 use tailwater_client::Cluster;
 use tailwater_security::site::{CONTROL_PREFIX, DATA_PREFIX};
@@ -43,8 +49,9 @@ fn topic_acl(user: &str, operation: Operation, name: &str) -> Acl {
     }
 }
 
-/// Returns whether an ACL allows more than describing a topic or transactional ID of some site, or
-/// a way to gain that.
+/// Returns whether an ACL gives access to some site's topics or transactional ID, beyond describing
+/// them. Permissions on the cluster, on users and on delegation tokens count too, because they can
+/// be used to gain that access.
 pub(crate) fn exposes_sites(acl: &Acl) -> bool {
     let overlaps = |prefix: &str| {
         &*acl.name == "*"

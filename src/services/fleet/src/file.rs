@@ -1,4 +1,10 @@
-//! A site's file: the sections of `tailwater apply`, and the section `edge`.
+//! The *site file*: the configuration in YAML that administrators assign to an edge *site*, a
+//! remote broker that forwards its topics to this *upstream* cluster.
+//!
+//! The section `edge` says what the site forwards, and how. The other sections, such as `topics`
+//! and `acls`, are those of `tailwater apply`, which the site runs on its own broker.
+//! [`SiteFile::parse`] is called both upstream and at the site. It rejects anything that would make
+//! the site read files of its host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +20,8 @@ use crate::{FleetError, Result, SiteQuota};
 
 const FILE_BYTES_MAX: usize = 128 << 10;
 const TOPICS_MAX: usize = 256;
-/// Leaves room for the prefix of the longest site name.
+/// The longest name of a forwarded topic. With the prefix `sites.SITE.` of the longest site name,
+/// the upstream name still fits into Kafka's 249 bytes.
 const TOPIC_BYTES_MAX: usize = 179;
 const BANDWIDTH_MIN: u64 = 1000;
 pub(crate) const INTERVAL_MAX: Duration = Duration::from_secs(600);

@@ -1,8 +1,9 @@
-//! Checks that the upstream cluster isolates and limits its sites, at enrollment and whenever they
-//! are described.
+//! Checks that this cluster isolates and limits its edge *sites*, the remote brokers that forward
+//! topics to it. The checks run when a site is enrolled, and whenever sites are described.
 //!
 //! The authorizer confines the sites' own users. These checks find what would let a site act as
-//! someone else, or lift a limit.
+//! someone else, such as an ACL for `User:*`. They also find quotas and size limits that are looser
+//! than `edge.quota` in the site's *file*, its assigned configuration.
 
 use tailwater_client::{Client, Cluster, QuotaEntity, Runtime};
 
@@ -46,7 +47,8 @@ pub(crate) async fn check_isolation<R: Runtime>(client: &mut Client<R>) -> Resul
         match configs.get(ALLOW_EVERYONE) {
             Some(value) if value.eq_ignore_ascii_case("false") => {}
             Some(_) => return reject(&format!("broker {broker} has {ALLOW_EVERYONE}=true")),
-            // A broker that does not report this key also lets `topic:*` write the sites' files.
+            // A broker that does not report this key predates fleets. It would also let a user with
+            // an ACL on all topics write the sites' config topics.
             None => {
                 return reject(&format!(
                     "broker {broker} is not a version of Tailwater that supports fleets"

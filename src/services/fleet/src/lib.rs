@@ -1,7 +1,10 @@
-//! A fleet of edge sites, as its upstream cluster stores it. See `docs/decisions/edge.md`.
+//! The administration of a *fleet* of edge sites. A *site* is a small, remote broker that forwards
+//! its topics to a central *upstream* cluster, and gets its configuration, the *site file*, from
+//! there. See `docs/decisions/edge.md`.
 //!
-//! The fleet has no server. The command line, the HTTP API and the console call this crate with
-//! their user's client, and the edge service uses its names and records.
+//! The fleet has no server: it consists of topics, users, ACLs and quotas in the upstream cluster.
+//! The command line, the HTTP API and the console call this crate with their user's client. The
+//! edge service at each site uses the crate's topic names and record types.
 //!
 //! ```
 //! use tailwater_fleet::{SiteFile, SiteName};

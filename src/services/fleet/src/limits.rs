@@ -1,5 +1,9 @@
-//! The limits on a site's use of the upstream cluster. The brokers enforce them, by throttling and
-//! by rejecting records.
+//! The limits on what an edge *site*, a remote broker that forwards its topics here, may use of
+//! this *upstream* cluster.
+//!
+//! The site's configuration has a [`SiteQuota`], which becomes Kafka client quotas for the site's
+//! user, and a `max.partition.bytes` for each of its topics. The brokers enforce those, by
+//! throttling and by rejecting records.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -59,7 +63,8 @@ impl SiteQuota {
     }
 
     /// Returns `max.partition.bytes` for each topic that the site can write, given the
-    /// [`partition_counts`].
+    /// [`partition_counts`]. The storage quota is divided equally among the partitions of the
+    /// forwarded topics.
     pub(crate) fn partition_limits(
         &self,
         site: &SiteName,

@@ -1,4 +1,9 @@
-//! Site names, the upstream resources that are named after them, and labels.
+//! The names of edge *sites*, the remote brokers that forward their topics to this *upstream*
+//! cluster, and their labels.
+//!
+//! All of a site's upstream topics, its users and its transactional ID are named after the site.
+//! For example, the site `oslo` forwards its topic `readings` to `sites.oslo.readings`. Labels are
+//! `KEY=VALUE` pairs by which administrators select several sites at once.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,9 @@
-//! A site's config topic, which is changed by compare-and-swap.
+//! Reading and changing the configuration of an edge *site*, a remote broker that this cluster
+//! manages.
+//!
+//! Each site has a *config topic* with one partition, and each version of its configuration is a
+//! *revision*. Several administrators may write at once, so [`replace_config`] is a
+//! compare-and-swap.
 //!
 //! **Invariant:** each record names the revision that it replaces, and only the first record to
 //! name a revision takes effect. That record's offset is the next revision:

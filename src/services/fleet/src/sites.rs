@@ -1,4 +1,10 @@
-//! The records that describe a site, and reading them.
+//! Listing and describing edge *sites*, the remote brokers that forward their topics to this
+//! *upstream* cluster. The command line, the HTTP API and the console call these functions.
+//!
+//! No site is contacted. [`describe_site`] reads two of the site's topics in this cluster: the
+//! config topic has the *revision* (version) of the configuration *file* that the site should run,
+//! and the status topic has the site's last report. It also checks that the cluster isolates and
+//! limits the site, and derives a [`SiteState`] from all that.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;

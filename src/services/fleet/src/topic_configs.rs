@@ -1,4 +1,10 @@
-//! The configuration with which an upstream topic accepts and keeps the backlog of a site's topic.
+//! Derives the settings of the *upstream* topic (in this cluster) to which an edge *site* (a remote
+//! broker) forwards one of its topics.
+//!
+//! A site can be offline for days, and then forwards its whole backlog. The upstream topic must
+//! accept those records and keep them. [`LocalTopic`] reads the local topic's settings from the
+//! site's *file*, its configuration in YAML, whenever an administrator enrolls or configures the
+//! site.
 
 use serde_json::Value;
 
@@ -72,6 +78,8 @@ impl<'a> LocalTopic<'a> {
         } else {
             u64::MAX
         };
+
+        // An unlimited retention is `u64::MAX` here, and -1 in Kafka.
         let total_ms = i64::try_from(local_ms.saturating_add(retention_ms)).unwrap_or(-1);
 
         // Double the size limit, so that the largest record still fits with the added headers.
