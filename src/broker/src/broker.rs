@@ -3,6 +3,11 @@
 //! [`Broker::start`] builds one shard's state, a `BrokerShard`, and starts the shard's background
 //! tasks. [`Broker`] is the public handle to that state. The other modules of this crate add their
 //! own methods to both types.
+//!
+//! A *shard* is a thread that is pinned to one CPU and owns some of the partitions. Shards call
+//! each other through bounded queues, the *mesh*. A request occupies one slot of its queue, a
+//! *credit*, until its reply arrives. The *bucket* is the object store behind tiered storage and
+//! backups.
 
 use crate::clamp_warning::ClampWarning;
 use crate::control_plane::LocalControlPlane;
@@ -47,8 +52,9 @@ pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 /// Limit on requests in flight from one shard to another. Further requests wait, which applies
 /// backpressure to their connections.
 pub(crate) const MESH_CREDITS: usize = 256;
-/// The part of [`MESH_CREDITS`] that a cluster node keeps for control calls. It exceeds the number
-/// of controller requests that a shard can have in flight.
+/// The part of [`MESH_CREDITS`] that a cluster node keeps for metadata updates, health checks and
+/// controller requests. It exceeds the number of controller requests that a shard can have in
+/// flight.
 const CONTROL_CREDITS: usize = 32;
 /// Limit on metadata changes that a shard has in flight to the controller. Changes run serially,
 /// and each holds a mesh credit (a slot for one cross-shard request) until it is durable. Further
@@ -130,13 +136,17 @@ pub(crate) struct BrokerShard {
     pub(crate) shard: ShardId,
     /// The number of shards in the process.
     pub(crate) shards: u16,
+    /// The broker IDs under which this process is advertised.
     pub(crate) nodes: Nodes,
     pub(crate) cluster_id: Uuid,
+    /// The number of this run of the process, which rises with each restart.
     pub(crate) generation: Generation,
     pub(crate) data_dir: String,
     pub(crate) mesh: BrokerMesh,
     pub(crate) storage: Storage,
+    /// The open replicas that this shard owns.
     pub(crate) partitions: RefCell<PartitionTable>,
+    /// The fetch sessions and the memory for fetch responses.
     pub(crate) fetches: Fetches,
     /// The state of share groups (KIP-932) on this shard.
     pub(crate) shares: Box<Shares>,
@@ -151,10 +161,13 @@ pub(crate) struct BrokerShard {
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
     /// Scratch memory for validating record batches.
     pub(crate) workspace: RefCell<Workspace>,
-    /// The workspaces that a validation may keep across yields.
+    /// Scratch memory for validations that yield in the middle of a batch, and so cannot borrow
+    /// `workspace`.
     pub(crate) yielding_workspaces: [futures_util::lock::Mutex<Workspace>; 2],
+    /// The appends that wait for space in the write-ahead log (WAL).
     pub(crate) append_queue: crate::produce::AppendQueue,
-    /// Used only on shard 0, which sees every metadata change first.
+    /// Warns of configured batch size limits that exceed what this broker accepts. Used only on
+    /// shard 0, which sees every metadata change first.
     pub(crate) clamp_warning: ClampWarning,
     /// Limits the metadata changes in flight to the controller.
     pub(crate) changes: Semaphore,
@@ -166,22 +179,26 @@ pub(crate) struct BrokerShard {
     /// shard's other changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
+    /// The state of the links, which mirror topics from other clusters.
     pub(crate) links: Box<Links>,
+    /// The registered schema IDs, for topics that validate them.
     pub(crate) schema_ids: Box<SchemaIds>,
     pub(crate) is_cluster_node: bool,
     pub(crate) replica_manager: Box<ReplicaManager>,
-    /// Present on shard 0 only.
+    /// The way to the controller. Present on shard 0 only.
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
-    /// The newest metadata backup; `None` until there is one, and once another cluster has taken
-    /// over the bucket.
+    /// The newest copy of the cluster metadata in the bucket. `None` until there is a copy, and
+    /// once another cluster has taken over the bucket.
     pub(crate) backup: RefCell<Option<Arc<BackupContents>>>,
-    /// The diskless partitions of a read-only broker, between two refreshes.
+    /// How far a read-only broker, which serves another cluster's bucket, has read each diskless
+    /// partition.
     pub(crate) journal_views: RefCell<JournalViews>,
     /// Present if the broker has a bucket.
     pub(crate) remote: Option<RemoteStorage>,
     /// Wakes background tasks when the shutdown begins.
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
+    /// The newest cluster metadata that this shard has applied.
     pub(crate) image: RefCell<Arc<MetadataImage>>,
 }
 
@@ -202,6 +219,7 @@ impl Broker {
         let image = Arc::new(seed.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
+        // Only a cluster node replicates, so only its table gets the replication context.
         let partitions = PartitionTable::new(config.is_cluster_node.then(|| context.clone()));
 
         let inner = Rc::new(BrokerShard {
@@ -348,6 +366,7 @@ impl Broker {
     /// partition has an error. Dropping the future cancels the fetch. For versions without fetch
     /// sessions (below 7), pass session ID 0 and epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
+        // The closure says that the client has read all its earlier responses.
         self.fetch_with_reservation(request, &|| false).await.0
     }
 
@@ -449,7 +468,8 @@ impl BrokerShard {
         let id = topic.id;
         let shards = i32::from(self.shards);
 
-        // Partitions are assigned round-robin, starting at the owner of partition 0.
+        // Partitions are assigned round-robin, starting at the owner of partition 0. With 4 shards
+        // and partition 0 on shard 3, shard 1 owns partitions 2, 6, 10 and so on.
         let owner_of_zero = self.owner(TopicPartition::new(id, 0));
         let first = (i32::from(self.shard.0) - i32::from(owner_of_zero.0)).rem_euclid(shards);
         let indexes = (first..topic.partitions).step_by(usize::from(self.shards));

@@ -1,4 +1,8 @@
-//! The warning that a new batch size limit exceeds the largest batch that this broker accepts.
+//! Warns when a configuration change sets a batch size limit that this broker cannot honour.
+//!
+//! The largest batch that a broker accepts depends on its memory. A higher configured limit is
+//! stored, but is *clamped*: the broker's own maximum applies instead. Shard 0 passes every
+//! metadata update to [`ClampWarning::log_for`].
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,5 +1,10 @@
-//! The broker's interface to the rest of a cluster. The `cluster` crate implements [`ControlPlane`]
-//! and calls these methods.
+//! The broker's interface to the rest of a cluster.
+//!
+//! The `cluster` crate runs the metadata quorum and the replica fetchers, and calls these methods.
+//! At startup it installs its [`ControlPlane`], through which the broker reaches the controller. It
+//! then hands each committed metadata image to [`Broker::publish_metadata`], and its fetchers learn
+//! from [`Broker::changed_replicas`] which replicas to look at again. The *bucket* is the object
+//! store behind tiered storage.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -69,8 +74,8 @@ impl Broker {
         changes: Option<Vec<MetadataRecord>>,
     ) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            // Ignore the changes that come with the first image. They do not lead to it from the
-            // empty image that the node starts with.
+            // Ignore the changes that come with the first image. The node starts with an empty
+            // image, and the changes are not relative to that empty image.
             let is_first_image = self.image().cluster().is_none();
             let changes = if is_first_image { None } else { changes };
 

@@ -166,7 +166,8 @@ pub enum BrokerError {
         /// The storage error, for logs.
         detail: String,
     },
-    /// The bucket has records at the offsets that an append would use.
+    /// The bucket (the object store behind tiered storage) has records at the offsets that an
+    /// append would use.
     #[error(
         "The bucket has records that this partition lacks, as after a start from disk snapshots. \
          See `tailwater cluster bucket --help` for how to resume writes."
@@ -250,6 +251,7 @@ impl BrokerError {
             Self::NotInTransaction => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
+            // Producers retry after NOT_ENOUGH_REPLICAS, which is what these errors need.
             Self::NotVerified(_) | Self::SchemasUnavailable(_) => code::NOT_ENOUGH_REPLICAS,
             Self::TransactionalIdDenied => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Self::RequestTimedOut => code::REQUEST_TIMED_OUT,

@@ -1,5 +1,13 @@
-//! Binds the group coordinator to the broker: its internal topic, and the rejection of offset
-//! commits that arrive after their transaction has ended.
+//! Binds the group coordinator to the broker.
+//!
+//! The group protocol is a state machine without I/O, [`GroupCoordinatorShard`], with one instance
+//! per partition of `__consumer_offsets`. The `coordinator` module hosts these instances. This file
+//! gives it the parts that are specific to groups: the internal topic, the rejection of offset
+//! commits that arrive after their transaction has ended, and the computation of target assignments
+//! on a worker thread. The [`Broker`] methods below are what the request handlers call.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it. Otherwise
+//! `mutant::mutate` returns its value unchanged.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,8 +54,9 @@ impl CoordinatorKind for GroupCoordinatorShard {
             return None;
         };
 
-        // Only a transactional commit can be rejected, if its transaction has changed since it was
-        // verified.
+        // Only a transactional commit can be rejected. The transaction coordinator has confirmed
+        // the transaction earlier, and `guard` says when (KIP-890). A marker that the partition has
+        // received since then may have ended the transaction.
         let transaction = commit.transaction?;
         let guard = VerificationGuard {
             taken_ns: transaction.verified_ns,
@@ -71,6 +80,7 @@ impl CoordinatorKind for GroupCoordinatorShard {
         _: i64,
     ) {
         let broker = Rc::downgrade(broker);
+        // The load count identifies the state machine instance, which a reload replaces.
         let load_count = runtime.load_count();
         let runtime = Rc::downgrade(runtime);
 
@@ -89,8 +99,8 @@ impl CoordinatorKind for GroupCoordinatorShard {
                 Coordinators::after_step(&broker, &runtime, step_ok);
             }
 
-            // Free the job off the shard's thread too. It has the last references to the previous
-            // target assignments.
+            // Free the job off the shard's thread too, because it holds the last references to the
+            // previous target assignments.
             offload(move || drop(job)).await;
         })
         .detach();

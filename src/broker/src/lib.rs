@@ -2,13 +2,15 @@
 //! coordinators.
 //!
 //! Implements Kafka's semantics for produce, fetch, offsets and metadata on top of the `partition`
-//! crate and the cross-shard mesh. It is independent of the wire protocol, so gateways for other
-//! protocols can use it too: requests and results are plain data, results are in request order, and
-//! every failure is a [`BrokerError`] with a Kafka error code and message.
+//! crate. It is independent of the wire protocol, so gateways for other protocols can use it too:
+//! requests and results are plain data, results are in request order, and every failure is a
+//! [`BrokerError`] with a Kafka error code and message.
 //!
-//! Each shard has one [`Broker`], and any of them can handle any request: work for another shard's
-//! partitions is forwarded in one message per request and shard. With shard-direct routing, clients
-//! see each shard as a separate broker, and [`Broker::direct`] serves that shard only.
+//! A *shard* is a thread that is pinned to one CPU and owns some of the partitions. Shards exchange
+//! messages through bounded queues, the *mesh*. Each shard has one [`Broker`], and any of them can
+//! handle any request: work for another shard's partitions is forwarded in one message per request
+//! and shard. With shard-direct routing, clients see each shard as a separate broker, and
+//! [`Broker::direct`] serves that shard only.
 
 mod admin;
 mod broker;

@@ -1,11 +1,12 @@
 //! Producer ID allocation for InitProducerId.
 //!
-//! Shard 0 allocates blocks of IDs, each durable before use, and each shard assigns IDs from its
-//! block. The rest of a block is discarded at restart, so no ID is assigned twice in the life of a
-//! data directory.
+//! The controller grants blocks of IDs, and records each block durably before it is used. Each
+//! shard assigns IDs from a block of its own, in [`Broker::allocate_producer_id`]. The rest of a
+//! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
 //!
-//! In a cluster the active controller allocates the blocks, and each shard keeps a spare one, so
-//! that producers can start while there is no controller quorum.
+//! In a cluster, each shard also keeps a spare block, so that producers can start while there is no
+//! controller quorum. The ID space is divided into large ranges, called *generations*. A cluster
+//! moves on to a later range when an operator recovers it from a disaster.
 
 use crate::broker::BrokerShard;
 use crate::{Broker, BrokerError};
@@ -125,6 +126,7 @@ async fn request_block(broker: &BrokerShard) -> Result<i64, BrokerError> {
 /// Waits for the spare block and returns its first ID. Also starts to fetch the next spare block.
 async fn take_spare(broker: &Rc<BrokerShard>) -> i64 {
     loop {
+        // Subscribe before looking, so that a block that arrives later ends the wait.
         let arrived = broker.producer_ids.spare_arrived.notified();
         let spare = broker.producer_ids.spare.take();
         fetch_ahead(broker);

@@ -2,16 +2,20 @@
 //! socket.
 //!
 //! A fetch takes a [`ResponseReservation`] from [`ResponseMemory`] right before it reads, and holds
-//! no reservation while it waits for records or for a prefetch. The sender of the response keeps
-//! the reservation until the last byte is written, and shrinks it after copying the remainder into
-//! an exactly sized buffer. Retained records are charged by allocation, because a slice keeps its
-//! whole WAL batch or read chunk alive.
+//! no reservation while it waits for records or for the disk cache to be filled. The sender of the
+//! response keeps the reservation until the last byte is written, and shrinks it after copying the
+//! remainder into an exactly sized buffer.
 //!
-//! The budget has two FIFO halves: one for clients that keep up, and one for lagging clients, which
-//! have not read earlier responses yet. Clients that do not read thus cannot starve clients that
-//! do. At the limit a fetch waits, which is counted in a metric; dropping the future cancels the
-//! wait. A client that keeps up waits only if it has data to read and no batch fits in
-//! [`FETCH_BYTES_FREE`], so a long queue does not delay small reads.
+//! Records are normally not copied. They are slices of larger buffers: a *WAL batch* (one write to
+//! the write-ahead log, with many appends) or a chunk read from a segment file. A slice keeps its
+//! whole buffer alive, so the whole buffer is charged. The extra bytes are the slice's *slack*.
+//!
+//! The budget has two FIFO halves: one for clients that keep up, and one for *lagging* clients,
+//! which have not read earlier responses yet. A parameter `lags` selects the second half. Clients
+//! that do not read thus cannot starve clients that do. At the limit a fetch waits, which is
+//! counted in a metric; dropping the future cancels the wait. A client that keeps up waits only if
+//! it has data to read and no batch fits in [`FETCH_BYTES_FREE`], so a long queue does not delay
+//! small reads.
 //!
 //! Invariant: no task waits for memory while holding some, so every holder can finish or be closed.
 //! This module must not depend on connections.
@@ -24,7 +28,7 @@ use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count, count_many};
 
 /// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first
-/// and last chunk of a cold read.
+/// and last chunk of a read from disk.
 pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
 /// The size from which a read is not copied while its buffers fit in the reservation.
@@ -253,8 +257,8 @@ impl RetainedBuffers {
         self.retained_bytes
     }
 
-    /// Shortens later reads as if a large read had been made (see [`Self::bytes_left`]), unless the
-    /// room that this leaves would take most of the limit.
+    /// Makes [`Self::bytes_left`] leave room for slack from now on, as it does after a large read.
+    /// Does nothing if the limits are so low that this room would take more than half of them.
     pub(crate) fn expect_large_read(&mut self) {
         self.leaves_room |= self.bytes_max + self.slack_max >= 2 * SLACK_BYTES;
     }
@@ -298,7 +302,9 @@ impl RetainedBuffers {
                 continue;
             }
 
-            // Copy the slice if its slack does not fit.
+            // Copy the slice if its slack does not fit. A large read usually begins and ends in the
+            // middle of a buffer, so its first and last slice count as large whatever their own
+            // size.
             let is_first_or_last = index == 0 || index + 1 == count;
             let compared_bytes = if is_first_or_last { bytes } else { slice.len() };
             let is_large = compared_bytes >= LARGE_READ_BYTES;

@@ -1,4 +1,8 @@
 //! Decides whether a request may be forwarded to other shards, and groups its partitions by shard.
+//!
+//! Each partition is owned by one shard (a thread pinned to a CPU). A request normally arrives on
+//! any shard, which forwards the work to the owners. With shard-direct routing, clients see each
+//! shard as a broker of its own, and nothing is forwarded.
 
 use crate::{BrokerError, Parts};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};

@@ -30,7 +30,8 @@ impl Broker {
             .await??)
     }
 
-    /// Deletes and upserts SCRAM credentials.
+    /// Deletes and upserts SCRAM credentials. Each deletion is a user name and Kafka's number of a
+    /// SCRAM mechanism.
     pub async fn alter_credentials(
         &self,
         deletions: Vec<(Arc<str>, i8)>,

@@ -51,6 +51,7 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     CreateTopic {
         name: topic.name.to_owned(),
         num_partitions: settings.number(topic.partitions_key),
+        // -1 selects the broker's default, as in a CreateTopics request.
         replication_factor: -1,
         assignments: Vec::new(),
         configs: configs
@@ -73,6 +74,7 @@ async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(
         CREATE_WAIT_MAX
     };
 
+    // The `false` is `validate_only`. It is fine if another request wins the race.
     let mut outcomes = broker.create_topics(vec![topic], false, wait_max).await;
     match outcomes.pop() {
         Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {

@@ -136,7 +136,9 @@ impl Broker {
         let broker = &self.inner;
         let enabled = broker.settings().auto_create_topics && broker.read_only_config().is_none();
 
-        // Reject the names that may not be created, and build one request for each other name.
+        // Reject the names that may not be created, and build one request for each other name. A
+        // name is also rejected if a link to another cluster is about to create a mirror topic
+        // under it.
         let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
         let mut seen = BTreeSet::new();
@@ -256,7 +258,8 @@ impl Broker {
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
         Box::pin(async move {
-            // A change to a cluster link may stand for an action on the link. Run those actions
+            // A *link* mirrors topics from another cluster. Operators start an action on a link,
+            // such as a failover, by setting a special key of its configuration. Run those actions
             // here, and collect the other changes.
             let mut outcomes = Vec::new();
             let mut others = Vec::new();
@@ -328,6 +331,7 @@ impl Broker {
                     .topic(&resource.name)
                     .ok_or(MetadataError::UnknownTopicOrPartition)?;
                 let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
+                // A topic that is mirrored from another cluster also names its source.
                 entries.extend(link::origin_entries(topic, listing));
                 Ok(entries)
             }
@@ -344,6 +348,7 @@ impl Broker {
                 Ok(image.resource_entries(resource, listing)?)
             }
             ResourceKind::LINK => {
+                // Fail if the link does not exist.
                 image.link(&resource.name)?;
                 Ok(image.resource_entries(resource, listing)?)
             }
@@ -351,8 +356,11 @@ impl Broker {
         }
     }
 
-    /// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard
-    /// values. When queried on its own port, a shard describes only itself, as a Kafka broker does.
+    /// Adapts the process-wide configuration `entries` to broker `id`.
+    ///
+    /// With shard-direct routing, each shard of the process is advertised as a broker with its own
+    /// ID and port, so some values differ by ID. When queried on its own port, a shard describes
+    /// only itself, as a Kafka broker does.
     fn of_node(
         &self,
         id: i32,

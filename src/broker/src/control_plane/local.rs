@@ -33,7 +33,8 @@ const INLINE_ITEMS_MAX: usize = 64;
 pub(crate) struct LocalControlPlane {
     /// Weak, because the broker owns its control plane.
     broker: Weak<BrokerShard>,
-    /// Shared with the checkpoints, which snapshot its state.
+    /// Shared with the storage's checkpoints. A checkpoint saves the controller's state, so that
+    /// recovery need not replay the older part of the WAL.
     controller: Rc<RefCell<Controller>>,
     /// Has one permit, so that changes run one at a time.
     turn: Semaphore,
@@ -141,8 +142,8 @@ fn affects_shards(change: &MetadataRecord) -> bool {
     !matches!(change, MetadataRecord::GrantProducerIds { .. })
 }
 
-/// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of
-/// change before it is durable.
+/// Returns whether the response to this kind of change is sent before the change is durable. That
+/// is a deliberate bug (a [`Mutant`]), which only tests enable to prove that they detect it.
 fn responds_early(change: &MetadataRecord) -> bool {
     mutant::is_injected(match change {
         MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateMirror { .. } => {

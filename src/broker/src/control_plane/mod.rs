@@ -1,5 +1,10 @@
-//! The broker's connection to its controller: requests go to a [`ControlPlane`], which publishes
-//! the committed metadata to the shards. See docs/decisions/control-plane.md.
+//! The broker's connection to its controller. See docs/decisions/control-plane.md.
+//!
+//! Any shard changes the cluster metadata by calling [`BrokerShard::send_to_controller`]. That
+//! forwards the request to shard 0, which passes it to the [`ControlPlane`]. The control plane has
+//! the change decided and committed, and then publishes the new metadata to all shards. A
+//! standalone broker uses `local`, and a cluster node uses the implementation in the `cluster`
+//! crate.
 
 mod local;
 
@@ -35,7 +40,8 @@ pub trait ControlPlane: Any {
         request: ControllerRequest,
     ) -> LocalBoxFuture<'_, Result<ControllerResponse, BrokerError>>;
 
-    /// Returns the balancer's status while this node is the active controller of a cluster.
+    /// Returns the status of the balancer, which moves replicas between brokers. Returns `None`
+    /// unless this node is the active controller of a cluster.
     fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
         None
     }

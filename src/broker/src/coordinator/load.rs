@@ -1,7 +1,11 @@
-//! Loads a coordinator's state: from a valid snapshot followed by the rest of the log, or else from
-//! the start of the log.
+//! Rebuilds a coordinator's in-memory state from its partition of the internal topic.
 //!
-//! Loading yields between reads and after each time slice, so that it does not stall the shard.
+//! [`load`] runs as a task when this shard becomes the partition's leader, and again after an
+//! append has failed. It restores the *snapshot*, a local copy of the state as of some offset, and
+//! replays the log after that offset. Without a usable snapshot it replays the whole log. Loading
+//! yields between reads and after each time slice, so that it does not stall the shard.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -42,6 +46,7 @@ pub(crate) async fn load<M: CoordinatorKind>(
                     sleep(backoff.peek()).await;
                     continue;
                 }
+                // `true` says that the activation step has not failed.
                 Coordinators::after_step(&broker, &runtime, true);
                 return;
             }
@@ -78,7 +83,8 @@ async fn read<M: CoordinatorKind>(
             .await?;
     }
 
-    // If corruption removed all data, no read would report it.
+    // Fail now if corruption has taken the partition offline. If all its data is gone, there would
+    // be no read that could report the corruption.
     partition.check_online()?;
 
     // Try the snapshot, followed by the rest of the log.
@@ -93,9 +99,9 @@ async fn read<M: CoordinatorKind>(
             &mut restored.machine,
         )
         .await?;
-        // Use the snapshot only if no later record is missing. A follower may have copied these
-        // records from a leader that had compacted them, and so may have missed the tombstone of a
-        // key in the snapshot.
+        // Use the snapshot only if the log after it has no gaps. As a follower, this replica may
+        // have copied that part of the log after the leader had compacted it. A tombstone may then
+        // be missing, and the snapshot would bring the deleted key back.
         if replayed.is_complete {
             loaded = Some((restored.machine, replayed));
             snapshot_bytes = restored.bytes;

@@ -1,8 +1,9 @@
-//! The memory budget shared by all coordinators of a shard.
+//! The memory budget shared by all group and transaction coordinators of a shard.
 //!
-//! This module only does the accounting. Each state machine reports its own usage and decides what
-//! to reject at the limit; log replay ignores the limit. The memory in use is borrowed from the
-//! tail cache, which holds recently appended batches.
+//! This module only does the accounting. Each coordinator's state machine reports its usage through
+//! a [`MemoryReservation`], and decides for itself what to reject at the limit. Log replay ignores
+//! the limit. The memory in use is taken from the storage's *tail cache*, which holds recently
+//! appended batches and shrinks accordingly.
 
 use std::cell::Cell;
 use std::rc::Rc;

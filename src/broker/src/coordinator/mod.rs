@@ -82,8 +82,9 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// Returns the configuration for the state machines.
     fn config(broker: &BrokerShard) -> Arc<Self::Config>;
 
-    /// Returns an error reply if the partition's state or the metadata shows that the request
-    /// arrived too late or too early.
+    /// Returns an error reply if the request must not reach the state machine. Examples are an
+    /// offset commit whose transaction has already ended, and a request to add a partition that
+    /// this shard's metadata does not have yet.
     fn rejection(
         partition: &Partition,
         topics: &dyn Topics,
@@ -289,8 +290,8 @@ async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
         }
         let step_ok = runtime.tick(&*broker.image());
         Coordinators::after_step(broker, &runtime, step_ok);
-        // The next step of an incremental scan, or another coordinator, may be due immediately, so
-        // yield to other tasks.
+        // A state machine splits long work into several steps, so its next step or another
+        // coordinator may be due immediately. Yield to other tasks first.
         yield_now().await;
     }
 

@@ -1,5 +1,9 @@
 //! Tracks requests that await a coordinator reply, both on the coordinator's shard and on the shard
 //! that forwarded them.
+//!
+//! A caller registers its request with [`PendingRequests::begin`], and gets an ID and a [`Slot`] to
+//! wait on. Whoever produces the reply passes the ID to [`PendingRequests::complete`], which fills
+//! the slot.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

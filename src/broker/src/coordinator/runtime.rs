@@ -17,6 +17,13 @@
 //! timers are postponed. If an append fails anyway, the state machine is ahead of its log. The
 //! state machine is then discarded, all pending requests fail with COORDINATOR_NOT_AVAILABLE, and
 //! the state is reloaded from the log.
+//!
+//! A *snapshot* is a saved copy of the state, which shortens the next load. This module only tracks
+//! when one is due. *Follow-up work* is what a step asks the broker to do afterwards, such as
+//! writing transaction markers.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it. Otherwise
+//! `mutant::is_injected` is false, and `mutant::mutate` returns its value unchanged.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -117,6 +124,7 @@ pub(crate) enum Submission<R> {
 impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Creates a coordinator in the loading state.
     pub(crate) fn new(partition: Rc<Partition>, memory: Rc<CoordinatorMemory>) -> Rc<Self> {
+        // Only in a cluster does the metadata have a leader and an ISR for a partition.
         let is_in_cluster = partition.topic().state(partition.tp().partition).is_some();
         Rc::new(Self {
             leader_epoch: partition.leader_epoch(),
@@ -200,7 +208,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Returns the error for new requests if the coordinator is not active.
     pub(crate) fn rejection(&self) -> Option<CoordinatorError> {
-        // An isolated leader has probably been replaced, so its state may be stale.
+        // An isolated leader hears from neither the controller nor its in-sync followers. It has
+        // probably been replaced, so its state may be stale.
         if self.is_closed() || self.partition.is_isolated() {
             return Some(CoordinatorError::NotCoordinator);
         }
@@ -233,7 +242,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         assert!(self.is_loading(), "coordinator is not in the loading state");
         self.load_count.set(self.load_count.get() + 1);
 
-        // Count the replayed log towards the next snapshot.
+        // Schedule the next snapshot. It is due once the log has grown by the size of the last
+        // snapshot, or by the minimum. The log that was just replayed counts as growth.
         let (_, snapshot_bytes_min) = machine.batch_and_snapshot_bytes();
         self.snapshots
             .due
@@ -296,7 +306,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             return (Submission::Rejected(CoordinatorError::NotAvailable), true);
         };
 
-        // A request that arrived too late or too early gets its error reply without a step.
+        // Some requests are rejected on the partition's state or the metadata alone, such as an
+        // offset commit whose transaction has ended. They get their error reply without a step.
         if let Some(reply) = M::rejection(&self.partition, topics, &request) {
             let result = Ok(reply);
             let end_offset = None;
@@ -398,6 +409,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
     ) -> bool {
+        // The leader epoch may just have ended. Complete the closing, so that the event is
+        // ignored below.
         if self.is_closed() {
             self.close();
         }
@@ -634,7 +647,7 @@ fn drop_group_records<M: CoordinatorKind>(mut records: Vec<Record>) -> Vec<Recor
     records
 }
 
-/// Returns how many records fit in a batch of `max` bytes, but at snapshot_bytes_min one.
+/// Returns how many records fit in a batch of `max` bytes, but at least one.
 fn fitting(records: &[Record], max: u64) -> usize {
     let mut bytes = 0;
     for (index, record) in records.iter().enumerate() {

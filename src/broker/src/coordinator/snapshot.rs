@@ -4,6 +4,11 @@
 //! configured minimum if that is larger. However long the log is, a load therefore reads at most
 //! one snapshot plus a similar amount of log, and writing snapshots costs about as much I/O as
 //! writing the records did. See docs/decisions/group-snapshots.md.
+//!
+//! A snapshot is a local copy of the group or transaction state, in the form of records.
+//! [`begin_if_due`] is called after each event that the coordinator handles.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 
 use std::rc::Rc;
 
@@ -48,7 +53,8 @@ async fn write<M: CoordinatorKind>(
     let load_count = runtime.load_count();
     let mut writer = runtime.partition().begin_snapshot().await?;
 
-    // Write the state in pieces. The state machine keeps serving requests between them.
+    // Write the state in pieces. The state machine keeps serving requests between them, and the
+    // cursor `after` says where the previous piece ended.
     let mut after = None;
     loop {
         let taken = runtime.snapshot_after(load_count, after.as_ref(), PIECE_BYTES);

@@ -1,4 +1,8 @@
 //! Handles requests from the brokers of other shards.
+//!
+//! The *mesh*, the set of queues between the shards, calls [`handle`] for each request in arrival
+//! order. The handler either returns the reply at once, or a future that the mesh drives to
+//! completion.
 
 use crate::Parts;
 use crate::broker::BrokerShard;
@@ -24,7 +28,8 @@ pub(crate) fn serve(broker: &Rc<BrokerShard>) {
 /// immediately.
 fn handle(broker: &Rc<BrokerShard>, request: ShardRequest) -> MeshReply<ShardReply> {
     match request {
-        // The append happens, or joins the WAL queue, before this returns, which fixes its order.
+        // The first poll appends the batches, or queues them for space in the write-ahead log. Poll
+        // before returning, so that appends keep the order of their messages.
         ShardRequest::Append(append) => {
             let appended = append.append(Rc::clone(broker)).map(ShardReply::Appended);
             let mut appended = appended.boxed_local();

@@ -1,16 +1,17 @@
 //! Calls between the brokers of different shards.
 //!
-//! A call ([`BrokerShard::invoke_on`]) is an async closure that runs on the target shard and
-//! returns its result to the caller, like Seastar's `invoke_on`. Appends and reads have messages of
-//! their own instead, because a call allocates its closure, its future and its result.
+//! A *shard* is a thread that is pinned to one CPU and owns some of the partitions. Shards talk
+//! through bounded queues, the *mesh*. A call ([`BrokerShard::invoke_on`]) is an async closure that
+//! runs on the target shard and returns its result to the caller, like Seastar's `invoke_on`.
+//! Appends and reads have messages of their own instead, because a call allocates its closure, its
+//! future and its result.
 //!
-//! Calls from one shard to another start in the order in which they were sent, and each runs up to
-//! its first pending await before the next message is handled. Only a call that is still pending by
+//! Calls from one shard to another start in the order in which they were sent. Each runs up to its
+//! first pending await before the next message is handled. Only a call that is still pending by
 //! then gets a task.
 //!
-//! A call to another shard holds a mesh credit (a slot for one cross-shard request) until it
-//! returns. Callers must limit the calls that can take long, so that produce requests still get
-//! credits.
+//! A call to another shard occupies one slot of the queue, a *mesh credit*, until it returns.
+//! Callers must limit the calls that can take long, so that produce requests still get credits.
 
 mod handler;
 
@@ -42,7 +43,8 @@ pub(crate) use handler::serve;
 pub enum ShardRequest {
     /// Appends batches; the reply is sent when `acks` is satisfied.
     Append(Box<ShardAppend>),
-    /// Reads partitions, first registering any requested watches for new records.
+    /// Reads partitions for a fetch. First subscribes the fetch to their new records, if it asks
+    /// for that.
     Read(Box<ReadRequest>),
     /// Runs a closure.
     Call(ShardCall),
@@ -83,9 +85,9 @@ pub(crate) enum CallKind {
     Client,
     /// A follow-up to a client request. Not counted.
     Internal,
-    /// Metadata, a health check or a controller request. Not counted. In a cluster such a call may
-    /// use the reserved mesh credits, because produce requests that wait for a failed follower can
-    /// hold all other credits until new metadata releases them.
+    /// Metadata, a health check or a controller request. Not counted. In a cluster, some mesh
+    /// credits are reserved for these calls. Produce requests that wait for a failed follower can
+    /// hold all other credits, and only a metadata update releases them.
     Control,
 }
 
@@ -179,6 +181,8 @@ impl BrokerShard {
         call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Clone + Send + 'static,
     ) -> Vec<Result<T, ShardStopped>> {
         let calls = (0..self.shards).map(|shard| {
+            // The first future completes when the call is queued, and yields the future of its
+            // result. `flatten` awaits both.
             self.submit_to(ShardId(shard), CallKind::Control, call.clone())
                 .flatten()
         });

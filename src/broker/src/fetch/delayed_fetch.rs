@@ -1,13 +1,19 @@
-//! The long-poll loop of a fetch, [`read_until_complete`]. Each round of the loop reserves memory,
-//! reads, and decides whether to respond.
+//! The long-poll loop of a fetch, [`read_until_complete`], like Kafka's `DelayedFetch`. Each
+//! *round* of the loop reserves response memory, reads, and decides whether to respond.
 //!
-//! A fetch registers a watch (a request to be notified of new records) on each partition, then
-//! reads, and only then waits, so it cannot miss an append that follows the read. There is no
+//! A fetch registers a *watch* (a request to be signalled about new records) on each partition,
+//! then reads, and only then waits, so it cannot miss an append that follows the read. There is no
 //! polling: a waiting fetch wakes when enough bytes were signalled, on an urgent signal (an error
-//! or a deletion), at its deadline, or at shutdown.
+//! or a deletion), at its deadline, or at shutdown. The fetch keeps its state for each partition in
+//! a *slot*. A slot is *ready* if the next round must read it, and *idle* until the next signal
+//! otherwise.
 //!
-//! A round that would wait for a segment file gives up, and the data is prefetched into the read
-//! cache. The next round reads from the disk only what the cache had no room for.
+//! Response memory is the shard's budget for the records of unsent responses. One half of it is for
+//! *lagging* clients, which have not read their earlier responses yet.
+//!
+//! A round that would wait for a segment file gives up, and the data is *prefetched* into the read
+//! cache while the fetch holds no memory. The next round reads from the disk only what the cache
+//! had no room for.
 //!
 //! A round never waits for tiered storage. A partition whose records are being downloaded returns
 //! nothing, and sends an urgent signal when the download ends.
@@ -119,11 +125,16 @@ pub(super) async fn read_until_complete(
 }
 
 impl ReadPlan {
-    /// Plans a read round. Reserves the response memory that the previous round asked for
-    /// (`needed_bytes`), or else the default amount. If the default amount is not available and the
-    /// client has read its earlier responses, plans a small read without a reservation instead of
-    /// waiting. A follower's first round never waits, because it records the follower's
-    /// acknowledgements. `mode` applies if there is a reservation.
+    /// Plans a read round, and reserves its response memory.
+    ///
+    /// - If the previous round asked for `needed_bytes`, this waits for that amount.
+    /// - A lagging consumer waits for the default amount.
+    /// - Any other fetch takes the default amount only if it is free. Otherwise it gets a small
+    ///   read from the cache, without a reservation. A follower's first round must not wait,
+    ///   because that round records the follower's fetch offsets, on which the high watermark
+    ///   depends.
+    ///
+    /// `mode` applies if there is a reservation.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
@@ -182,6 +193,7 @@ impl ReadPlan {
         };
 
         let bytes = results.bytes();
+        // `SLACK_BYTES` allows for the larger buffers that the records are slices of.
         reservation.shrink_to(results.retained_bytes().max(bytes + SLACK_BYTES) as u64);
         (bytes > 0).then_some(reservation)
     }
@@ -228,7 +240,8 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
 fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
-        // Remember the tail snapshot, so that later reads can avoid a message to the owning shard.
+        // Remember the tail snapshot, a copy of the partition's offsets and newest batches that any
+        // shard can read. Later reads can then avoid a message to the owning shard.
         if let Some(tail_snapshot) = &outcome.tail_snapshot
             && let Some(slot) = partitions.slot_mut(*slot_index)
         {
@@ -303,7 +316,8 @@ pub(super) fn build_response(
             // that is opened later has no watch.
             slot.watched_epoch = None;
         }
-        // An error is repeated in every response until it clears.
+        // -1 makes the high watermark count as changed next time, so that the client is also told
+        // when the error has cleared.
         slot.sent_high_watermark = if is_error { -1 } else { outcome.high_watermark };
         slot.sent_log_start = outcome.log_start_offset;
 
@@ -342,6 +356,7 @@ pub(super) fn build_response(
         }
     }
 
+    // Move the partitions that returned records to the end of the order, for fairness.
     partitions.serve_last(&served);
     response
 }

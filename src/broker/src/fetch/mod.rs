@@ -15,6 +15,10 @@
 //!   A *watch set* is all the watches of one fetch or session.
 //! - A partition is *ready* if it must be read. It is *idle* if it had nothing to return and its
 //!   watch has not signalled since.
+//!
+//! A *shard* is a thread that owns some of the partitions. *Response memory* is a shard's budget
+//! for the records of unsent responses. Half of it is set aside for *lagging* clients, which have
+//! not read their earlier responses yet.
 
 mod delayed_fetch;
 mod read;
@@ -369,9 +373,9 @@ pub(crate) async fn fetch(
 /// Runs a fetch on its session's shard. Returns the response and the memory reserved for it on this
 /// shard.
 ///
-/// Waiting for that memory would keep the records outside any budget. If it is not free, the fetch
-/// therefore fails with FETCH_SESSION_ID_NOT_FOUND, and the client repeats it with a new session on
-/// this shard.
+/// The records arrive before this shard has reserved memory for them. Waiting for that memory would
+/// keep them outside any budget. If the memory is not free at once, the fetch therefore fails with
+/// FETCH_SESSION_ID_NOT_FOUND, and the client repeats it with a new session on this shard.
 async fn forward(
     broker: &Rc<BrokerShard>,
     session_shard: ShardId,
@@ -384,8 +388,8 @@ async fn forward(
         return not_found();
     };
 
-    // Run the fetch on the session's shard. The reservation stays there, so only its size is
-    // returned.
+    // Run the fetch on the session's shard, as a client that does not lag. The reservation is
+    // released there, so only its size is returned.
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {
         let started = now();

@@ -8,6 +8,12 @@
 //! A fetch offset acknowledges that the follower has the records below it. Invariants: only the
 //! offsets that a request lists are acknowledgements, and each is recorded in the leader epoch that
 //! it names, before the fetch waits for anything.
+//!
+//! A *pipelined* fetch is sent while the follower is still syncing the previous response. Its fetch
+//! offset is therefore behind, and the read continues after the records that the session has
+//! already returned. A session is *catching up* if the follower uses it for replicas outside the
+//! ISR. A *watch* asks the shard that owns a partition to wake the fetch when the partition
+//! changes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -91,8 +97,8 @@ impl ReplicaParams {
             return false;
         }
 
-        // The throttle covers the balancer's moves, and the replicas that the topic's configuration
-        // lists.
+        // The throttle covers the replicas that the automatic balancer is copying, and the replicas
+        // that the topic's configuration lists.
         state.is_balancing_to(self.id.broker_id)
             || (self.has_throttle_rate
                 && topic
@@ -230,8 +236,9 @@ impl Broker {
         let params = replica_fetch_params(broker, &image, &state, &request, is_pipelined).await;
         drop(image);
 
-        // Read, waiting for records if there are none. A follower that is catching up uses the half
-        // of its memory for lagging clients.
+        // Read, waiting for records if there are none. Response memory has two halves. A follower
+        // that is catching up uses the half for slow clients, which leaves the other half to its
+        // in-sync replicas.
         let is_catching_up = || state.is_catching_up;
         let (results, reservation) = {
             let read =
@@ -239,7 +246,8 @@ impl Broker {
             match select(pin!(read), pin!(interrupt)).await {
                 Either::Left((read, _)) => read,
                 Either::Right(((), read)) => {
-                    // End the wait: expire the deadline, wake the read and let it finish.
+                    // End the wait: expire the deadline, wake the read and let it finish. An urgent
+                    // signal on any slot wakes the read, so slot 0 will do.
                     params.deadline.set(now());
                     state.partitions.borrow_mut().set().marker(0).mark_urgent();
                     read.await
@@ -396,6 +404,7 @@ async fn replica_fetch_params(
     } else {
         None
     };
+    // The `true` is `in_session`: the watches stay registered after the response.
     let params = FetchParams::new(image.settings(), Routing::AnyShard, request, true);
     if let Some(wait) = throttle_wait {
         params
@@ -423,6 +432,7 @@ async fn replica_fetch_params(
 
     FetchParams {
         bytes_max,
+        // Any record completes a follower's fetch, whatever `min_bytes` it asks for.
         bytes_min: params.bytes_min.min(1),
         rack: None,
         replica: Some(replica),

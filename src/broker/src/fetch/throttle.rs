@@ -33,8 +33,9 @@ pub enum ThrottleSide {
 }
 
 impl ThrottleSide {
-    /// Returns the rate that all throttled replicas share: the operator's if there is one, and
-    /// otherwise the balancer's.
+    /// Returns the rate that all throttled replicas share. That is Kafka's
+    /// `*.replication.throttled.rate` if it is set, and otherwise the rate of the balancer, which
+    /// moves replicas between brokers automatically.
     pub fn bytes_per_s(self, settings: &BrokerSettings) -> Option<u64> {
         let own = match self {
             Self::Leader => settings.replica_fetch.leader_bytes_per_s,

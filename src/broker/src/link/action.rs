@@ -1,14 +1,21 @@
-//! Runs the steps of a switchover or failover.
+//! Runs an operator's actions on a link, which mirrors topics from another cluster.
 //!
-//! An action arrives as a change to a link's configuration. [`action_of`] decodes it, and
-//! [`Broker::run_link_action`] runs it.
+//! An action arrives as a change to the link's configuration. [`action_of`] decodes it, and
+//! [`Broker::run_link_action`] runs it. Most actions only need the controller. They are the steps
+//! of moving a topic between two clusters:
 //!
-//! A promotion, which turns a mirror into a writable topic, has three steps:
+//! - *Freeze* makes the original topic read-only, so that its mirror can catch up.
+//! - *Promote* turns the mirror into a writable topic. *Failover* does the same although the source
+//!   may have further records.
+//! - *Reverse* turns the frozen original into a mirror of its promoted copy.
+//! - *Sync* reads the source's topic list and group offsets now.
+//!
+//! A promotion has three steps:
 //!
 //! 1. The controller stops mirroring and raises the leader epochs.
 //! 2. Each leader aborts the open transactions.
-//! 3. Any node collects the handover offsets (where mirroring ended), and the controller makes the
-//!    topic writable.
+//! 3. Any node collects the *handover offsets* (where mirroring ended), and the controller makes
+//!    the topic writable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -155,6 +162,8 @@ impl Broker {
     pub async fn end_promotions(&self, link: &str) -> Result<(), BrokerError> {
         let image = self.image();
 
+        // A topic that is being promoted is still a mirror, but no longer follows its
+        // source.
         let promoting = Vec::from_iter(
             image
                 .topics_of_link(link)
@@ -164,7 +173,8 @@ impl Broker {
             return Ok(());
         }
 
-        // A topic is done once every partition has reported its handover offset.
+        // Ask the leaders for their reports, without a sync. A topic is done once every partition
+        // has reported its handover offset.
         let reports = Box::pin(self.collect_reports(&image, link, false))
             .await?
             .by_partition();
@@ -186,8 +196,12 @@ impl Broker {
             .await
     }
 
-    /// Checks that the frozen topics end where their copies were promoted. Otherwise a topic and
-    /// its copy may have different records in the same leader epoch.
+    /// Checks, before a reversal, that each frozen topic ends at the offsets at which its copy was
+    /// promoted.
+    ///
+    /// Suppose the original has offsets up to 120, and its copy was promoted at 100. The copy may
+    /// have other records at offsets 100 to 120, possibly in the same leader epoch, so the original
+    /// cannot become its mirror.
     async fn check_frozen_ends(
         &self,
         link: &str,
@@ -204,7 +218,7 @@ impl Broker {
             {
                 // The topic is already a mirror.
                 Some((TopicState::Following | TopicState::Paused | TopicState::Held, _)) => {}
-                // The end offsets have not settled yet.
+                // The end offsets are not final yet: a transaction is open, or the replicas differ.
                 Some((TopicState::Frozen, None)) => return Err(BrokerError::RequestTimedOut),
                 Some((TopicState::Frozen, Some(ends))) if ends == copy.ends => {}
                 Some((TopicState::Frozen, Some(_))) => {

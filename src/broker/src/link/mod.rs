@@ -6,6 +6,11 @@
 //! - `query` collects a link's reports from all nodes, and `status` turns them into the link's
 //!   status.
 //! - `action` runs the steps of a switchover or failover.
+//!
+//! A *mirror* is a read-only local topic that keeps the source's offsets and leader epochs.
+//! *Promotion* ends the mirroring and makes the topic writable: after all records have arrived in a
+//! *switchover*, or at once in a *failover*. A *sync* reads the source's topic list and group
+//! offsets now, instead of at the next interval.
 
 mod action;
 mod partition;
@@ -94,13 +99,16 @@ impl Links {
     }
 }
 
-/// Returns the entries that DescribeConfigs adds for a topic that is or was a mirror.
+/// Returns the read-only entries that DescribeConfigs adds for a topic that is or was a mirror: its
+/// source topic, its history of failovers, and the link that mirrors it.
 pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigEntry> {
     // A request that names its keys can also get the entries that a full listing omits.
     let has_names = listing.names.is_some();
     let is_mirror = topic.mirror().is_some();
 
     let mut values = Vec::new();
+    // A bucket view is a read-only broker's mirror of an object store, and has no
+    // link.
     if let Some(origin) = &topic.origin
         && !topic.is_bucket_view()
         && (is_mirror || has_names)
@@ -178,7 +186,7 @@ impl Broker {
         let mut left_out = Vec::new();
 
         // Apply the configs one at a time, so that an unsupported config does not reject the
-        // others.
+        // others. Skip the configs that describe how the source cluster stores or places the topic.
         for (name, value) in configs.iter().filter(|(name, _)| !is_local_config(name)) {
             let set = (name.clone(), SET, Some(value.clone()));
             match alter_topic(&overrides, &[set], &settings) {

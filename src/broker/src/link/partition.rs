@@ -1,8 +1,12 @@
 //! The handle through which a link's fetcher writes to a partition.
 //!
-//! A [`MirrorPartition`] appends the source's batches unchanged, and truncates its log when the
-//! source says so, much like a follower. The source's leader epochs are recorded in the metadata
-//! before any batch of theirs is appended.
+//! A *link* copies topics from another cluster, the *source*, into local *mirror* topics with the
+//! same offsets and leader epochs. A [`MirrorPartition`] leads in this cluster, but treats the
+//! source much like a follower treats its leader: it appends the source's batches unchanged, and
+//! truncates its log when the source says so. A leader epoch of the source is recorded in the
+//! metadata before any batch of that epoch is appended.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -94,7 +98,8 @@ impl MirrorPartition {
             .map_or(-1, |origin| origin.epoch(self.tp().partition))
     }
 
-    /// Returns the marks that the metadata has recorded.
+    /// Returns the partition's *marks*: the notes in the metadata on how far mirroring has come,
+    /// and on what it may have missed, such as offsets that the source deleted first.
     pub fn marks(&self) -> MirrorMarks {
         self.topic()
             .followed()
@@ -102,7 +107,7 @@ impl MirrorPartition {
             .unwrap_or_default()
     }
 
-    /// Durably adds marks.
+    /// Durably adds to the partition's [marks](Self::marks).
     ///
     /// # Errors
     /// The controller does not respond.
@@ -158,8 +163,9 @@ impl MirrorPartition {
         }
 
         if self.last_epoch() > Some(got) {
-            // Remove a newer local epoch. The topic led that epoch without records before a
-            // switchover made it a mirror.
+            // The log knows a newer epoch than the batch's. That happens if this topic was the
+            // original, began an epoch without writing records, and was then turned into a mirror.
+            // Truncating at the log end removes that epoch and no records.
             Box::pin(self.truncate(at, Truncation::TruncateTo(at.offset), current)).await?;
         }
 
@@ -199,7 +205,8 @@ impl MirrorPartition {
         self.check_at(at)?;
 
         // Adopt the source's leader epoch only with the last step of a truncation, because
-        // consumers validate their position once per leader epoch.
+        // consumers validate their position once per leader epoch. `StepTo` means that more steps
+        // may follow, and -1 leaves the recorded epoch unchanged.
         let epoch = if matches!(truncation, Truncation::StepTo(_)) {
             -1
         } else {
@@ -220,8 +227,11 @@ impl MirrorPartition {
         Box::pin(self.partition.truncate(truncation, announce)).await
     }
 
-    /// Records the epochs after a truncation. In a cluster, the leader must not serve again in the
-    /// same epoch, in which its followers have acknowledged the removed records.
+    /// Records the epochs after a truncation, and has the controller start a new local leader epoch
+    /// if records were removed.
+    ///
+    /// In a cluster, the followers have acknowledged the removed records in the current epoch. The
+    /// leader must therefore not serve again until that epoch has ended.
     async fn announce(&self, change: SourceEpoch) -> Result<(), BrokerError> {
         if change.truncated_in.is_none() && change.leader_epoch <= self.source_epoch() {
             return Ok(());

@@ -3,6 +3,14 @@
 //! [`Broker::collect_reports`] sends a [`LinkQuery`] to every node. On each node,
 //! [`Broker::handle_link_query`] merges the reports of all shards. A node or shard that fails
 //! becomes a problem in the report, and does not fail the query.
+//!
+//! A *link* mirrors topics from another cluster. A query can also ask each node to *sync* first,
+//! that is, to read the source's topic list and group offsets now.
+//!
+//! Queries also drive *promotions*, which make a mirror writable. The leader of a promoted
+//! partition does its *takeover* when it is asked for a report: it aborts the transactions that the
+//! source left open. It then reports its *handover offset*, the first offset that did not come from
+//! the source.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,9 +40,9 @@ pub struct LinkQuery {
     link: String,
     /// The sender's metadata version, which the report must reflect.
     metadata_version: u64,
-    /// Set if the node must sync first. The value is the sender's sum of the group coordinators'
-    /// leader epochs, with which the node detects that a coordinator moved during the sync. Both
-    /// the old and the new coordinator may then have skipped its groups.
+    /// Set if the node must sync first. Each node syncs the groups that it coordinates, so a group
+    /// whose coordinator moves during the sync may be skipped by both nodes. The value detects
+    /// that: it is the sender's sum of the leader epochs of `__consumer_offsets`.
     sync: Option<i64>,
 }
 
@@ -200,7 +208,8 @@ impl Broker {
         });
         let is_settled = partition.is_settled();
 
-        // Report the handover offset only once the partition has settled.
+        // Report the handover offset only once the partition has settled: no transaction is open,
+        // and every replica that can be elected has exactly this log.
         let mut add_problem =
             |problem: &str| report.add_problem(&partition.topic().name, tp.partition, problem);
         let handover = match taken {

@@ -2,6 +2,11 @@
 //!
 //! Each shard fills a [`LinkReport`], and the reports are merged. [`LinkReport::into_status`] then
 //! combines the result with the metadata into the status that operators see.
+//!
+//! A *link* mirrors topics from another cluster, the source. A mirror topic's `origin` names its
+//! source topic and its phase: following the source, being promoted to a writable topic, or
+//! promoted. A *frozen* topic is an original that was made read-only so that it can be moved to the
+//! other cluster.
 
 use std::collections::BTreeMap;
 
@@ -125,8 +130,8 @@ impl LinkReport {
             if let Some(mut problem) = self.topic_problems.remove(&*topic.name)
                 && topic.is_read_only()
             {
-                // Append the link's own error. It is the likely cause, and says more than that the
-                // source has no known leader.
+                // Append the link's own error, which is the likely cause. The topic's problem may
+                // only say that the source has no known leader.
                 if let Some(cause) = &self.problem
                     && status.state == TopicState::Following
                     && !problem.contains(cause)
@@ -171,6 +176,7 @@ fn stored_status(topic: &Topic, config: &LinkConfig) -> TopicStatus {
             .origin
             .as_ref()
             .map_or(Uuid::nil(), |origin| origin.topic_id),
+        // A link's topic that is no mirror can only be a frozen original.
         state: TopicState::Frozen,
         revision: revision_of(topic),
         ..TopicStatus::default()
@@ -184,6 +190,7 @@ fn stored_status(topic: &Topic, config: &LinkConfig) -> TopicStatus {
 
     match &origin.phase {
         Phase::Following => {
+            // Mirroring is held when the mirror has records that the source has lost.
             if let Some(reason) = &origin.held {
                 status.state = TopicState::Held;
                 status.problem = Some(reason.to_string());

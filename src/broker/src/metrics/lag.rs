@@ -3,6 +3,10 @@
 //! [`Broker::committed_offsets`] lists the offsets that groups have committed. For each offset,
 //! [`Broker::partition_lags`] tells how many records the partition's leader has beyond it, and
 //! finds the oldest unread batch for its timestamp.
+//!
+//! The metrics endpoint calls both and joins the results, because a group's coordinator and its
+//! partitions' leaders can be on different brokers. The timestamp gives the lag in time. All loops
+//! pause regularly through a [`ScrapePacer`], so that they do not delay client requests.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -160,6 +164,8 @@ async fn add_remote_times(
     queries: &[LagQuery],
     lags: &mut [Option<PartitionLag>],
 ) {
+    // The `Option` result only serves the early returns: a lag that fails stays as it
+    // is.
     let add = async |(query, lag): (&LagQuery, &mut Option<PartitionLag>)| {
         let lag = lag.as_mut()?;
         if lag.is_caught_up || lag.oldest.is_some() {
@@ -197,7 +203,8 @@ async fn partition_lag(
     work.spend(1).await;
     let partition = broker.partitions.borrow().find(query.tp).ok()?;
 
-    // Like ListOffsets, this fails on a new leader whose high watermark may be stale.
+    // Like ListOffsets, this fails on a new leader whose high watermark may be stale. The -1 skips
+    // the leader epoch check.
     let latest = partition.list_offset(OffsetSpec::Latest, Isolation::ReadUncommitted, -1);
     let end = latest.await.ok()?.offset;
     let unread = query.offset.max(partition.log_start())..end;

@@ -1,4 +1,9 @@
 //! The recent client traffic of each partition, and the broker's report to the balancer.
+//!
+//! The *balancer* runs on the active controller, and moves replicas between brokers to even out
+//! their load. It polls every broker's [`Broker::load_report`]. For the rates in that report, each
+//! shard counts the produced and fetched bytes per partition in two consecutive windows of 30
+//! seconds ([`RecentTraffic`]).
 
 use std::collections::BTreeMap;
 use std::path::Path;

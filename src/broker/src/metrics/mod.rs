@@ -1,8 +1,9 @@
 //! The broker's part of the metrics: client traffic per topic, log sizes and offsets, and the
 //! inputs of consumer lag.
 //!
-//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in paced
-//! slices.
+//! Only `TopicTraffic` is updated on the request path. Everything else is read when the metrics are
+//! scraped, by [`Broker::topic_metrics`] on each shard. That walks all partitions, so a
+//! [`ScrapePacer`] makes it pause regularly.
 
 mod lag;
 mod load;
@@ -46,11 +47,13 @@ pub struct TopicMetrics {
     pub traffic: Vec<(Uuid, Traffic)>,
     /// The replicas on this shard.
     pub logs: Vec<LogMetrics>,
-    /// See [`Broker::snapshot_lag`].
+    /// How far the copies of compacted partitions in the object store are overdue. See
+    /// [`Broker::snapshot_lag`].
     pub snapshot_lag: Duration,
-    /// The size of the batches that wait for the shard's journal.
+    /// The size of the batches of diskless partitions that wait to be written to the object store.
     pub journal_pending_bytes: usize,
-    /// The number of diskless partitions that wait for their takeover.
+    /// The number of diskless partitions whose new leader has yet to load them from the object
+    /// store.
     pub recovering_partitions: usize,
     /// The number of times that a share group has skipped records because they were deleted.
     pub share_gaps: u64,

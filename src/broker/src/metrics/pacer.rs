@@ -1,4 +1,8 @@
-//! Spreads the work of a scrape over time.
+//! Spreads the work of a metrics scrape over time.
+//!
+//! A scrape visits every partition and committed offset, on the threads that also serve clients.
+//! Its loops report their progress to a [`ScrapePacer`], which sleeps briefly after each *slice* of
+//! work.
 
 use std::time::Duration;
 

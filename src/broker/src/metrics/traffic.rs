@@ -74,6 +74,7 @@ impl BrokerShard {
     /// Adds to the counters of a partition and its topic.
     #[inline]
     pub(crate) fn count_traffic(&self, tp: TopicPartition, traffic: Traffic) {
+        // `poll_began` is a cached clock reading, which is cheaper than `now`.
         self.traffic
             .recent
             .borrow_mut()

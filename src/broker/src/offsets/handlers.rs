@@ -1,4 +1,8 @@
-//! The owning shard's side of offset requests.
+//! The owning shard's side of OffsetForLeaderEpoch, DeleteRecords, DescribeLogDirs and
+//! DescribeProducers.
+//!
+//! The shard that received a request groups its partitions by the shard that owns them, and calls
+//! one of these functions there. Each returns one result per partition, in order.
 
 use super::EpochQuery;
 use crate::{BrokerError, ResponseBudget};
@@ -77,6 +81,8 @@ pub(super) async fn handle_describe_producers(
         Ok(active)
     };
 
+    // Yield now and then while collecting, according to the number of producers
+    // copied.
     let results = tps.into_iter().map(active);
     let producers = |result: &Result<Vec<_>, _>| result.as_ref().map_or(0, Vec::len);
     results.collect_weighted(producers).await

@@ -1,7 +1,10 @@
 //! ListOffsets for the partitions of one shard.
 //!
-//! Lookups that need the bucket are deferred to a second call with its own concurrency limit and a
-//! timeout, so that a slow bucket does not delay the local lookups of other requests.
+//! The shard that received the request calls [`list_offsets_on`] once for each shard that owns some
+//! of its partitions. A first call to that shard answers what the local logs can. Lookups that need
+//! the *bucket*, the object store behind tiered storage, are deferred to a second call with its own
+//! concurrency limit and a timeout. A slow bucket thus does not delay the local lookups of other
+//! requests.
 
 use std::rc::Rc;
 

@@ -1,4 +1,9 @@
-//! The requesting shard's side of offset requests: sends one message per owning shard.
+//! The entry points of ListOffsets, OffsetForLeaderEpoch, DeleteRecords, DescribeLogDirs and
+//! DescribeProducers.
+//!
+//! These methods run on the shard that received the request. Each resolves the request's
+//! partitions, sends one message to every shard that owns some of them, and puts the results back
+//! in request order ([`scatter_gather`]). The *bucket* is the object store behind tiered storage.
 
 use super::handlers::{
     handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_log_sizes,
@@ -203,8 +208,9 @@ impl Broker {
     }
 }
 
-/// Runs a call that may wait for disk I/O on `owner`, within the limit on such calls. A call on
-/// this shard holds no mesh credit and ends with its caller, so it needs no permit.
+/// Runs a call that may wait for disk I/O on `owner`. Calls to other shards need a permit, so that
+/// slow calls cannot fill the queues between the shards. A call on this shard uses no queue and
+/// ends with its caller, so it needs no permit.
 pub(super) async fn invoke_with_disk_io<T: Send + 'static>(
     broker: &Rc<BrokerShard>,
     owner: ShardId,

@@ -1,5 +1,18 @@
 //! The owning shard's side of a produce: queueing for WAL space, the append, and the wait for
 //! `acks`.
+//!
+//! The shard of the connection validates the batches and collects them in a [`ShardAppend`]. It
+//! calls [`ShardAppend::append_now`] for its own partitions if the WAL (the shard's write-ahead
+//! log) has room. It splits the other partitions off and sends them to their owning shards, which
+//! run [`ShardAppend::append`]. A partition is *open* until it has a result.
+//!
+//! After a retriable error, the partition is told to *expect a retry*. Suppose a new idempotent
+//! producer has batches 1 and 2 in flight, and batch 1 fails. The partition has no sequence number
+//! for that producer yet, so it would accept batch 2 first. `Partition::expect_retry` makes it
+//! reject batch 2 instead.
+//!
+//! A *diskless* partition commits its batches to the *bucket*, an object store. A [`Mutant`] is a
+//! deliberate bug that only tests enable, to prove that they detect it.
 
 use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
@@ -36,8 +49,9 @@ impl ShardAppend {
             || self.may_overtake(broker)
     }
 
-    /// Returns whether this is a small append that would only wait for other partitions' large
-    /// ones.
+    /// Returns whether this append may skip the queue. A small append may, if the WAL is full only
+    /// because of other partitions' large appends, and none of its own partitions has a queued
+    /// append.
     #[cold]
     fn may_overtake(&self, broker: &BrokerShard) -> bool {
         let parts = || self.open().filter(|part| part.owner == broker.shard);
@@ -165,9 +179,11 @@ impl ShardAppend {
         let acks = self.effective_acks();
         let deadline = Instant::from_nanos(self.times.taken_ns) + self.timeout;
 
-        // A new batch that must be durable triggers a WAL fsync by itself. Any other wait has to be
-        // started below, because the first poll may come only after the connection's earlier
-        // responses have been sent.
+        // Decide whether the waits must be registered with the log now. A new batch that must be
+        // durable triggers a WAL fsync by itself. For acks=1, a duplicate, or a topic that defers
+        // its fsyncs (`write.caching`), the log acts only once a wait is registered. The first poll
+        // would register the wait too, but may come only after the connection's earlier responses
+        // have been sent.
         let mut start_now = acks == Acks::Leader;
         if self.parts.len() > 1 && acks != Acks::None {
             delayed.reserve(self.count_owned_by(broker.shard));
@@ -210,6 +226,7 @@ impl ShardAppend {
         if start_now {
             delayed.start();
         } else {
+            // Only note which WAL write to wait for, so that its timings reach the metrics.
             delayed.find_wal_batch();
         }
 
@@ -256,6 +273,7 @@ fn append_batch(
         partition.expect_retry(&validated.header);
         return Err(error.into());
     }
+    // Another copy of this cluster has put records in the bucket at these offsets.
     if partition.is_behind_bucket() && broker.has_bucket_conflict() {
         partition.expect_retry(&validated.header);
         return Err(BrokerError::BehindBucket.into());

@@ -1,8 +1,14 @@
-//! The order in which appends get storage capacity while there is too little for all.
+//! The order in which appends proceed while the shard's write-ahead log is full.
 //!
-//! This is self-clocked fair queueing (Golestani, 1994) with one flow per partition, so a producer
-//! that saturates the disk queues behind its own batches. An append's tag is above those of all
-//! queued appends of its partitions, which keeps their order. Request memory bounds the queue.
+//! An append joins with [`AppendQueue::push`], and waits in [`QueuedAppend::admitted`]. The order
+//! is self-clocked fair queueing (Golestani, 1994) with one *flow* per partition. An append's *tag*
+//! is its size in bytes, added to the tag of its partitions' last queued append or to the tag of
+//! the last admitted append, whichever is highest. The lowest tag goes first.
+//!
+//! For example, three appends of 100 bytes to partition A get the tags 100, 200 and 300. A later
+//! append of 150 bytes to partition B gets 150, and overtakes two of them. A producer that
+//! saturates the disk thus queues behind its own batches, and each partition keeps its order. The
+//! limit on request memory bounds the queue.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

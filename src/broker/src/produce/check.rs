@@ -1,4 +1,10 @@
-//! Validation of a produced batch that needs no partition state. It runs on the connection's shard.
+//! Validation of a produced batch that needs no partition state. It runs on the connection's shard,
+//! or on a worker thread for a very large batch.
+//!
+//! [`BatchCheck::run`] translates the topic's configuration into rules for the `record` crate's
+//! validator. It then rewrites the batch if the topic demands another codec or timestamp type.
+//! [`rejection`] turns a failure into exactly the response that Kafka would give. A [`Workspace`]
+//! is reusable scratch memory for decompression.
 
 use super::ProduceRejection;
 use crate::BrokerError;
@@ -96,6 +102,7 @@ impl BatchCheck<'_> {
             ..self.rules(Limits::default())
         };
 
+        // The 0 stands for the current time, which no error ahead of `acks` depends on.
         let error = validate(batch, &rules, 0, workspace).err()?;
         let failure = rejection(&error, self.topic, self.partition, &rules);
         failure.before_acks.then_some(failure.rejection)
@@ -120,7 +127,8 @@ impl BatchCheck<'_> {
 /// Translates a topic's configuration into the rules of the record validator.
 fn topic_rules(config: &TopicConfig, zstd_allowed: bool, limits: Limits) -> ValidationRules {
     ValidationRules {
-        // Compaction must be able to read every key; an unreadable batch would be kept forever.
+        // A compacted topic always has its records validated, even if it asks for header checks
+        // only. Compaction must be able to read every key, or it would keep the batch forever.
         walk: if config.validate_records || config.compact {
             ValidationMode::Records
         } else {

@@ -1,8 +1,11 @@
 //! Limits the time and memory that validating the batches of one Produce request takes on a shard.
 //!
 //! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches.
-//! Validation therefore runs in slices with a yield in between, and a batch that exceeds a whole
-//! slice goes to a worker thread. A batch that is slow to check also yields within its slice.
+//! Validation therefore yields to other tasks after each *slice* of work, which is measured in
+//! bytes of records read. Before each batch, the validator calls [`CheckBudget::reserve`], which
+//! estimates the work and returns a matching decompression limit. A batch that exceeds its limit is
+//! tried again with a larger [`Attempt`], and finally on a worker thread. A batch that is slow to
+//! check also yields within its slice.
 
 use std::time::Duration;
 
@@ -158,6 +161,7 @@ fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
     match (wanted, codec) {
         // A batch that already has the topic's codec is not recompressed.
         (Compression::Gzip(_), Codec::Gzip) | (Compression::Zstd(_), Codec::Zstd) => 1,
+        // The patterns are compression levels: the higher the level, the slower.
         (Compression::Zstd(10..), _) => 256,
         (Compression::Gzip(_) | Compression::Zstd(4..), _) => 16,
         _ => 1,

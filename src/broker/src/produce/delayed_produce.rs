@@ -1,4 +1,11 @@
-//! The wait for `acks` of the batches that one request appended on one shard.
+//! The wait for `acks` of the batches that one request appended on one shard, like Kafka's
+//! `DelayedProduce`.
+//!
+//! Each append adds a [`CommitWait`], which completes when the partition has stored and replicated
+//! the batch as `acks` demands. [`DelayedProduce::poll`] drives them all. It also records what the
+//! request waited for, for the latency metrics: the *WAL batch* (one write to the shard's
+//! write-ahead log), the slowest follower, or the *journal* (the object store writes of a diskless
+//! partition).
 
 use std::task::{Context, Poll, ready};
 
@@ -36,8 +43,9 @@ impl DelayedProduce {
         self.waits.is_empty()
     }
 
-    /// [Starts](CommitWait::start) the wait of the last append that is not complete yet. The log
-    /// completes appends in order, so that wait covers the earlier ones too.
+    /// Registers the wait with the log now, instead of at the first poll, so that the log starts
+    /// any write or fsync that the wait needs. Only the last incomplete append is registered. The
+    /// log completes appends in order, so that wait covers the earlier appends too.
     pub(super) fn start(&mut self) {
         for (_, wait) in self.waits.iter_mut().rev() {
             if wait.start() {
@@ -46,7 +54,8 @@ impl DelayedProduce {
         }
     }
 
-    /// Calls [`CommitWait::find_wal_batch`] for the last append.
+    /// Notes which WAL batch the last append waits for, so that its timings are known even if it is
+    /// durable before the first poll.
     #[inline]
     pub(super) fn find_wal_batch(&mut self) {
         if let Some((_, wait)) = self.waits.last_mut() {

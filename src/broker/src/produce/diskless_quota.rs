@@ -1,8 +1,9 @@
 //! Limits the resources that produce requests for diskless topics hold on their connection's shard.
 //!
-//! Such a request waits until its batches are in the bucket's journal. Without a limit, a slow or
-//! unavailable bucket would take all request memory and all credits for cross-shard messages, and
-//! block the other topics.
+//! A diskless topic acknowledges a batch only once the batch is in the object store. Meanwhile the
+//! request holds its memory, and a *mesh credit* (a slot in the queue to another shard) for each
+//! shard that it was forwarded to. Without a limit, a slow or unavailable object store would take
+//! all request memory and all credits, and block the other topics.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -76,13 +76,15 @@ pub struct ProduceTimes {
     pub taken_ns: u64,
     /// When the batches were appended in memory.
     pub appended_ns: u64,
-    /// The timings of the WAL batch that the produce waited for; zeros if it did not wait.
+    /// The timings of the write to the WAL (write-ahead log) that the produce waited for; zeros if
+    /// it did not wait.
     pub wal_batch: WalBatchTimes,
     /// When the slowest follower acknowledged the batches; 0 if none was slower than the local WAL.
     pub replicated_ns: u64,
     /// That follower's broker ID.
     pub slowest_follower: i32,
-    /// Whether the produce also waited for the journal of a diskless partition.
+    /// Whether the produce also waited until the batches of a diskless partition were in the object
+    /// store.
     pub awaited_journal: bool,
     /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
@@ -114,9 +116,9 @@ pub struct ProduceRejection {
 
 impl From<BrokerError> for Box<ProduceRejection> {
     fn from(error: BrokerError) -> Self {
-        // Kafka sends a message only for record-level errors. Add one for the errors that Kafka
-        // lacks, where the code alone would not tell the user which cluster, bucket or limit is
-        // meant.
+        // Kafka sends a message only for record-level errors. Also send a message for the errors
+        // that Kafka does not have. Their code alone would not tell the user which cluster, bucket
+        // or limit is meant.
         let needs_message = matches!(
             error,
             BrokerError::Metadata(

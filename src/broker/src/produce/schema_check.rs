@@ -3,6 +3,10 @@
 //!
 //! It has two steps. [`check_and_scan`] collects the IDs that the records carry, and needs only CPU
 //! time. [`check_registered`] then looks them up, and may wait until `_schemas` has been read.
+//!
+//! `_schemas` is the schema registry's topic. An ID must be registered there under the *subject*
+//! `<topic>-key` or `<topic>-value`. The produce validator calls both functions for each batch of a
+//! topic with validation enabled.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -147,7 +151,8 @@ fn add_ids(
         return Ok(());
     };
 
-    // An ID may be in a header, in the data's prefix, or in both. At least one is required.
+    // An ID may be in a header, in the data's prefix, or in both. At least one is required. In the
+    // loop, `None` stands for a malformed header. Data without a prefix adds no item.
     let in_headers = record.headers.filter(|header| header.key == field.header());
     let in_headers = in_headers.map(|header| header.value.and_then(schema_id));
     let mut result = Err("has no schema ID");

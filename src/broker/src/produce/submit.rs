@@ -1,5 +1,15 @@
 //! The connection shard's side of a produce: validates batches, sends them to their owners and
 //! collects the results.
+//!
+//! Each partition is owned by one shard (a thread pinned to a CPU). The server drives one
+//! [`Produce`] for each request. Batches for this shard are appended in place, or queue if the WAL
+//! (the shard's write-ahead log) is full. The other batches are *split off* into one message per
+//! owning shard, and their results are merged back in request order. A partition is *open* until it
+//! has been appended, rejected or split off.
+//!
+//! A *diskless* topic commits its batches to an object store, which may be slow. Its requests need
+//! an [`Admission`] from the [`DisklessQuota`], which limits their memory and their slots in the
+//! queues to other shards (*credits*).
 
 use super::append::ShardAppend;
 use super::delayed_produce::DelayedProduce;

@@ -74,6 +74,8 @@ pub(super) async fn add_or_verify_first(
     let verification = TxnVerification {
         guard: added.guard,
         requested_ms,
+        // With implicit adds (`transaction.version` 2), every transaction has a new
+        // producer epoch, so its sequence numbers begin at 0.
         begins_at_zero: transaction.adds,
     };
     for part in &mut all.parts {

@@ -16,6 +16,10 @@
 //! Schema ID validation is an option of the same sequence. The stage that validates the batch also
 //! collects its schema IDs, and the validator then looks them up. Such a batch skips the stage in
 //! steps.
+//!
+//! A *slice* is the validation work that a request may do between two yields. A batch that cannot
+//! be finished in [`BatchValidator::validate_now`] is *deferred* to the asynchronous
+//! [`BatchValidator::validate`].
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -343,8 +347,8 @@ impl BatchValidator {
             let message = format!("Cannot append to internal topic {}", topic.name);
             return Err(BrokerError::Metadata(MetadataError::InvalidTopic(message)).into());
         }
-        // Reject a mirror topic here. The partition decides for one that is frozen or being
-        // promoted.
+        // Reject a topic that is being mirrored from another cluster. A topic can also be read-only
+        // for a short time while it moves between clusters, but its partitions decide that case.
         if topic.followed().is_some() {
             topic.check_writable().map_err(BrokerError::from)?;
         }

@@ -1,7 +1,11 @@
-//! Probes that tell the controller whether an outage of the bucket affects this node. See
-//! docs/decisions/diskless.md.
+//! Probes that tell the controller whether an outage of the bucket (the object store) affects this
+//! node. See docs/decisions/diskless.md.
 //!
-//! [`Broker::probe_bucket`] starts a task that checks the bucket's access after every
+//! A diskless partition needs the bucket for every write. The controller moves it to another broker
+//! only if its leader cannot reach the bucket and the other broker can.
+//!
+//! Each heartbeat calls [`Broker::probe_bucket`]. Probes are *wanted* if this node's requests have
+//! failed, or if the controller asks for them. A task then tests the bucket after every
 //! [`PROBE_PAUSE`]. A result is reported only after it has stayed the same for [`STABLE_TIME`].
 
 use std::cell::Cell;
@@ -42,8 +46,9 @@ impl Broker {
             spawn("bucket probe", Box::pin(run(Rc::clone(broker)))).detach();
         }
 
-        // Report success only once this node knows a metadata backup. Until then it has not claimed
-        // the bucket, and cannot take partitions over.
+        // Report success only once this node has loaded or written a metadata backup. Until then it
+        // has not established that it may write to the bucket, so it could not lead a diskless
+        // partition.
         let is_reported = |access: &BucketAccess| {
             *access == BucketAccess::Failing || broker.backup.borrow().is_some()
         };
@@ -59,6 +64,8 @@ impl BrokerShard {
     }
 }
 
+/// Returns whether probes are useful and allowed. A probe writes an object, which a node must not
+/// do after it has found that another cluster uses the bucket.
 fn may_probe(broker: &BrokerShard) -> bool {
     broker.has_diskless_topics() && !broker.is_remote_halted() && !broker.is_stopping()
 }
@@ -73,6 +80,7 @@ async fn run(broker: Rc<BrokerShard>) {
     let mut since = now();
     while (probe.is_wanted.get() || last == Some(BucketAccess::Failing))
         && may_probe(&broker)
+        // Probe on the request lane that the writes of diskless partitions use.
         && let Some(bucket) = broker.bucket().map(|bucket| bucket.in_lane(Lane::Journal))
     {
         let access = match timeout(PROBE_TIMEOUT, bucket.check_access()).await {

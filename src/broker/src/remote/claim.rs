@@ -23,6 +23,11 @@
 //!
 //! A node that has joined a copy under a new ID has no rival. It waits as long as the copied nodes
 //! do, whose rejection stops their whole cluster.
+//!
+//! The *bucket* is the cluster's object store, and a *rival* is another process with the same node
+//! ID. A claim is made once per *generation*, a number that jumps when an operator deliberately
+//! gives the bucket to this cluster or restores from it. A process from before that jump may not
+//! reject the new owner's claim. The task that backs up the metadata calls [`acquire`].
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -61,9 +66,9 @@ struct Claim {
     is_established: bool,
 }
 
-/// Decodes a claim. Ignores trailing bytes, so that a later version can add fields.
+/// The decoding of claim objects. `Claimant::store` encodes them.
 impl Claim {
-    /// Ignores further bytes, so that a later version can add fields.
+    /// Decodes a claim. Ignores trailing bytes, so that a later version can add fields.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut from = Reader::new(bytes);
         Some(Self {
@@ -218,15 +223,18 @@ impl Claimant {
     }
 
     /// Returns whether the controller confirms this process's broker epoch, or `None` if it does
-    /// not respond. A node that was replaced while it was paused or cut off must not take its
-    /// successor for a copy.
+    /// not respond.
+    ///
+    /// A process that was paused or cut off may have been replaced by a new process with the same
+    /// node ID. The old process must not mistake its successor for a copy and reject it.
     async fn is_registered(&self) -> Option<bool> {
         let broker = &self.broker;
         if !broker.is_cluster_node {
             return Some(true);
         }
 
-        // An empty report only checks the epoch.
+        // Use a report of lost replicas that lists none. It changes nothing, but the controller
+        // still checks the broker epoch.
         let request = ReportLostReplicasRequest {
             broker_id: broker.broker_id(),
             broker_epoch: broker.broker_epoch(),
@@ -267,6 +275,8 @@ impl Claimant {
         } else {
             RESTORE_GENERATIONS
         };
+        // Only a process that is less than one takeover behind this generation may reject
+        // the claim. An older process belongs to the cluster that lost the bucket.
         let rival_generation_min = (self.generation + 1).saturating_sub(takeover_generations);
 
         // The fields are in the order of `Claim::decode`.

@@ -1,10 +1,14 @@
 //! Pauses the compaction of the logs that a node starts with, until they have been compared with
-//! their snapshots in the bucket.
+//! their copies in the bucket (the object store).
 //!
-//! A copy of the disks that starts during an outage of the bucket reuses the original's offsets and
-//! leader epochs, so its log forks from the snapshot. Only the copy's batches show the fork, so
-//! they must still exist when the bucket is back. [`BrokerShard::hold_compaction`] creates a hold
-//! for each such log, and a periodic task releases the holds of the logs that have not forked.
+//! The bucket has a copy of each compacted partition, its *snapshot*, which a *manifest* object
+//! describes. Suppose a node is started from an old copy of its disks while the bucket is
+//! unreachable. Its log ends at offset 100, and the snapshot at 150. The node writes other records
+//! at offsets 100 to 150, in the same leader epoch: its log has *forked*. Only those batches show
+//! the fork, so compaction must not remove them before the bucket is back.
+//!
+//! [`BrokerShard::hold_compaction`] therefore creates a *hold* for each compacted log at startup,
+//! and a periodic task releases the holds of the logs that have not forked.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -30,8 +34,8 @@ pub(super) struct CompactionHold {
 }
 
 impl BrokerShard {
-    /// Holds the compaction of a newly opened partition, unless this node has already claimed the
-    /// bucket.
+    /// Holds the compaction of a newly opened partition. No hold is needed once this node knows a
+    /// metadata backup, because the node has then confirmed that the bucket is its own.
     pub(crate) fn hold_compaction(&self, partition: &Rc<Partition>) {
         if let Some(remote) = &self.remote
             && !remote.config.is_read_only
@@ -74,6 +78,8 @@ async fn release_unforked(broker: &BrokerShard) {
     let check = async |hold: CompactionHold| {
         let open = broker.partitions.borrow().find(hold.partition.tp());
         let is_still_open = open.is_ok_and(|open| Rc::ptr_eq(&open, &hold.partition));
+        // `Detached` means that the operator has given up the bucket, so a fork no longer
+        // matters.
         if !is_still_open || broker.settings().bucket_conflict == BucketConflict::Detached {
             return;
         }

@@ -1,8 +1,16 @@
-//! A shard's tasks for diskless topics: its journal, and the takeovers of its partitions. The tasks
-//! start with the shard's first diskless partition, in [`BrokerShard::register_diskless`].
+//! A shard's tasks for diskless topics. The tasks start with the shard's first diskless partition,
+//! in [`BrokerShard::register_diskless`].
 //!
-//! The records of a diskless partition are in the bucket, so a newly elected leader must take the
-//! partition over from there before it can serve. [`Takeovers`] schedules that work:
+//! The records of a diskless partition are in the *bucket*, an object store; its local log is only
+//! a cache. Each shard writes the newest batches of all its diskless partitions to one series of
+//! objects, its *journal*. [`run`] drives the journal, and two helpers: *marks* record in the
+//! metadata how far each partition is committed, and *sweeps* delete the journal objects that are
+//! no longer needed.
+//!
+//! A newly elected leader must fence the previous leader and load the partition from the bucket
+//! before it can serve. That is a *takeover*. It may begin only once the bucket has a *metadata
+//! backup* that names the partition, so that every acknowledged record can be restored.
+//! [`Takeovers`] schedules that work:
 //!
 //! ```text
 //!   queue --> needs a takeover? --no--> done
@@ -174,6 +182,7 @@ impl Takeovers {
             sleep(GROUP_DELAY).await;
             let permit = groups.acquire(1).await;
             let tps = self.queue.take(GROUP_PARTITIONS_MAX).await;
+            // A corrupt local log is only a cache, so replace it with an empty log.
             self.broker.replace_offline_replicas(&tps);
 
             // Select the partitions that need a takeover and are not in one already.
@@ -215,8 +224,8 @@ impl Takeovers {
         }
     }
 
-    /// Returns whether a restore would find the partition, and this process is not known or
-    /// suspected to be a copy.
+    /// Returns whether a takeover may write to the bucket. The newest metadata backup must name the
+    /// partition, and no other copy of this cluster may have been found to use the bucket.
     fn may_write(&self, partition: &Partition) -> bool {
         !self.broker.is_remote_halted()
             && backup::is_backed_up(&self.broker, partition.tp(), partition.leader_epoch())
@@ -230,6 +239,7 @@ impl Takeovers {
         let failed = Box::pin(take_over(journal, &broker.storage, broker, &partitions)).await;
         drop(permit);
 
+        // Have the uploads of segments start for the partitions that now lead.
         if let Some(remote) = &self.broker.remote {
             remote.tiering_scan_due.notify_one();
         }

@@ -1,9 +1,15 @@
 //! Sends the [`JournalMark`]s of a shard's diskless partitions to the controller, one request at a
 //! time.
 //!
-//! A mark records in the metadata what the journal has committed. A partition with a new mark joins
-//! a queue, which [`run`] drains. If the controller does not respond within [`STALL_TIME`], the
-//! shard's diskless partitions reject records until it does.
+//! A diskless partition commits its batches to a *journal*, a series of objects in the object
+//! store. A store that has lost its newest objects looks like an earlier, valid store. The metadata
+//! therefore has a *mark* for each partition: the end offset that the store must hold at least. A
+//! new leader that finds less knows that records are lost. The high watermark never passes the
+//! mark, so every acknowledgement waits for this module.
+//!
+//! A partition with a new mark joins a queue, which [`run`] drains. If the controller does not
+//! respond within [`STALL_TIME`], a *stall* begins: the shard's diskless partitions reject records
+//! until it does.
 
 use std::time::Duration;
 
@@ -31,11 +37,13 @@ impl MarkStore for BrokerShard {
         self.image.borrow().journal_mark(tp.topic, tp.partition)
     }
 
+    /// Returns whether the controller has accepted each update, or `None` if it did not respond.
     fn record_marks(
         &self,
         updates: Vec<JournalMarkUpdate>,
     ) -> LocalBoxFuture<'_, Option<Vec<bool>>> {
         Box::pin(async move {
+            // Only tests turn marks off. Every update then counts as accepted.
             let records_marks = self
                 .remote
                 .as_ref()
@@ -44,8 +52,9 @@ impl MarkStore for BrokerShard {
                 return Some(vec![true; updates.len()]);
             }
 
-            // Use a private limit, because marks must not wait behind admin requests. The requests
-            // are bounded anyway: only `run` and a few groups of takeovers call this function.
+            // Use a limit of its own for each call, because marks must not wait behind admin
+            // requests. The requests are bounded anyway: only `run` and a few concurrent tasks that
+            // load partitions for new leaders call this function.
             let limit = Semaphore::new(1);
             let request = SetJournalMarksRequest { updates };
             self.send_to_controller_within(&limit, request).await.ok()

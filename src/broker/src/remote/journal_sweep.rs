@@ -1,8 +1,12 @@
-//! Schedules the sweeps of journals. A sweep deletes the journal objects that are no longer needed.
+//! Schedules the deletion of old journal objects.
 //!
-//! A shard sweeps its own journal as often as its segments roll ([`sweep_own`]). An abandoned
-//! journal cannot be told from an idle journal, so all journals are also swept at a longer
-//! interval, each by one shard of the cluster ([`JournalSweeps`]).
+//! A *journal* is the series of objects in the bucket (the object store) to which one shard writes
+//! the newest batches of its diskless partitions. Those batches are later uploaded again as
+//! segments. A *sweep* deletes the journal objects that are then no longer needed.
+//!
+//! A shard sweeps its own journal as often as its segments roll ([`sweep_own`]). The journal of a
+//! stopped process has no owner, and cannot be told from an idle journal. All journals are
+//! therefore also swept at a longer interval, each by one shard of the cluster ([`JournalSweeps`]).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -96,8 +100,8 @@ fn is_responsible(broker: &BrokerShard, image: &MetadataImage, journal: Uuid) ->
     is_this_broker && low % u64::from(broker.shards) == u64::from(broker.shard.0)
 }
 
-/// Returns whether this node may delete objects. It must have claimed the bucket, which is the case
-/// once it knows a metadata backup.
+/// Returns whether this node may delete objects. It must have confirmed that no other copy of the
+/// cluster uses the bucket, which is the case once it knows a metadata backup.
 fn may_delete(broker: &BrokerShard) -> bool {
     broker.backup.borrow().is_some() && !broker.is_remote_halted() && !broker.is_stopping()
 }
@@ -108,7 +112,9 @@ async fn sweep(broker: &BrokerShard, bucket: &Bucket, journal: Uuid) -> bool {
         return false;
     }
 
-    // A backup named the topic before the topic's first journal section was written, so a later
+    // Tells the sweep whether a topic's batches may go because the topic was deleted. This node's
+    // metadata alone cannot show that, because it may be too old to have the topic. The metadata
+    // backup in the bucket can: a topic is backed up before its first batch is written, so a later
     // backup omits the topic only after its deletion.
     let is_deleted = async |topic: Uuid| {
         if broker.image().topic_by_id(topic).is_some() {
@@ -122,5 +128,6 @@ async fn sweep(broker: &BrokerShard, bucket: &Bucket, journal: Uuid) -> bool {
             Ok(None) | Err(_) => false,
         }
     };
+    // The sweep returns the number of objects that remain.
     Box::pin(bucket.sweep_journal(journal, is_deleted)).await == Ok(0)
 }

@@ -1,12 +1,15 @@
-//! The diskless partitions of a read-only broker.
+//! The diskless partitions of a read-only broker, which serves another cluster's bucket (object
+//! store).
 //!
-//! Such a partition's older records are in segments, and its newest records are still in journals.
-//! [`JournalViews::refresh`] attaches the segments of the newest manifest, and copies the batches
-//! after them from the journals to the local log.
+//! Such a partition's older records are in segments, which its *manifest* object lists. Its newest
+//! records are still in *journals*, the objects to which its leaders write batches first.
+//! [`JournalViews::refresh`] runs periodically. It *attaches* the newest manifest, which replaces
+//! the local log with an empty log that continues after the manifest's segments. It then copies the
+//! later batches from the journals to the local log.
 //!
-//! Attaching newer segments empties the local log. The partition then stays unreadable until it is
-//! back at its earlier end offset, because consumers at that offset would otherwise reset their
-//! position.
+//! Attaching can move the log end back. Suppose the log ends at 500, and the new manifest's
+//! segments at 400. A consumer at offset 500 would be out of range and reset its position. The
+//! partition therefore stays unreadable until the copy has reached 500 again.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -132,6 +135,7 @@ impl JournalView {
         let partition = &self.partition;
         let attached = self.partition.remote_summary();
         let Some(number) = bucket.latest_manifest_number(partition.tp()).await? else {
+            // A partition that never had a manifest is empty, and can be served as such.
             if attached.is_none() {
                 partition.set_readable(true);
             }
@@ -149,8 +153,8 @@ impl JournalView {
         }
 
         let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
-        // Skip a manifest with a higher epoch than the advertised epoch, until the metadata backup
-        // that preceded the manifest has been copied.
+        // Skip a manifest whose leader epoch is above the epoch that this broker advertises. A
+        // later refresh copies the metadata backup that raises the advertised epoch.
         if manifest.leader_epoch > partition.leader_epoch() {
             return Ok(number);
         }

@@ -1,12 +1,19 @@
 //! Schedules the tiering of a shard's partitions, like Kafka's `RemoteLogManager`.
 //!
-//! [`RemoteLogManager::run`] periodically starts a task for each tiered partition that has none.
-//! The task repeats [`RemoteLogManager::step`], which maintains the partition's manifest and
-//! uploads at most one segment, so a partition's steps are serial.
+//! A tiered partition's segments are uploaded to the *bucket* (the object store), and listed there
+//! in the partition's *manifest*. [`RemoteLogManager::run`] periodically starts a task for each
+//! tiered partition that has none. The task repeats [`RemoteLogManager::step`], which maintains the
+//! manifest and uploads at most one segment, so a partition's steps are serial.
 //!
 //! The tasks wait in order for permits, and release their permit after each segment, so a partition
 //! with a backlog does not starve the others. Tasks end by themselves instead of being cancelled,
 //! because a step may be writing a checkpoint. Shutdown does not wait for them.
+//!
+//! In a cluster, a newly elected replica first compares its log with the manifest, in a *bucket
+//! check* ([`RemoteLogManager::check_elected_leaders`]). The check can reveal a *conflict*: another
+//! copy of the cluster, for example one started from disk snapshots, has written to the bucket.
+//! Uploads and deletions are then *halted*. A check is *optional* if the replica may lead without
+//! it while the bucket is unavailable, and *required* otherwise.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,8 +38,8 @@ use crate::broker::BrokerShard;
 
 /// The most segments that a shard uploads at a time. Further partitions wait.
 const UPLOADS_MAX: u64 = 4;
-/// The most partitions of a shard that read, update or sweep their manifest at a time. Further
-/// partitions wait.
+/// The most partitions of a shard that read or update their manifest, or delete the objects that it
+/// does not list, at a time. Further partitions wait.
 const MAINTENANCE_MAX: u16 = 16;
 /// The longest delay after repeated failures, in task intervals.
 const BACKOFF_INTERVALS_MAX: u32 = 16;
@@ -105,8 +112,11 @@ impl RemoteLogManager {
                 continue;
             };
             let image = broker.image();
+            // This loop also schedules the deletion of the objects to which diskless
+            // partitions first wrote their batches.
             journal_sweeps.start_if_due(broker, &bucket);
 
+            // A bucket view is a read-only broker's view of another cluster's topic.
             let topics = image.topics().filter(|topic| !topic.is_bucket_view());
             for tp in topics.flat_map(|topic| broker.own_partitions(topic)) {
                 work.spend(1).await;
@@ -177,9 +187,11 @@ impl RemoteLogManager {
         self.running.borrow_mut().remove(&tp);
     }
 
-    /// Returns an error if the deletion of the partition's topic explains the loss of its manifest,
-    /// or if that cannot be ruled out now. This node's metadata can be outdated, but the bucket
-    /// gets a backup with the deletion before any object is removed.
+    /// Checks that a lost manifest is not explained by the deletion of its topic. Fails if the
+    /// topic was deleted, or if that cannot be ruled out now.
+    ///
+    /// This node's metadata can be outdated, so the check reads the metadata backup in the bucket.
+    /// A deletion is backed up before any object is removed.
     async fn check_not_deleted(&self, task: &TieringTask) -> Result<(), TieringError> {
         let tp = task.partition.tp();
         let _permit = self.maintenance.acquire(1).await;
@@ -218,6 +230,7 @@ impl RemoteLogManager {
         // Forget the state of a leadership that has ended.
         task.leader.take_if(|leader| !leader.is_current());
 
+        // A recovering partition is diskless, and has yet to be loaded from the bucket.
         if broker.is_remote_halted()
             || !partition.uses_tiering()
             || partition.is_recovering()
@@ -231,7 +244,8 @@ impl RemoteLogManager {
             return Ok(false);
         }
 
-        // Maintain the leader's manifest. Writes need a metadata backup that names the partition.
+        // Maintain the leader's manifest. A write is allowed only once the bucket's metadata backup
+        // names the partition, so that everything uploaded can be restored.
         let leader = task
             .leader
             .get_or_insert_with(|| LeaderTiering::new(Rc::clone(partition), task.bucket.clone()));
@@ -240,8 +254,8 @@ impl RemoteLogManager {
                 && backup::is_backed_up(broker, partition.tp(), partition.leader_epoch())
         };
         match Box::pin(leader.maintain(may_write())).await {
-            // A missing or corrupt manifest page stops remote retention. Uploads continue, so that
-            // the disk does not fill up.
+            // Older manifest entries are in separate objects, called pages. A missing or corrupt
+            // page stops remote retention. Uploads continue, so that the disk does not fill up.
             Err(
                 error @ TieringError::Remote(
                     RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
@@ -395,8 +409,8 @@ impl RemoteLogManager {
         self.broker.partitions.borrow().find(tp).ok()
     }
 
-    /// Waits for one interval, or until a diskless partition needs its task. Returns `false` if the
-    /// broker stops.
+    /// Waits for one interval, or until a diskless partition has a new leader that needs its task.
+    /// Returns `false` if the broker stops.
     async fn wait_for_scan(&self) -> bool {
         if let Some(remote) = &self.broker.remote {
             select(

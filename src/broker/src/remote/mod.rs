@@ -1,17 +1,26 @@
-//! A shard's background work on the bucket. Without `--remote-storage` or `--read-only`, only
-//! [`BrokerShard::finish_disabling_tiering`] runs.
+//! A shard's background work on the *bucket*, the object store given by `--remote-storage`.
+//! [`start`] spawns the tasks. Without a bucket, only [`BrokerShard::finish_disabling_tiering`]
+//! runs.
 //!
-//! - `log_manager` schedules the uploads and the retention of tiered partitions.
-//! - `diskless` runs the journal and takes over diskless partitions, and `journal_sweep` deletes
-//!   journal objects.
-//! - `journal_marks` records in the metadata what the journal has committed.
+//! - `log_manager` schedules the uploads and the retention of tiered partitions. A partition's
+//!   uploaded segments are listed in its *manifest*, an object in the bucket.
+//! - `diskless` runs the *journal*, the objects to which a shard writes the newest batches of its
+//!   diskless partitions. It also loads such a partition from the bucket for a new leader.
+//! - `journal_sweep` deletes old journal objects, and `journal_marks` records in the metadata what
+//!   the journal has committed.
 //! - `access_probe` finds out whether an outage of the bucket affects this node.
-//! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
+//! - `backup` copies the cluster metadata to the bucket, and `snapshot` the compacted partitions.
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written
 //!   there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
+//!
+//! A cluster that is started from disk snapshots, or restored, has the same ID and bucket as its
+//! original. A *conflict* is the discovery that such another copy has written to the bucket. This
+//! node then *halts*: it stops all uploads and deletions, and has the controller record the
+//! conflict until an operator resolves it. A cluster that takes the bucket over enters a new
+//! *generation*, a number that outranks the earlier owner's.
 
 mod access_probe;
 pub(crate) mod backup;
@@ -113,6 +122,8 @@ impl BrokerShard {
     /// See [`Broker::bucket`].
     pub(crate) fn bucket(&self) -> Option<Bucket> {
         let remote = self.remote.as_ref()?;
+        // A read-only broker uses the ID of the cluster that it follows, which
+        // `open_bucket_of` sets.
         if remote.config.is_read_only {
             return remote.bucket.get().cloned();
         }
@@ -128,10 +139,12 @@ impl BrokerShard {
         Some(bucket.clone())
     }
 
-    /// Starts a task that drops the remote-only records of a newly opened partition, if the
-    /// partition has such records and the broker has no bucket. The records remain when the bucket
-    /// is removed soon after tiering was disabled. Nobody can read them, and they would stop
-    /// retention and compaction for good.
+    /// Starts a task that makes a newly opened partition forget its remote-only records, if the
+    /// broker has no bucket.
+    ///
+    /// That happens if an operator disables tiering, and removes `--remote-storage` before the
+    /// partition has dropped those records. Nobody can read the records any more, and they would
+    /// stop retention and compaction for good.
     pub(crate) fn finish_disabling_tiering(&self, partition: &Rc<Partition>) {
         let has_remote_records =
             |partition: &Rc<Partition>| partition.is_remote(partition.log_start());
@@ -176,10 +189,13 @@ impl BrokerShard {
         })
     }
 
-    /// Returns whether the partitions that are behind the bucket must reject writes.
+    /// Returns whether a partition must reject writes if the bucket has records that the partition
+    /// lacks.
     pub(crate) fn has_bucket_conflict(&self) -> bool {
         match self.settings().bucket_conflict {
             BucketConflict::Detected => true,
+            // The operator has left the bucket to the other copy, and accepts that they
+            // diverge.
             BucketConflict::Detached => false,
             // A standalone broker's leader epochs are always current, so it need not wait until the
             // controller has recorded the conflict.
@@ -187,8 +203,11 @@ impl BrokerShard {
         }
     }
 
-    /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes
-    /// the bucket over.
+    /// Returns the generation that this broker writes into its metadata backups.
+    ///
+    /// Every generation has its own range of producer IDs, so a cluster derives the number from its
+    /// next producer ID. A cluster raises the generation when it takes the bucket over, and a
+    /// standalone broker at every startup.
     fn bucket_generation(&self) -> u64 {
         if self.is_cluster_node {
             (self.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs()
@@ -203,6 +222,7 @@ impl BrokerShard {
         let TieringError::BucketConflict { leader_epoch, .. } = *error else {
             return;
         };
+        // A standalone broker only flags the partition.
         if self.image().cluster().is_none() {
             return partition.set_remote_conflicted(true);
         }
@@ -234,8 +254,9 @@ impl BrokerShard {
 
     /// Asks the controller to record a conflict that concerns no particular partition.
     async fn record_node_conflict(&self) {
-        // Send the current leader epoch of an arbitrary partition. That proves that the report is
-        // newer than the last resolution of a conflict, which raised all leader epochs.
+        // The controller accepts a report only with a current leader epoch, so send that of an
+        // arbitrary partition. Resolving a conflict raises all leader epochs, so the epoch proves
+        // that this report is not from before the last resolution.
         let any = self
             .image()
             .topics()

@@ -1,9 +1,12 @@
-//! A read-only broker (`serve --read-only`), which serves another cluster's bucket and never writes
-//! to it.
+//! A read-only broker (`serve --read-only`), which serves another cluster's bucket (object store)
+//! and never writes to it.
 //!
-//! [`Broker::follow_bucket`] starts a task on shard 0 that periodically copies the newest metadata
-//! backup into the local metadata. Each topic with records in the bucket becomes a mirror topic
-//! there, called a bucket view. Every shard then attaches its partitions to their newest manifests.
+//! The bucket has numbered *backups* of that cluster's metadata. For each partition it has numbered
+//! *manifests*, which list the uploaded segments. [`Broker::follow_bucket`] starts a task on shard
+//! 0 that periodically copies the newest backup into the local metadata. Each topic with records in
+//! the bucket becomes a read-only local topic, called a *bucket view*. Every shard then *attaches*
+//! its partitions to their newest manifests, so that fetches read those segments.
+//!
 //! The internal topics are the broker's own, so consumer groups work as usual.
 
 use std::cell::Cell;
@@ -274,6 +277,7 @@ fn source_topics(
                 source: url.into(),
                 cluster_id: cluster_id.to_string().into(),
                 topic_id: topic.id,
+                // Advertise a leader epoch that no manifest written under this backup exceeds.
                 epochs: vec![backup.leader_epoch_bound(); topic.partitions as usize],
                 phase: Phase::Following,
                 ..Origin::default()
@@ -310,8 +314,9 @@ async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
         .fold(Ok(()), async |first, next| first.and(next))
         .await;
 
-    // Diskless partitions also need their journals. Their state is moved out of its cell, so that
-    // no borrow is held across the await.
+    // A diskless partition's newest records are not in segments yet, but in other objects
+    // (journals). The state for reading those is moved out of its cell, so that no borrow is held
+    // across the await.
     let mut views = broker.journal_views.take();
     let replayed = Box::pin(views.refresh(&bucket, &broker.storage, diskless)).await;
     broker.journal_views.replace(views);
@@ -350,8 +355,8 @@ async fn refresh_partition(
         && let Some(number) = latest
     {
         let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
-        // Skip a manifest with a higher epoch than the advertised epoch, until the metadata backup
-        // that preceded the manifest has been copied.
+        // Skip a manifest whose leader epoch is above the epoch that this broker advertises. A
+        // later refresh copies the metadata backup that raises the advertised epoch.
         if manifest.leader_epoch > partition.leader_epoch() {
             return Ok(number);
         }

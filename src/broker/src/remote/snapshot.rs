@@ -1,9 +1,14 @@
-//! The task that periodically copies the compacted partitions that this shard leads to the bucket,
-//! one at a time.
+//! The task that periodically copies the compacted partitions that this shard leads to the bucket
+//! (the object store), one at a time.
 //!
-//! The copy of a partition is its snapshot. Each round first notes which snapshots are due
-//! ([`mark_pending`]), which is the basis of the snapshot lag metric, and then updates them
-//! ([`update_all`]).
+//! Compacted topics are not tiered, but a restore from the bucket needs them. The copy of a
+//! partition is its *snapshot*, and a [`RemoteSnapshot`] is the *writer* that updates it. A
+//! *manifest* is the object that lists a partition's data in the bucket, either a snapshot or
+//! tiered segments.
+//!
+//! Each round first notes which snapshots are due ([`mark_pending`]), which is the basis of the
+//! snapshot lag metric, and then updates them ([`update_all`]). Nothing is written until the bucket
+//! has a backup of the cluster metadata that names the partition.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -180,13 +185,15 @@ async fn update(
     partition: &Rc<Partition>,
     snapshot: Option<RemoteSnapshot>,
 ) -> Result<Option<RemoteSnapshot>, TieringError> {
-    // Drop a writer whose leadership has ended or whose partition has become tiered. Tiering fences
-    // the writer, but the writer would not notice that as long as the log is unchanged.
+    // Drop the writer if its leadership has ended, or if the partition has become tiered (it then
+    // has a `remote_summary`). Tiering replaces the writer's manifest, but the writer would notice
+    // that only at its next write.
     let snapshot = snapshot
         .filter(|snapshot| snapshot.check_leader().is_ok() && partition.remote_summary().is_none());
 
-    // A partition that was tiered before it became compacted keeps its manifest until its remote
-    // segments are deleted.
+    // Check that the partition may write. A new leader first waits until its high watermark is
+    // current. A partition that was tiered before it became compacted keeps its tiered manifest
+    // until its remote segments are deleted.
     let may_write = partition.has_committed_epoch_start()
         && partition.log_end() > 0
         && partition.remote_summary().is_none()

@@ -1,9 +1,13 @@
-//! Compares a standalone broker's logs with the bucket at startup, because its disk may be an old
-//! snapshot. In a cluster, each replica makes that comparison when it is elected.
+//! Compares a standalone broker's logs with the bucket (the object store) at startup. In a cluster,
+//! each replica makes that comparison when it is elected.
 //!
-//! [`Broker::check_bucket`] repeats the comparison until it succeeds on all shards, and only then
-//! starts the backup task. Every write to the bucket needs a known metadata backup, so no write
-//! happens earlier.
+//! The broker's disk may be an old snapshot. The bucket then has records that the logs lack: the
+//! logs are *behind* it, and new appends would reuse those offsets. The comparison reads each
+//! partition's *manifest*, the object that lists its uploaded data.
+//!
+//! [`Broker::check_bucket`] repeats the comparison in rounds until it succeeds on all shards, and
+//! only then starts the task that backs up the metadata. Every write to the bucket needs a known
+//! metadata backup, so no write happens earlier.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -74,6 +78,8 @@ impl Broker {
 /// Compares this shard's partitions that are not known to match the bucket. Returns `false` after a
 /// failure that may be transient.
 async fn check_shard(broker: &Rc<BrokerShard>, is_first_round: bool) -> bool {
+    // `Detached` means that the operator has left the bucket to another copy of this
+    // broker.
     let is_detached = broker.settings().bucket_conflict == BucketConflict::Detached;
     let Some(bucket) = broker.bucket().filter(|_| !is_detached) else {
         return true;
@@ -81,13 +87,15 @@ async fn check_shard(broker: &Rc<BrokerShard>, is_first_round: bool) -> bool {
 
     let mut partitions = broker.partitions.borrow().all();
     partitions.retain(|partition| partition.topic().is_uploaded() && partition.is_leader());
+    // Every partition counts as behind until a comparison shows otherwise. Later
+    // rounds thus skip the partitions that have passed.
     if is_first_round {
         for partition in &partitions {
             partition.assume_behind_bucket();
         }
     }
 
-    // After one such failure, the remaining partitions wait for the next round.
+    // After one transient failure, the remaining partitions wait for the next round.
     let has_failed = Cell::new(false);
     let check = async |partition: Rc<Partition>| {
         if has_failed.get() || broker.is_stopping() || !partition.is_behind_bucket() {

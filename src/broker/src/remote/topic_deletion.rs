@@ -1,14 +1,17 @@
-//! Removes the objects of deleted topics from the bucket.
+//! Removes the objects of deleted topics from the bucket (the object store).
 //!
-//! The controller records a *remote deletion* together with each topic deletion. Only that record
-//! permits emptying a topic's prefix; a topic that is merely unknown is left alone. Metadata
-//! backups include the record, so a restored cluster completes the deletion.
+//! All objects of a topic share a key *prefix*. The controller records a *remote deletion* together
+//! with each topic deletion. Only that record permits emptying a topic's prefix; a topic that is
+//! merely unknown is left alone. The metadata backups in the bucket include the record, so a
+//! restored cluster completes the deletion.
 //!
 //! The active broker with the lowest ID does the work, in [`DeletionTask::run_pass`]. The work is
-//! idempotent, so two nodes may overlap. A leader that has not yet seen the deletion can still put
-//! objects, and a failed put can take effect late. Each prefix is therefore emptied at least twice,
-//! and the record is kept until the prefix has stayed empty for a quiet period (one sweep interval)
-//! during which no broker was fenced.
+//! idempotent, so two nodes may overlap.
+//!
+//! Objects can still appear after the prefix was emptied: a leader may not have seen the deletion
+//! yet, and a failed put can take effect late. Each prefix is therefore emptied at least twice. The
+//! record is kept until the prefix has stayed empty for a *quiet period* during which no broker was
+//! fenced.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -161,7 +164,8 @@ impl DeletionTask {
     /// Returns whether the objects of the deleted topic `id` may be removed now.
     fn may_delete(&self, image: &MetadataImage, id: Uuid) -> bool {
         // The topic still exists if a standalone broker crashed between the two records of its
-        // deletion.
+        // deletion. The deletion must also be backed up, or a restore would bring the topic back
+        // without its records.
         image.topic_by_id(id).is_none()
             && backup::is_deletion_backed_up(&self.broker, id)
             && !self.broker.is_remote_halted()

@@ -1,9 +1,12 @@
 //! Sends ISR proposals to the controller (KIP-497): one request at a time, for all partitions that
 //! have a proposal.
 //!
-//! No response withdraws a proposal, because an earlier request that timed out may still be
-//! committed. A partition keeps its proposal, and waits for its proposed members, until it gets a
-//! state with a higher partition epoch.
+//! A leader that wants to shrink or expand its ISR stores the new ISR as its *proposal*, and joins
+//! a queue. Each shard of a cluster node drains its queue in [`run`].
+//!
+//! An error response does not withdraw a proposal, because an earlier request that timed out may
+//! still be committed. The partition keeps the proposal until it gets a state with a higher
+//! partition epoch. Until then its high watermark also waits for the proposed members.
 
 use std::rc::Rc;
 
@@ -21,6 +24,7 @@ use crate::broker::BrokerShard;
 /// Sends the queued proposals and applies the results. Never returns.
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let queue = &broker.replica_manager.context.isr_proposals;
+    // Use a separate limit, so that ISR changes do not wait behind admin requests.
     let limit = Semaphore::new(1);
     let mut backoff = CONTROLLER_BACKOFF;
     loop {

@@ -4,6 +4,10 @@
 //! [`BrokerShard::apply_metadata`]. That works out which replicas the image affects, and passes
 //! them to [`BrokerShard::reconcile_all`], which opens and updates the replicas that are assigned
 //! to this broker, and closes the others and drops their logs.
+//!
+//! To *drop* a log is to delete it from the disk, which happens in the background. A *lost* replica
+//! is corrupt or could not be opened. It is *replaced* when that is safe: its log is dropped, and
+//! an empty log is fetched again from the leader.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,9 +122,9 @@ impl BrokerShard {
         let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
 
-        // Update the replicas of the internal topics at once. After a change of settings, do the
-        // same for all affected replicas: an election reads the settings from the image, so it must
-        // not see new settings with an old state.
+        // Update the replicas of the coordinators' topics in this same step. After a change of the
+        // broker settings, do so for all affected replicas. A replica reads the settings from the
+        // image when it is elected, and must not combine new settings with its old state.
         let reconfigured = self.reconfigured_partitions(update);
         let has_new_settings = update.reconfigured_topics.is_none();
         let internal_ids = internal_topic_ids(&before, image);
@@ -219,8 +223,8 @@ impl BrokerShard {
             return false;
         };
 
-        // A corrupt diskless log can be replaced at once, because it is only a cache. That excludes
-        // a standalone broker, whose storage cannot open a dropped log again.
+        // A corrupt diskless log can be replaced at once, because it is only a cache of the object
+        // store. That excludes a standalone broker, whose storage cannot open a dropped log again.
         if topic.config.is_diskless && self.is_cluster_node {
             return lost.contains_key(&tp)
                 || self
@@ -248,6 +252,8 @@ impl BrokerShard {
         let mut configs = LogConfigs::default();
         let mut dropped = Vec::new();
         let mut closed = Vec::new();
+        // The two IDs differ once an operator has recovered the cluster from the loss of
+        // its metadata quorum.
         let is_recovered = image
             .cluster()
             .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
@@ -272,9 +278,10 @@ impl BrokerShard {
                 continue;
             }
 
-            // Close the replica and drop its log. Quarantine the log if the replica is being
-            // replaced, or if the metadata may have forgotten its assignment: a recovered quorum
-            // does not know what the lost quorum assigned last.
+            // Close the replica and drop its log. In two cases the log is quarantined, which keeps
+            // its files for a day. Either the replica is being replaced, or the metadata may have
+            // forgotten the assignment: a recovered quorum does not know what the lost quorum
+            // assigned last.
             let may_be_forgotten = is_recovered && self.replica(tp).is_none();
             closed.extend(self.close_replica(&image, tp));
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
@@ -330,6 +337,7 @@ impl BrokerShard {
                     %error,
                     "failed to open replica"
                 );
+                // The replica never opened, so it has acknowledged nothing in any epoch.
                 manager.lost.borrow_mut().insert(tp, LostReplica::new(-1));
                 manager.context.offline.push(tp);
                 None
@@ -364,7 +372,8 @@ impl BrokerShard {
         let log = opened.map_err(|_| PartitionError::ShuttingDown)?;
         let partition = Partition::open(log, Arc::clone(topic), role, wall_clock_ms())?;
 
-        // Register the partition with the background work on the bucket.
+        // Register the partition with the background work on the object store. Each call checks
+        // whether it applies.
         self.finish_disabling_tiering(&partition);
         self.hold_compaction(&partition);
         self.register_diskless(&partition);
@@ -438,7 +447,8 @@ fn update_replica(
         .map(|leader| leader.leader_epoch);
     let is_reconfigured = {
         let current = partition.topic();
-        // Compare the origins by address, because an origin has an entry for every partition.
+        // An origin describes a mirror topic's source. Compare origins by address, because an
+        // origin has an entry for every partition.
         let origin = |topic: &Topic| topic.origin.as_ref().map(Arc::as_ptr);
         current.config != topic.config
             || current.overrides != topic.overrides

@@ -1,13 +1,14 @@
-//! Times what clients learn about a failed broker, so that they find its successors with their
-//! first request.
+//! Times what clients learn about a failed broker, so that they find the new leaders with their
+//! first Metadata request.
 //!
 //! A client requests metadata as soon as its connection breaks, which is before the controller has
 //! fenced the broker. If the response names the dead leader, the client waits for a timer of up to
-//! several seconds. [`Broker::wait_for_failover`] lets such a request wait for the new leaders
-//! instead.
+//! several seconds. The server therefore calls [`Broker::wait_for_failover`] first, which holds the
+//! request until the new leaders are known.
 //!
 //! librdkafka also forgets the new leader if the old leader leaves the broker list at the same
-//! time. [`Broker::is_recently_fenced`] identifies the brokers to which that applies.
+//! time. Metadata responses therefore keep listing a broker while [`Broker::is_recently_fenced`] is
+//! true for it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -60,7 +61,8 @@ impl Failovers {
 }
 
 impl Broker {
-    /// Passes the observations of the other nodes to all shards.
+    /// Tells all shards what this node has seen on its connections to the other nodes, such as
+    /// which of them have disconnected.
     pub async fn set_peer_status(&self, status: PeerStatus) {
         let set = async move |broker: &Rc<BrokerShard>| {
             broker.replica_manager.context.set_peer_status(status);

@@ -1,5 +1,16 @@
 //! A broker's health as its heartbeats report it, its contact with other brokers, and its
 //! controlled shutdown.
+//!
+//! A cluster node calls [`Broker::check_health`] for its heartbeats. The node is *degraded* if its
+//! disk is full or a write to its write-ahead log (WAL) hangs. The same call detects *isolation*: a
+//! leader that hears from neither the controller nor its in-sync followers has probably been
+//! replaced, and stops serving.
+//!
+//! [`Broker::problems`] lists the conditions that operators should see. Several concern the
+//! *bucket* (the object store) and diskless partitions. Their batches are written to the bucket
+//! through a shard's *journal*, and a new leader loads them from there in a *takeover*.
+//!
+//! [`Broker::prepare_handover`] runs before a controlled shutdown moves the leaderships away.
 
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -49,6 +60,7 @@ impl Broker {
         // Pass the reachable followers to every shard, and check the shard's disk and bucket.
         let check = async move |broker: &Rc<BrokerShard>| {
             let context = &broker.replica_manager.context;
+            // If the set has changed, each leader decides again whether it is isolated.
             if context.set_reachable_peers(reachable_peers) {
                 broker.refresh_leaders().await;
             }
@@ -205,6 +217,7 @@ impl BrokerShard {
 
     /// Returns the brokers that have fetched from this shard recently, and forgets the others.
     fn peers_in_contact(&self) -> BrokerIds {
+        // A follower's fetch may wait for `wait_max` before the follower sends the next.
         let silence_max = self.settings().replica_fetch.wait_max
             + FETCH_GAP_MAX
             + 2 * self.replica_manager.context.peer_status().round_trip;

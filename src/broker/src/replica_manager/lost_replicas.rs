@@ -45,10 +45,12 @@ impl LostReplica {
             && state.replicas.len() > 1
     }
 
-    /// Returns whether nothing relies on the records of the replica on broker `broker_id`, and
-    /// another broker can supply them. That needs a new leader epoch, which the report causes. In
-    /// the old epoch, the leader could add the empty replica to the ISR because of a fetch that the
-    /// corrupt replica had sent.
+    /// Returns whether the replica on broker `broker_id` may be replaced by an empty one. It must
+    /// be in neither the ISR nor the ELR (KIP-966), and another broker must lead.
+    ///
+    /// The leader epoch must also have risen, which the report causes. Within the old epoch, the
+    /// leader could still act on a fetch that the corrupt replica had sent, and add the empty
+    /// replica to the ISR.
     pub(super) fn is_replaceable(&self, state: &PartitionState, broker_id: i32) -> bool {
         self.is_reported
             && state.leader_epoch > self.last_leader_epoch
@@ -62,6 +64,7 @@ impl LostReplica {
 pub(super) async fn run(broker: Rc<BrokerShard>) {
     let manager = &broker.replica_manager;
     let queue = &manager.context.offline;
+    // Use a separate limit, so that reports do not wait behind admin requests.
     let limit = Semaphore::new(1);
     let mut backoff = CONTROLLER_BACKOFF;
     loop {
@@ -115,6 +118,7 @@ fn needs_report(broker: &BrokerShard, tp: TopicPartition) -> bool {
         .filter(|replica| replica.check_online().is_err());
     if let Some(partition) = offline {
         lost.entry(tp).or_insert_with(|| {
+            // Tell the replica fetchers, so that they stop fetching for the replica.
             manager.changed.push(tp);
             LostReplica::new(partition.leader_epoch())
         });

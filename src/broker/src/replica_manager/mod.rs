@@ -134,7 +134,8 @@ async fn run_isr_checks(broker: Rc<BrokerShard>) {
     }
 }
 
-/// Loads the coordinators of partitions that began to lead when their truncation ended.
+/// Loads the coordinators of *deferred leaders*. Such a replica was elected while it was truncating
+/// its log, and began to lead only afterwards, without a further metadata update.
 async fn run_deferred_leaders(broker: Rc<BrokerShard>) {
     let queue = &broker.replica_manager.context.deferred_leaders;
     loop {

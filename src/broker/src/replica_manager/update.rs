@@ -1,4 +1,7 @@
 //! The difference between two metadata images, as far as it concerns replicas.
+//!
+//! Shard 0 builds one [`MetadataUpdate`] from the records of each metadata change. Every shard then
+//! uses it to revisit only the affected replicas, instead of all its partitions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,8 +18,8 @@ pub(super) struct MetadataUpdate {
     /// changed.
     pub(super) partitions: Option<Vec<TopicPartition>>,
     pub(super) deleted_topics: Vec<Uuid>,
-    /// The topics whose configuration or origin has changed, or `None` if any topic may have
-    /// changed.
+    /// The topics whose configuration or origin (a mirror topic's source) has changed, or `None` if
+    /// any topic may have changed.
     pub(super) reconfigured_topics: Option<BTreeSet<Uuid>>,
     /// Whether a broker's registration or the settings may have changed.
     pub(super) affects_all_leaders: bool,

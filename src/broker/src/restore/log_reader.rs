@@ -1,10 +1,14 @@
-//! Reads partitions from the bucket to their end: first segments, and then the journals of diskless
-//! topics.
+//! Reads partitions from the bucket (the object store) to their end, for a restore.
 //!
-//! A [`LogCursor`] is one partition's position. [`LogCursor::read_segments`] reads the segments of
-//! its manifest, and [`read_journals`] then reads the journals of many partitions together. The
-//! bucket's owner may still be running and move records from journals to segments meanwhile. The
-//! cursor then switches to the newer manifest and continues.
+//! A partition's *manifest* lists its segments. For a diskless partition it also names *journals*:
+//! series of objects with the newest batches of many partitions. A [`LogCursor`] is one partition's
+//! position. [`LogCursor::read_segments`] reads the segments, and [`read_journals`] then reads the
+//! journals of many partitions together.
+//!
+//! The *owner* of the bucket, the cluster that wrote it, may still be running. It may move records
+//! from journals to segments meanwhile, and delete the journal objects. The cursor then switches to
+//! the newer manifest and continues. If the owner deletes records that have not been read, the read
+//! fails as *overtaken*.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,7 +31,8 @@ pub(super) struct LogCursor {
     pub(super) manifest: Rc<Manifest>,
     /// The offset of the first record that has not been read.
     pub(super) next_offset: i64,
-    /// The manifest's journals, closed at `next_offset`, once they have been read.
+    /// The manifest's journal entries once they have been read, each with the offset at which it
+    /// ends for this partition.
     pub(super) closed_journals: Vec<JournalRef>,
     /// The missing or corrupt journal object at which the read ended.
     pub(super) damage: Option<RemoteError>,
@@ -53,8 +58,8 @@ impl LogCursor {
     }
 
     /// Moves a cursor that has read nothing to the current log start offset, which a running owner
-    /// keeps raising. The cursor of a snapshot does not move, because a newer snapshot may lack
-    /// older values.
+    /// keeps raising. The cursor of a snapshot (the copy of a compacted log) does not move, because
+    /// a newer snapshot may lack older values.
     pub(super) async fn refresh_start(
         &mut self,
         bucket: &Bucket,
@@ -190,8 +195,9 @@ pub(super) async fn read_journals(
             if is_complete.map_err(|error| error.in_partition(&cursor.name))? {
                 cursor.closed_journals = reader.closed_journals(tp);
             } else if matches!(access, JournalAccess::Fence) {
-                // Only a later restore can replace a fenced manifest, and this restore must not
-                // fence that restore's journals.
+                // With `Fence`, this restore has locked the old cluster out of the manifest. Only a
+                // later restore can have replaced the manifest, and this restore must not lock that
+                // one out of its journals.
                 return Err(RestoreError::ConcurrentWriter);
             } else {
                 cursor.read_segments(bucket, tp, visit).await?;

@@ -1,18 +1,25 @@
-//! Disaster recovery: builds a data directory from a bucket alone. The entry point is [`restore`].
+//! Disaster recovery: builds a data directory from a bucket (an object store) alone. The entry
+//! point is [`restore`].
+//!
+//! The bucket has *backups* of the cluster metadata, and for each partition a *manifest* that lists
+//! its data: tiered segments, or the *snapshot* (copy) of a compacted log. A diskless partition's
+//! newest batches are in further objects, its *journals*. The old cluster may still be running, so
+//! the restore *fences* it: it writes newer objects, after which the old cluster's writes fail.
 //!
 //! 1. The directory is created with a marker that keeps brokers from starting on it.
 //! 2. A new metadata backup fences the old cluster, and a new manifest fences the old leader of
 //!    each partition.
-//! 3. Tiered partitions are attached, and the snapshots of compacted partitions are downloaded. The
-//!    journals of diskless partitions are fenced, replayed and uploaded as segments. Open
-//!    transactions are aborted.
+//! 3. Tiered segments stay in the bucket, and the local logs continue after them. Snapshots are
+//!    downloaded. Journals are fenced, replayed and uploaded as segments. Open transactions are
+//!    aborted.
 //! 4. `__consumer_offsets` comes last, so that committed offsets can be clamped to the restored
 //!    logs.
 //! 5. A checkpoint is written, and the marker is removed.
 //!
-//! A standalone broker derives its leader epochs and its range of producer IDs from the directory's
-//! generation. Starting at a high generation therefore raises both above any that the old cluster
-//! used.
+//! A data directory's *generation* counts the broker's runs on it. A standalone broker derives its
+//! leader epochs and its range of producer IDs from the generation. A backup has an *epoch bound*,
+//! above all of the old cluster's epochs and generations. The restored directory starts well above
+//! that bound, so it reuses neither.
 //!
 //! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes
 //! a new cluster ID.
@@ -127,6 +134,8 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     if !config.is_dry_run {
         let provenance = Provenance {
             generation: epoch.unsigned_abs().into(),
+            // The first metadata version. The higher generation alone outranks the old
+            // backups.
             version: 0,
             node_id: config.node_id,
             incarnation: Uuid::from_bytes(random_uuid()),

@@ -1,9 +1,19 @@
-//! Restores the logs of all partitions from their manifests.
+//! Restores the logs of all partitions from the bucket (the object store).
 //!
-//! [`PartitionRestorer::restore_all`] takes the partitions through three stages: `restore_segments`
-//! fences each manifest and attaches or downloads its segments, `replay_journals` adds the newest
-//! records of diskless partitions, and `finish` aborts open transactions and clamps committed
-//! offsets.
+//! A partition's *manifest* lists its data in the bucket: tiered segments, or the *snapshot* (copy)
+//! of a compacted log. [`PartitionRestorer::restore_all`] takes the partitions through three
+//! stages:
+//!
+//! 1. `restore_segments` *fences* the manifest: it writes a copy in a higher leader epoch, after
+//!    which the old leader cannot change it. It then downloads the segments, or *attaches* them,
+//!    which leaves them in the bucket and starts the local log at their end.
+//! 2. `replay_journals` adds the newest records of diskless partitions. They are in *journals*,
+//!    series of objects that many partitions share.
+//! 3. `finish` aborts the open transactions, and lowers the committed offsets that lie beyond the
+//!    restored logs.
+//!
+//! A full restore *takes the bucket over* from the old cluster. A dry run and the restore of one
+//! topic only read the bucket, and fence nothing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -309,8 +319,9 @@ impl PartitionRestorer {
         Ok(report)
     }
 
-    /// Closes a diskless partition's journals, and uploads their records and the abort markers as a
-    /// segment. The upload is needed because the partition's first leader discards the local log.
+    /// Records in the manifest where a diskless partition's journals end, and uploads their records
+    /// and the abort markers as a segment. The upload is needed because the partition's first
+    /// leader discards the local log.
     async fn upload_tail(
         &self,
         partition: &Partition,
@@ -340,8 +351,8 @@ impl PartitionRestorer {
         configured: Option<ManifestKind>,
     ) -> Result<Option<Rc<Manifest>>, RestoreError> {
         let latest = match configured {
-            // If a partition with segments were restored empty, the broker would sweep them as
-            // orphans.
+            // Fail if the partition has segments but no manifest. If it were restored empty, the
+            // broker would delete those segments as unreferenced.
             Some(_) => self.bucket.load_manifest_unless_empty(tp).await?,
             None => self.bucket.load_manifest(tp).await?,
         };
@@ -349,8 +360,9 @@ impl PartitionRestorer {
         let kind = match (latest.as_ref().map(|latest| latest.kind), configured) {
             // The snapshot of a topic that is no longer compacted is out of date.
             (Some(ManifestKind::Snapshot), None) => return Ok(None),
-            // Fence a tiered partition even without a manifest, because a late first segment of the
-            // old cluster would be a conflict. A late first snapshot is simply replaced.
+            // Fence a tiered partition even if it has no manifest. Otherwise the old cluster could
+            // still upload a first segment, which would conflict with the restored log. A first
+            // snapshot that arrives late is harmless, because it is simply replaced.
             (Some(kind), _) | (None, Some(kind @ ManifestKind::Tiered)) => kind,
             (None, _) => return Ok(None),
         };
@@ -375,6 +387,8 @@ impl PartitionRestorer {
             compact: None,
             ..log_config(topic)
         };
+        // Open the log without a leader epoch. As a mirror, it takes the epochs of its
+        // batches.
         let log = storage.open_log(tp, config, -1)?;
         log.observe_epoch(self.epoch);
         Ok(Partition::open(
@@ -385,9 +399,12 @@ impl PartitionRestorer {
         )?)
     }
 
-    /// Attaches the remote records. The manifest must list the transactions that are open at their
-    /// end as aborted, because the remote indexes have the outcomes that they had in the old
-    /// cluster.
+    /// Attaches the remote records, and lists the transactions that are open at their end as
+    /// aborted in the manifest.
+    ///
+    /// The restore aborts those transactions. The segments' own transaction indexes do not show
+    /// that, because they have the outcomes from the old cluster, where such a transaction may have
+    /// committed later.
     async fn attach(&self, partition: &Partition, manifest: &Manifest) -> Result<(), RestoreError> {
         let bucket = &self.bucket;
         let tp = partition.tp();
@@ -431,6 +448,7 @@ impl PartitionRestorer {
             for batch in batches(&bytes) {
                 let batch = batch?;
                 storage.wait_for_capacity().await;
+                // `i64::MAX` keeps the producers' state from expiring during the copy.
                 partition.append_as_follower(bytes.slice(batch.range), &batch.header, i64::MAX)?;
             }
             if let Some(groups) = groups.as_deref_mut() {
@@ -446,6 +464,7 @@ impl PartitionRestorer {
 
         // A log without batches must still start at the manifest's log start offset.
         if partition.log_end() < log_start {
+            // There are no followers or leader epochs to announce the truncation to.
             let announce = async { Ok::<_, PartitionError>(()) };
             Box::pin(partition.truncate(Truncation::RestartAt(log_start), announce)).await?;
         }

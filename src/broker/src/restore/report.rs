@@ -1,4 +1,8 @@
-//! The outcome of a restore.
+//! The outcome of a restore, which rebuilds a data directory from a bucket (an object store): the
+//! report for the operator, and the errors.
+//!
+//! In the bucket, a *manifest* lists a partition's segments, and *journals* hold the newest batches
+//! of diskless partitions.
 
 use tailwater_partition::{PartitionError, TieringError};
 use tailwater_record::RecordError;
@@ -57,8 +61,8 @@ pub struct RestoredPartition {
     pub bytes: u64,
     /// The number of transactions that were open at `end_offset`. Zero in a dry run.
     pub aborted_transactions: u64,
-    /// The missing or corrupt object because of which the records from `end_offset` on were given
-    /// up.
+    /// The missing or corrupt object at which the restore of this partition stopped. The records
+    /// from `end_offset` on were given up.
     pub journal_damage: Option<RemoteError>,
 }
 

@@ -1,7 +1,10 @@
-//! Reads the committed records of one topic from a bucket, without writing to the bucket.
+//! Reads the committed records of one topic from a bucket (an object store), without writing to the
+//! bucket. The caller copies them into a running cluster.
 //!
-//! [`TopicBackup::open`] finds the topic's manifests, and [`TopicBackup::read_committed`] passes
-//! the records to a sink.
+//! [`TopicBackup::open`] finds each partition's *manifest*, the object that lists its segments.
+//! [`TopicBackup::read_committed`] then reads the segments, and for a diskless topic also the
+//! *journals*, which hold the newest batches. It reads everything twice: first to learn which
+//! transactions were aborted, and then to pass the other records to a sink.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -122,6 +125,7 @@ impl TopicBackup {
             let backup = retry(async || load_backup(&bucket).await).await?;
             let state = backup.state(Arc::default())?;
             let topic = find_topic(&backup, state.image(), name)?;
+            // Fail if a diskless partition has lost its manifest.
             find_lost_partitions(&bucket, state.image(), Some(name), false).await?;
 
             // Put a cursor at the start of each partition.

@@ -1,5 +1,9 @@
 //! The registered schema IDs by subject, and the records of `_schemas` that change them.
 //!
+//! `_schemas` is the schema registry's topic. A *subject*, such as `orders-value`, has numbered
+//! versions, and each version has a schema ID. Produce validation asks [`SchemaIndex::contains`]
+//! whether an ID belongs to a subject.
+//!
 //! [`SchemaChange::parse`] reduces a record to a change, and [`SchemaIndex::apply`] applies the
 //! change to the index.
 

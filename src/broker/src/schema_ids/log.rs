@@ -3,6 +3,10 @@
 //!
 //! A reader on any node sends its position, and gets back a [`SchemaLogChunk`] with the changes and
 //! its next position. Only the leader parses the records, so the schemas themselves are never sent.
+//!
+//! `_schemas` is the schema registry's topic. The readers are the shards that validate the schema
+//! IDs in produced records. Each keeps an index of the registered IDs up to date with these
+//! changes.
 
 use std::rc::Rc;
 
@@ -188,8 +192,8 @@ impl SchemaLogChunk {
                 });
 
             if !is_aborted && !header.attributes.is_control() {
-                // Skip the rest of a batch with a malformed record, which
-                // `record.validation=header` admits.
+                // Skip the rest of a batch that has a malformed record. The log can have such a
+                // batch if the topic validates only batch headers (`record.validation=header`).
                 let _ = self.add_records(batch, &header, &mut workspace);
                 if self.changes.len() == CHANGES_MAX {
                     return Ok(());

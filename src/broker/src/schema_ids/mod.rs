@@ -198,6 +198,7 @@ async fn follow(broker: Rc<BrokerShard>) {
         ids.started_pass.set(pass);
         let result = run_pass(&broker).await;
 
+        // `Ok(false)` means that the pass ended before the log end offset.
         match &result {
             Ok(true) => ids.completed_pass.set(pass),
             // Log only the first failure of a series.
@@ -242,8 +243,9 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
     let find_topic = || broker.image().topic(SCHEMAS_TOPIC).cloned();
     let mut is_metadata_current = !broker.is_cluster_node;
     if !is_metadata_current && ids.progress.waiters() > 0 && find_topic().is_none() {
-        // The topic may just have been created through another node. A controller request, even one
-        // without effect, waits for this node to apply the metadata that is committed.
+        // The topic may just have been created through another node, and a produce is waiting. Send
+        // an empty request to the controller. It changes nothing, but returns only after this node
+        // has applied the committed metadata.
         let request = CreateTopicsRequest {
             topics: Vec::new(),
             validate_only: true,
@@ -268,8 +270,9 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
 /// Reads and applies the log. Returns whether the index has reached the log end offset that the
 /// first read saw.
 ///
-/// The last stable offset would not do as the target, because EndTxn is acknowledged before the
-/// transaction's marker is written.
+/// The target is not the last stable offset, because EndTxn is acknowledged before the
+/// transaction's marker is written. A schema that was registered in a transaction can thus be
+/// acknowledged while it is still above the last stable offset.
 async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, String> {
     let ids = &broker.schema_ids;
     let mut target = i64::MAX;

@@ -1,11 +1,22 @@
-//! Reads a partition for a share fetch, and locks the records that the response will have.
+//! Reads a partition for a share fetch (KIP-932), and locks the records that the response will
+//! have.
 //!
-//! [`acquire`] runs on the leader's shard. It reads from the group's first available offset, and
-//! [`lock_batches`] then locks the records of that read that are still available.
+//! A member's share session calls [`acquire`] on the leader's shard, for one partition at a time.
+//! It reads from the group's first available offset, and [`lock_batches`] then locks the records of
+//! that read that are still available.
+//!
+//! The group's *window* tracks which offsets of the partition are available, locked or finished.
+//! That *state* is written to the group coordinator. In a cluster, each successful write renews the
+//! leader's *lease*, a short time during which no other leader can deliver records. A fetch that
+//! must wait for a write returns at once, and the partition later wakes the session through its
+//! *marker*.
 //!
 //! A *gap* is a range of offsets that the group has yet to consume, but whose records retention,
 //! DeleteRecords or compaction has removed. The group normally skips a gap. A fetch with a
-//! [`GapCheck`] stops at the gap instead, until the member has reported the gap in a later request.
+//! [`GapCheck`] stops at the gap instead, and tells the member. The group moves on once the member
+//! has *reported* the gap back in a later request.
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -33,8 +44,8 @@ use crate::metrics::Traffic;
 /// does not acquire.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// What a fetch asks of one partition. The session has reserved memory for both byte limits and for
-/// the slack of one read.
+/// What a fetch asks of one partition. The session has reserved memory for both byte limits, and
+/// for the larger buffers that the records are slices of.
 pub(super) struct AcquireRequest {
     pub(super) key: ShareKey,
     pub(super) principal: Arc<str>,
@@ -159,7 +170,8 @@ pub(super) async fn acquire(
         gap: None,
     };
 
-    // A session that has just attached must wait for a write of the state.
+    // A session that is new to this partition must wait for a write of the state. That write proves
+    // that the group's offsets have not been reset.
     if !share.attach(broker, holder, request.marker, request.is_added)? {
         return Ok(result.with(Readiness::AwaitingWrite));
     }
@@ -181,8 +193,8 @@ pub(super) async fn acquire(
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };
-    // Only a gateway's fetch waives the delivery limit. A gateway's users may not configure the
-    // group, and must not see aborted records.
+    // Only the gateways for other protocols waive the limit on delivery attempts. Their users
+    // cannot set the group's isolation level, and must not see aborted records.
     let isolation = if result.fetch.waives_limit {
         Isolation::ReadCommitted
     } else {
@@ -212,7 +224,8 @@ pub(super) async fn acquire(
     }
 
     result.oversized_batch_bytes = read.oversized_batch_bytes;
-    // Without `starved`, an empty read is at the end of the log, or waits for tiered storage.
+    // `starved` means that there is a batch, but it did not fit. Any other empty read is at the end
+    // of the log, or waits for tiered storage.
     if read.bytes == 0 && !read.starved {
         return Ok(result);
     }
@@ -274,8 +287,10 @@ fn lock_batches(
                         .contains(&header.base_offset)
             });
 
-        // Records are missing between batches, and within a data batch that has fewer records than
-        // offsets.
+        // Find the offsets that compaction may have emptied: those before this batch, and the
+        // batch's own if it has fewer records than offsets. For example, a batch for offsets 10 to
+        // 19 with 7 records extends the range to 20. The offsets of aborted and control batches do
+        // not count, because they are never delivered.
         let is_intact = header.base_offset + i64::from(header.record_count) == header.next_offset();
         let sparse_end = if is_intact || is_aborted || header.attributes.is_control() {
             header.base_offset
@@ -315,8 +330,8 @@ fn lock_batches(
         }
     }
     if gap.is_some() {
-        // Skip the checked offsets now, because the member's next report replaces the report that
-        // covered them.
+        // The fetch stops at a gap. Skip the offsets before it now. They may include an earlier gap
+        // that this request has reported, and the member's next request reports only the new gap.
         window.skip(from..checked_end);
     }
 

@@ -1,12 +1,16 @@
-//! Copies a share group's rejected and exhausted records (its *dead letters*) to its dead-letter
-//! topic (KIP-1191).
+//! Copies a share group's failed records to its dead-letter topic (KIP-1191).
 //!
-//! A share partition with dead letters runs [`write_all`], which reads the records from the log,
-//! adds headers with their origin, and appends them to the topic in batches.
+//! A *dead letter* is a record that a consumer has rejected, or that has reached the limit on
+//! delivery attempts. The partition's leader tracks them in the group's *window*, its delivery
+//! state for that partition. While there are any, it runs [`write_all`], which reads the records
+//! from the log, adds headers with their origin, and appends them to the topic in batches.
 //!
-//! Invariant: a record is archived only after its copy is committed, so each record is copied at
-//! least once. Every copy needs the permissions of the principal that configured the topic (its
-//! *owner*), because a group can subscribe to further topics afterwards.
+//! Invariant: a record is *archived* (marked as finished) only after its copy is committed, so each
+//! record is copied at least once.
+//!
+//! Every copy needs the permissions of the principal that configured the topic (its *owner*). A
+//! check at configuration time would not suffice, because the group can subscribe to further topics
+//! afterwards.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -62,6 +66,7 @@ fn check_owner(
     source: &str,
     target: &str,
 ) -> Result<(), ShareError> {
+    // Without an authorizer, everything is allowed.
     let Some(rules) = image.settings().access.as_deref() else {
         return Ok(());
     };
@@ -127,6 +132,7 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
 
         if let Some(&DeadLetter { offset, .. }) = letters.first() {
             match write(&broker, &share, letters.clone()).await {
+                // Nothing was written, because the records are still being downloaded.
                 Ok(0) => {
                     sleep(DOWNLOAD_PAUSE).await;
                     continue;
@@ -160,12 +166,14 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
             }
         }
 
-        // Nothing can be written now. Force a write of the state before pausing: that write fails
-        // if the group has been deleted or reset, which ends this task.
+        // Nothing can be written now. Before pausing, force a write of the group's state to its
+        // coordinator. That write fails if the group has been deleted or reset, which ends this
+        // task.
         share.change(&broker, |window, _| window.touch());
         sleep(RETRY_PAUSE).await;
 
-        // New metadata may have changed the topic's limits, so try the refused records again.
+        // New metadata may have changed the topic's limits, so try the refused records again. This
+        // version ignores the frequent progress records of diskless partitions.
         let current_version = broker.image().version_without_marks();
         if current_version != metadata_version {
             metadata_version = current_version;
@@ -294,8 +302,8 @@ impl LetterBatch {
                     BatchBuilder::new().compression(Compression::of(batch.header.codec()));
             }
 
-            // Copy the letters in this batch. A letter below the current record has lost its own
-            // record.
+            // Copy the letters in this batch. If a letter's offset is below the current record's,
+            // compaction has removed the letter's record, so the letter gets only its headers.
             let mut records = RecordStream::new(
                 &log[batch.range],
                 &batch.header,

@@ -43,8 +43,8 @@ use crate::broker::BrokerShard;
 use crate::coordinator::MemoryReservation;
 use crate::cross_shard::ShardStopped;
 
-/// The most cross-shard calls that wait for a commit, so that other requests still get mesh
-/// credits. Further calls wait.
+/// The most cross-shard calls that wait for a commit, so that they cannot fill the queues between
+/// the shards. Further calls wait.
 const WAITING_CALLS_MAX: u64 = 64;
 /// The most batches of dead letters that a shard has in memory. Further batches wait.
 const DEAD_LETTER_BATCHES_MAX: u64 = 4;
@@ -208,12 +208,14 @@ impl ShareMemory {
 
     /// Checks that there is room for a new allocation of `bytes`.
     ///
-    /// The free memory must also cover the current usage of all share groups, and of this
-    /// principal, once more. Share groups thus leave at least as much as they use to the other
-    /// coordinators, and a principal to the other principals.
+    /// Share groups must not crowd out the other coordinators, nor one principal the others. The
+    /// free memory must therefore also cover what all share groups use, plus what this principal
+    /// uses. For example, if share groups use 10 MiB and this principal 4 MiB of that, the
+    /// allocation needs 14 MiB of free memory besides its own size.
     fn check_room(&self, bytes: usize) -> Result<(), GroupError> {
         let memory = self.reservation.memory();
         let needed = self.total.get() + self.usage.bytes.get() + bytes as u64;
+        // The divisor 1 selects the coordinators' whole budget.
         memory.room(1).reserve_new(needed).map_err(|_| {
             memory.record_rejection();
             GroupError::ShareSessionLimitReached

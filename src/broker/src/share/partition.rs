@@ -1,21 +1,30 @@
-//! A group's delivery state in one partition, during one leader epoch.
+//! A share group's delivery state in one partition, during one leader epoch (KIP-932).
 //!
-//! The state is a [`DeliveryWindow`], whose version rises with the changes that must be stored. A
-//! task ([`SharePartition::run`]) loads the state from the group coordinator, expires locks, and
-//! keeps one write in flight, which covers all changes before it. A failed write is repeated until
-//! it succeeds or is fenced. The task ends when no session is attached and everything is stored.
+//! The state is a [`DeliveryWindow`], which tracks the offsets that are available, locked or
+//! finished. Its version rises with each change that must be stored. The sessions of the group's
+//! members *attach* to the share partition, and become *holders* of its locks. A session that must
+//! wait leaves a *marker*, the signal that wakes it.
+//!
+//! A task ([`SharePartition::run`]) loads the state from the group coordinator, expires locks, and
+//! keeps one write of the state in flight, which covers all changes before it. A failed write is
+//! repeated until it succeeds or is *fenced*: the coordinator rejects it because there is a newer
+//! leader, or the offsets were reset. The task ends when no session is attached and everything is
+//! stored.
 //!
 //! Invariants:
 //! - A session gets records only after a write that began after the session attached. That write
 //!   proves that the offsets have not been reset, and makes the group's first start offset durable.
-//! - In a cluster, records are delivered only under a lease, which each successful write renews. A
-//!   new leader fences the writes of earlier leaders, and waits for their leases to expire before
-//!   its own first write.
+//! - In a cluster, records are delivered only under a *lease*, which each successful write renews
+//!   for a second. A new leader fences the writes of earlier leaders, and waits for their leases to
+//!   expire before its own first write. Two leaders thus never deliver at the same time.
 //!
 //! ```text
 //!   old leader  write |----- lease -----|    (its next write is fenced)
 //!   new leader     read state |--- lease + margin ---| write, deliver
 //! ```
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it. Otherwise
+//! `mutant::is_injected` is false, and `mutant::mutate` returns its value unchanged.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -87,6 +96,7 @@ pub(super) struct SharePartition {
     next_gap_warning: Cell<Instant>,
     holders: RefCell<BTreeMap<HolderId, Holder>>,
     is_closed: Cell<bool>,
+    /// Whether the task that copies failed records (dead letters) to their topic is running.
     pub(super) is_writing_dead_letters: Cell<bool>,
     /// The error that currently keeps dead letters from being written.
     pub(super) dead_letter_error: RefCell<Option<ShareError>>,
@@ -213,6 +223,7 @@ impl SharePartition {
     ) -> Result<bool, ShareError> {
         let is_new = !self.holders.borrow().contains_key(&id);
         if is_new {
+            // Have new records wake the session. `true` replaces its earlier watch.
             self.log.watch(id.0, marker.clone(), true);
         }
         if is_new || is_added {
@@ -323,7 +334,8 @@ impl SharePartition {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
             // When no memory is left, accept only an acknowledgement that cannot split a range of
-            // the window.
+            // the window, and so cannot make the window grow. That is one batch of one type, from
+            // the window's start. `old` is the memory left for the growth of existing entries.
             let may_split = match batches {
                 [batch] => {
                     batch.acknowledge_types.len() != 1 || batch.first_offset > window.start()
@@ -494,7 +506,8 @@ impl SharePartition {
             .call_coordinator(broker, peer::READ_STATE, ShareState::default())
             .await?;
 
-        // Wait until the lease of an earlier leader has expired.
+        // Wait until the lease of an earlier leader has expired. `log_epoch` is the leader epoch of
+        // the stored state's writer, or -1 if there was none.
         let has_earlier_writer = (0..self.leader_epoch).contains(&state.log_epoch);
         if broker.is_cluster_node
             && has_earlier_writer
@@ -511,8 +524,9 @@ impl SharePartition {
             state.start_offset = self.initial_offset(broker, latest).await?;
         }
 
-        // Find where the log stops matching the stored state. After an unclean election or a
-        // restore, the later offsets belong to other records than the ones that were delivered.
+        // Find where the log stops matching the stored state, as for a consumer that last read in
+        // `log_epoch`. After an unclean election or a restore, the later offsets have other records
+        // than the ones that were delivered, so their stored state must not apply.
         let position = FetchPosition {
             offset: self.log.log_end(),
             current_leader_epoch: self.leader_epoch,

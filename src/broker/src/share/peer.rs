@@ -1,8 +1,13 @@
 //! Calls to a share group's coordinator or to a partition's leader, on this node or another.
 //!
+//! A partition's leader keeps each share group's delivery state (a *share partition*), and stores
+//! it through the group's coordinator. It also copies failed records (*dead letters*) to another
+//! topic, and reports its status. All of these can involve a second node.
+//!
 //! [`call`] finds the node that must handle a call. On this node it runs [`handle`] directly. For
-//! another node it queues the call, and [`send_queued`] sends the queue. A shard has one request in
-//! flight for each node and lane, and the calls that arrive meanwhile form the next request.
+//! another node it queues the call, and [`send_queued`] sends the queue. Calls travel in three
+//! *lanes*, each with its own connection. A shard has one request in flight for each node and lane,
+//! and the calls that arrive meanwhile form the next request.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -224,7 +229,8 @@ pub(super) async fn call(
         _ => ShareLane::State,
     };
 
-    // Handle the call here unless another node is known to be responsible.
+    // Handle the call here unless another node is known to be responsible. A negative ID means that
+    // there is no leader, and the local handler then returns the right error.
     let find_node = || match lane {
         ShareLane::State => {
             leader_of::<GroupCoordinatorShard>(broker, &group).map(|(node, _)| node)
@@ -252,6 +258,8 @@ pub(super) async fn call(
         }
     }
 
+    // Treat a result with a malformed state like no result, because it comes from the
+    // network.
     match pending
         .result
         .take()
@@ -352,6 +360,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         )),
         WRITE_STATE => access(StateOperation::Write(call.state)),
         LIST_TOPICS => Request::ShareOffsets(call.group.clone()),
+        // A deliberate bug that only tests enable, to prove that they detect it.
         APPEND if mutant::is_injected(Mutant::DeadLetterNotWritten) => {
             return Ok(PeerResult::default());
         }

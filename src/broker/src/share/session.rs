@@ -1,12 +1,22 @@
-//! Share sessions, which belong to a connection. Ending a session releases its locks on all shards.
+//! Share sessions (KIP-932), which belong to a connection. Ending a session releases its record
+//! locks on all shards.
 //!
 //! [`Broker::share_fetch`] handles ShareFetch and ShareAcknowledge. It takes the member's session
 //! from the connection, applies the request's acknowledgements, acquires records, and puts the
 //! session back.
 //!
 //! A session has one *slot* for each partition that it has ever fetched. A slot is *ready* if its
-//! partition may have records or an error. A fetch asks the ready partitions in turn, and waits for
-//! a signal from the partitions' shards when none is ready.
+//! partition may have records or an error. In one *round*, a fetch asks the ready partitions one
+//! after another, starting at `next_slot`. When none is ready, it waits for a signal from the
+//! shards that own the partitions.
+//!
+//! In a cluster, a leader delivers records only under a short *lease*, which proves that no other
+//! leader does. It renews an expired lease by writing its state to the group coordinator, and the
+//! fetch waits for that.
+//!
+//! Tailwater extends the protocol with two optional fields. A fetch can *waive* the limit on
+//! delivery attempts. It can also ask to stop at a *gap*, a range of records that were deleted
+//! before the group consumed them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,6 +208,7 @@ impl Broker {
             return Ok(outcome);
         }
 
+        // A request that renews its locks only acknowledges.
         if is_fetch && !request.is_renew_ack && request.max_records > 0 {
             session
                 .fetch(&request, max_wait, authorize, lags, &mut outcome)
@@ -418,9 +429,12 @@ impl ShareSession {
     /// Acquires records into `outcome`, and waits until there are records or an error, or
     /// `max_wait` has passed. Holds no memory while it waits.
     ///
-    /// A partition keeps its turn while its lease is renewed. Otherwise a slow member would read
-    /// only the partitions that it acknowledges. That wait may exceed `max_wait`, because nothing
-    /// would be delivered otherwise while a commit takes longer than the lease.
+    /// If the next partition is renewing its lease, the fetch waits for that partition instead of
+    /// moving on. Acknowledgements renew a lease too, so a slow member would otherwise read only
+    /// the partitions that it has just acknowledged.
+    ///
+    /// That wait may exceed `max_wait`. If the renewal takes longer than the lease lasts, a later
+    /// fetch would find the lease expired again, and nothing would ever be delivered.
     async fn fetch(
         &mut self,
         request: &ShareFetchRequest,
@@ -444,7 +458,8 @@ impl ShareSession {
             self.signals.reset_total();
             self.ready.retain(|slot| self.slots[*slot].is_fetched);
 
-            // Reserve memory, and ask the ready partitions for records.
+            // Reserve memory, and ask the ready partitions for records. A client that has not read
+            // its earlier responses (`lags`) takes its memory from a separate half of the budget.
             if self.can_acquire() {
                 let uses_lagging_half = lags() || memory.needs_lagging_half(needed_bytes);
                 let mut reservation = memory.reserve(needed_bytes, uses_lagging_half).await;
@@ -467,6 +482,7 @@ impl ShareSession {
                 }
 
                 // Repeat the round with a larger reservation if the first batch did not fit.
+                // `SLACK_BYTES` allows for the larger buffer that the batch is a slice of.
                 let batch_bytes = (round.oversized_batch_bytes + SLACK_BYTES) as u64;
                 if batch_bytes > needed_bytes {
                     needed_bytes = batch_bytes;
@@ -576,7 +592,8 @@ impl ShareSession {
                         self.ready.remove(&slot);
                     }
 
-                    // A partition keeps its turn while its lease is renewed.
+                    // If the partition is renewing its lease, end the round, and make the next
+                    // round start with this partition.
                     let is_renewing = found.readiness == Readiness::RenewingLease
                         || (found.readiness == Readiness::AwaitingWrite
                             && renewing_since.is_some());

@@ -2,6 +2,10 @@
 //!
 //! The coordinator has a group's stored offsets. [`Broker::share_progress`] adds what only the
 //! leaders know, such as the lag, by calling [`of_leader`] on each of them.
+//!
+//! A *share partition* is a leader's in-memory delivery state for one group. Its *dead letters* are
+//! the failed records that still have to be copied to the group's dead-letter topic. A record is
+//! *finished* if it needs no further delivery.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -34,12 +38,14 @@ pub(super) fn of_leader(
     kind: i8,
 ) -> Result<PeerResult, ShareError> {
     if kind == peer::RESUME {
-        // Opening the share partition loads its state and writes its dead letters.
+        // Opening the share partition loads its state and writes its dead letters. No client is
+        // behind this, so the memory counts for the empty principal.
         super::partition::SharePartition::open(broker, key, &Arc::default())?;
     } else if kind == peer::REFRESH
         && let Some(share) = broker.shares.find(key)
     {
-        // The write is fenced if the offsets have been reset, which closes the share partition.
+        // Make the share partition write its state. If the offsets have been reset, the coordinator
+        // rejects that write, which closes the share partition.
         share.request_write(broker);
     }
 

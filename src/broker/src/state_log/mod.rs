@@ -1,7 +1,8 @@
 //! Logs the metadata changes that this node applies, as a history for operators.
 //!
-//! The entry point is [`log_update`]. Changes to broker registrations are not logged here, because
-//! the active controller logs them.
+//! Shard 0 calls [`log_update`] with each metadata update, which writes one event per change to the
+//! `tracing` target [`STATE_TARGET`], like Kafka's `state-change.log`. Changes to broker
+//! registrations are not logged here, because the active controller logs them.
 
 mod partitions;
 

@@ -197,8 +197,9 @@ fn election_reason(
     image: &MetadataImage,
 ) -> &'static str {
     // A leader from outside the old ISR and ELR does not prove an unclean election, because it may
-    // have joined the ISR between the two states. An unclean election also changes the partition's
-    // `reset`.
+    // have joined the ISR between the two states. `reset` settles that. It is the last event that
+    // may have made the log differ from its copy in the object store, and an unclean election is
+    // such an event.
     let has_no_reset = new.reset == old.reset && image.cluster().is_some();
     let is_clean =
         new.leader == NO_LEADER || old.isr.contains(&new.leader) || old.elr.contains(&new.leader);

@@ -5,6 +5,9 @@
 //! must have added it already, which is only verified. Either way the batches get a
 //! [`VerificationGuard`], with which a partition detects batches that arrive after their
 //! transaction has ended.
+//!
+//! Produce and TxnOffsetCommit call [`add_or_verify_partitions`]. A [`Mutant`] is a deliberate bug
+//! that only tests enable, to prove that they detect it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -66,6 +69,7 @@ pub(crate) async fn add_or_verify_partitions(
         id: transaction.id.clone(),
         producer_id,
         epoch,
+        // The client's `transaction.version`.
         version: if transaction.adds { 2 } else { 0 },
         partitions,
     };
@@ -75,6 +79,8 @@ pub(crate) async fn add_or_verify_partitions(
     let leader = leader_of::<TransactionCoordinatorShard>(broker, &transaction.id);
     let guard = VerificationGuard {
         taken_ns: now().as_nanos(),
+        // A standalone broker has no `leader`. With the highest epoch, no marker can
+        // appear to come from a later coordinator.
         coordinator_epoch: leader.map_or(i32::MAX, |(_, epoch)| epoch),
     };
 
@@ -182,7 +188,9 @@ async fn call_coordinator(
         return added(reply);
     }
 
-    // Skip the wait for the coordinator's commit only if no batch can be committed without the
+    // The batches normally wait until the coordinator has committed the record that adds their
+    // partitions. Skip that wait if all partitions share this shard's write-ahead log with the
+    // coordinator. That log becomes durable in order, so no batch can be committed before the
     // coordinator's record.
     let skips_wait = |coordinator: &Partition| {
         let partitions = broker.partitions.borrow();

@@ -173,13 +173,14 @@ fn append_marker(
 ) -> Result<CommitWait, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
 
-    // A mirror skips a coordinator's marker, and rejects an administrator's marker, whose
-    // `decision_end` is 0.
+    // A mirror is a read-only copy of another cluster's topic. Reject an administrator's marker for
+    // it here; that marker has a `decision_end` of 0. A coordinator's marker goes on to the
+    // partition, which skips it.
     if partition.topic().mirror().is_some() && marker.decision_end == 0 {
         partition.topic().check_writable()?;
     }
 
-    // Reject a marker that was sent for an earlier leader epoch.
+    // Reject a marker that was sent for an earlier leader epoch. An epoch of -1 is not checked.
     let current = partition.leader_epoch();
     if (0..current).contains(&leader_epoch) {
         let got = leader_epoch;

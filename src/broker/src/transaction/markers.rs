@@ -1,11 +1,15 @@
 //! Completes a decided transaction by writing a marker to each of its partitions.
 //!
-//! [`write_markers`] runs on the coordinator's shard. It retries until every partition has
-//! committed its marker, and then notifies the coordinator. Each attempt looks up the partitions'
-//! leaders again. If the coordinator is closed first, its successor starts over.
+//! The *decision* is the coordinator's record that prepares the commit or abort. [`write_markers`]
+//! runs on the coordinator's shard once that record is appended. It retries until every partition
+//! has committed its marker, and then notifies the coordinator. Each attempt looks up the
+//! partitions' leaders again. If the coordinator is closed first, its successor starts over.
 //!
 //! Invariant: no marker is committed unless the decision is. Markers are therefore written once the
-//! decision is committed, except in partitions that [cannot commit first](commits_after).
+//! decision is committed. The exception is a partition that shares the coordinator's write-ahead
+//! log, which becomes durable in order ([`commits_after`]).
+//!
+//! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -38,8 +42,9 @@ struct Unwritten {
 }
 
 impl Unwritten {
-    /// Looks up a partition that needs a marker. Returns `None` for a deleted partition, and for a
-    /// view of a bucket, which accepts no produces.
+    /// Looks up a partition that needs a marker. Returns `None` for a deleted partition. Also
+    /// returns `None` for a read-only broker's view of another cluster's topic, which accepts no
+    /// produces.
     fn find(image: &MetadataImage, topic: &str, partition: i32) -> Option<Self> {
         let topic = image.topic(topic)?;
         if topic.is_bucket_view() || partition >= topic.partitions {
@@ -171,8 +176,8 @@ async fn write_once(
 
     // Write to this broker's partitions and to all other leaders concurrently.
     let write_local = async {
-        // The wait holds a mesh credit, so it must end even if the partition's followers or the
-        // bucket never respond.
+        // The wait occupies a slot in the queue to another shard. It must therefore end even if the
+        // partition's followers, or a diskless partition's object store, never respond.
         let deadline =
             (broker.is_cluster_node || has_diskless(&local)).then(|| now() + PEER_WAIT_MAX);
         let targets = local.iter().map(Unwritten::local_target);
@@ -206,8 +211,8 @@ async fn write_remote(
         return partitions;
     };
 
-    // Send markers for diskless partitions as a retry. A journal is slow, and must not delay the
-    // first attempts of other transactions.
+    // Send markers for diskless partitions as a retry, which keeps them apart from first attempts.
+    // Such a marker waits for the object store, and must not delay other transactions.
     let attempt = if has_diskless(&partitions) {
         Attempt::Retry
     } else {

@@ -11,6 +11,10 @@
 //! committed, or is certain to be committed first (`commits_after`). Every started transaction
 //! therefore ends, despite any failure: the coordinator decides on EndTxn or on timeout, and
 //! retries the markers until all are written, also across restarts and changes of leader.
+//!
+//! A *diskless* partition keeps its records in an object store, from which a cluster can be
+//! *restored* after a disaster. A [`Mutant`] is a deliberate bug that only tests enable, to prove
+//! that they detect it.
 
 mod add_partitions;
 mod channel;
@@ -71,9 +75,12 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         })
     }
 
-    /// In a cluster, rejects adding a partition that this shard does not know, with a retriable
-    /// error. Any later coordinator has newer metadata, so a partition that it does not know was
-    /// deleted and needs no marker.
+    /// In a cluster, rejects adding a partition that this shard's metadata does not have yet, with
+    /// a retriable error.
+    ///
+    /// Every partition in a transaction was thus known to the coordinator that added it. Any later
+    /// coordinator has newer metadata. If that coordinator does not know the partition, the
+    /// partition was deleted and needs no marker.
     fn rejection(partition: &Partition, topics: &dyn Topics, request: &Request) -> Option<Reply> {
         let Request::Add(add) = request else {
             return None;
@@ -242,9 +249,11 @@ impl Broker {
         })
     }
 
-    /// Waits until a decided transaction has all its markers, by verifying an empty set of
-    /// partitions. The coordinator defers a verification until then, as it does the client's retry
-    /// after an error.
+    /// Waits until a decided transaction has all its markers.
+    ///
+    /// The coordinator holds back a verification request while it is writing the producer's
+    /// markers. Verifying an empty set of partitions therefore serves as the wait. After an error
+    /// the client retries EndTxn, which is held back in the same way.
     async fn wait_until_complete(&self, end: EndRequest) -> TxnResult<()> {
         use TransactionError::{CoordinatorNotAvailable, InvalidProducerIdMapping, ProducerFenced};
         let nothing = AddPartitions {

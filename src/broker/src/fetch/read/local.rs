@@ -1,9 +1,17 @@
 //! The owning shard's side of a fetch: registers watches, and reads the partitions within the
 //! fetch's byte limit.
 //!
+//! The shard that received a fetch sends one [`ReadRequest`] to each shard that owns some of its
+//! partitions. A *watch* is a request to signal the fetch when a partition changes.
+//!
 //! [`read`] first validates every partition's fetch position, and then reads the partitions in
-//! order. Reads are synchronous for as long as the records are cached. From the first partition
-//! that needs the disk, the remaining reads continue in a future.
+//! order. Reads are synchronous for as long as the records are in the *tail cache*, which holds
+//! recently appended batches. From the first partition that needs the disk, the remaining reads
+//! continue in a future.
+//!
+//! A fetch should not hold response memory while it waits for the disk. In
+//! [`ReadMode::Prefetched`], a read that would wait therefore gives up. The fetch then sends a
+//! *prefetch*, which only loads the data into the read cache, and reads again.
 
 use super::ReadMode;
 use super::reader::Reader;
@@ -312,6 +320,7 @@ impl ReadProgress {
             }) => ReadOutcome {
                 starved: read.bytes == 0,
                 oversized_batch_bytes: read.oversized_batch_bytes,
+                // `more` is set only if the fetch's limit, not the partition's, ended the read.
                 more: has_more && self.retained.bytes_left() < part.bytes_max,
                 bytes: read.bytes,
                 next_offset: read.next,
@@ -425,7 +434,8 @@ fn watch_and_validate(
         (Err(error), Reader::Consumer) => {
             return Validated::Done(ReadOutcome::failed(error.into()));
         }
-        // The topic exists, so the replica has moved or is not open yet.
+        // In a cluster, the requesting shard has found the topic in its metadata. The replica has
+        // therefore moved or is not open yet.
         (Err(_), _) => {
             return Validated::Done(ReadOutcome::failed(BrokerError::NotLeaderOrFollower));
         }
@@ -503,6 +513,8 @@ fn validate(
         } => {
             partition.validate_replica_fetch(*broker_id, part.position, *acknowledgement, *sent_end)
         }
+        // A survivor serves reads in place of a lost leader, while there is no quorum to
+        // elect another.
         _ if partition.is_survivor() => {
             partition.validate_fetch_on_survivor(part.position, isolation)
         }
@@ -547,6 +559,7 @@ pub(crate) async fn read_as_leader(
 ) -> ReadOutcome {
     let position = FetchPosition {
         offset,
+        // -1 skips the leader epoch check and the divergence check.
         current_leader_epoch: -1,
         last_fetched_epoch: -1,
     };
@@ -565,6 +578,7 @@ pub(crate) async fn read_as_leader(
         first_batch_bytes_max,
         mode: ReadMode::Reserved,
         slack_max: crate::response_memory::SLACK_BYTES,
+        // No watch is registered, so the watch set ID is unused.
         set: 0,
         in_session: false,
         parts: Parts::from_buf([part]),

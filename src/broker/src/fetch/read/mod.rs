@@ -11,6 +11,12 @@
 //! For example, a fetch of 1 MiB from four shards gives each 256 KiB. If only one shard has data,
 //! `refill` reads that shard again with the whole 1 MiB. If its first batch has 2 MiB, that
 //! partition is starved and is read once more, with a first batch that may exceed the limit.
+//!
+//! A *slot* is the fetch's state for one partition, and is *ready* if the partition must be read. A
+//! *watch* asks the owning shard to signal the fetch when the partition changes. A *tail snapshot*
+//! is a copy of a partition's offsets and newest batches that any shard can read. *Slack* is the
+//! memory that records keep alive beyond their own size, because they are slices of larger buffers.
+//! A *prefetch* loads data from segment files into the read cache.
 
 mod local;
 mod reader;
@@ -214,6 +220,7 @@ pub(super) async fn prefetch_partitions(
 ) {
     let ready = partitions.borrow_mut().take_ready();
     let ignored = &mut Parts::new();
+    // Register no watches, and let the tail snapshots serve no records.
     let by_shard = group_by_shard(broker, partitions, params, &ready, false, 0, ignored);
 
     let set = partitions.borrow().id;
@@ -234,8 +241,9 @@ pub(super) async fn prefetch_partitions(
     read_all(broker, params, by_shard, request_of, ignored).await;
 }
 
-/// Clears the follower's acknowledgements that the owning shards have recorded, so that each counts
-/// once. A rejected read keeps its acknowledgement.
+/// Clears the pending acknowledgement of each slot that was read. A follower's fetch offset
+/// acknowledges the records below it, and the owning shard must record that only once. A rejected
+/// read keeps its acknowledgement for the next pass.
 fn clear_acknowledgements(partitions: &RefCell<FetchPartitions>, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
@@ -410,6 +418,7 @@ fn part_of(
     }
 
     // Check that this connection may serve the partition, and decide which kind of client reads it.
+    // Only in a cluster does a partition have a `state`.
     let tp = TopicPartition::new(topic.id, slot.request.partition);
     if !params.routing.covers(broker.shard, broker.owner(tp)) {
         // No watch is registered, so the error repeats until the client removes the partition.

@@ -1,5 +1,8 @@
 //! The kind of client that reads a partition, which decides which replicas may serve it and how far
 //! it may read.
+//!
+//! The shard that received a fetch picks a [`Reader`] for each partition, and sends it with the
+//! read to the shard that owns the partition. A `Slot` is the fetch's state for one partition.
 
 use tailwater_metadata::{BrokerIds, MetadataImage, PartitionState, Topic};
 use tailwater_partition::FollowerFetch;
@@ -23,10 +26,12 @@ pub(crate) enum Reader {
     /// A follower.
     Follower {
         broker_id: i32,
-        /// Present in the first read after the follower has sent its offset.
+        /// The follower's fetch offset, which acknowledges the records below it. Present only in
+        /// the first read after the follower has sent that offset.
         acknowledgement: Option<FollowerFetch>,
-        /// For a pipelined fetch, the offset after the records that earlier responses have
-        /// returned.
+        /// The offset after the records that earlier responses have returned. Set only for a
+        /// pipelined fetch, which the follower sends before it has synced those records. The read
+        /// continues there instead of at the fetch offset.
         sent_end: Option<i64>,
         /// Whether the replication throttle allows no records now.
         is_throttled: bool,
@@ -52,8 +57,9 @@ impl Reader {
         let local_id = broker.broker_id();
         let request = &slot.request;
 
-        // Only the leader serves reads, except to a consumer with a rack or when this replica is a
-        // survivor.
+        // Only the leader serves reads, with two exceptions. Any replica may serve a consumer with
+        // a rack (KIP-392). A *survivor* serves in place of a lost leader, while there is no quorum
+        // to elect another.
         let may_serve = state.leader == local_id
             || (params.rack.is_some() && state.replicas.contains(&local_id))
             || broker.replica_manager.context.is_survivor(state);
@@ -88,8 +94,9 @@ impl Reader {
         })
     }
 
-    /// Returns whether a leader's tail snapshot gives this client the same result as the leader
-    /// would.
+    /// Returns whether the leader's tail snapshot gives this client the same result as the leader
+    /// would. The snapshot is a copy of the offsets and the newest batches that any shard can read.
+    /// It can neither redirect a consumer nor record a follower's progress.
     #[inline]
     pub(super) fn may_use_tail_snapshot(&self) -> bool {
         match self {

@@ -1,8 +1,13 @@
 //! Gives the unused part of a fetch's byte limit to the shards that have more data.
 //!
-//! A read pass splits the limit evenly between the owning shards, so that they can read in
-//! parallel. If few of them have data, or batches are larger than a shard's part, the response
-//! would shrink as the shard count grows.
+//! A fetch splits its limit evenly between the shards that own its partitions, so that they can
+//! read in parallel. If few of them have data, or batches are larger than a shard's part, the
+//! response would shrink as the shard count grows. For example, a fetch of 1 MiB from four shards
+//! would return only 256 KiB if one shard has all the data. [`refill`] runs after the parallel
+//! reads, and reads that shard again with the whole 1 MiB.
+//!
+//! A *slot* is the fetch's state for one partition. `ready` lists the slots that were read, in
+//! *serving order*: the partition that has waited longest comes first.
 
 use super::local::{ReadPart, ReadRequest};
 use super::{ReadResults, group_by_shard, read_all};
@@ -45,13 +50,16 @@ pub(super) async fn refill(
             }
         }
 
-        // Read the shard again, within what is bytes_left of both the byte limit and the reserved
-        // memory.
+        // Read the shard again, within what is left of both the byte limit and the reserved memory.
+        // The arguments `false` and 0 ask for no new subscriptions, and for no records from the
+        // shared copies of the newest batches.
         let mut found = Parts::new();
         let reads = group_by_shard(broker, partitions, params, &slots, false, 0, &mut found);
-        // Divide what is bytes_left, because the slots have several owners if a topic has been
-        // recreated meanwhile.
+        // Divide what is left, because the slots have several owners if a topic has been recreated
+        // meanwhile.
         let bytes_left = (bytes_max - total) / reads.len().max(1);
+        // Records are slices of larger buffers. The slack is the allowance for the rest of
+        // those buffers.
         let memory_left = (bytes_max + SLACK_BYTES).saturating_sub(results.retained_bytes());
         let memory_left = memory_left / reads.len().max(1);
         let request = |parts| {

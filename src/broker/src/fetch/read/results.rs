@@ -1,4 +1,8 @@
 //! The read results of a fetch's partitions, keyed by slot index.
+//!
+//! A *slot* is the fetch's state for one partition. A long-polling fetch reads several times, and
+//! each read covers only the partitions that may have changed. [`ReadResults::update`] keeps the
+//! latest result of each.
 
 use super::ReadOutcome;
 use crate::Parts;

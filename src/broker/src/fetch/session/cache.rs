@@ -16,7 +16,8 @@ use tailwater_shards::{Instant, ShardId};
 
 /// The idle time or age after which a session may be evicted.
 const EVICTION_AGE: Duration = Duration::from_secs(120);
-/// The estimated memory per session partition: its request, its index entry and its watch.
+/// The estimated memory per session partition: its request, its index entry and its subscription to
+/// new records.
 const PARTITION_BYTES: u64 = 256;
 /// The fetch session epoch of a request that closes its session.
 pub(crate) const FINAL_EPOCH: i32 = -1;
@@ -39,7 +40,8 @@ pub(crate) struct Session {
 }
 
 /// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be
-/// used again, because a cancelled fetch may have left watches unregistered.
+/// used again. A cancelled fetch may not have subscribed to all partitions, so the session could
+/// miss their new records.
 pub(crate) struct SessionGuard {
     session: Rc<Session>,
     finished: Cell<bool>,

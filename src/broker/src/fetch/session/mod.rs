@@ -4,6 +4,10 @@
 //! [`FetchScope::open`] resolves the partitions of a fetch: either the partitions in the request (a
 //! full fetch), or the partitions of its session (an incremental fetch). [`FetchScope::close`] then
 //! keeps or creates the session.
+//!
+//! A *watch* asks the shard that owns a partition to signal the fetch when the partition changes. A
+//! session's watches stay registered between its requests, under one *watch set* ID, so this module
+//! also removes them when a partition is forgotten or the session ends.
 
 mod cache;
 mod partitions;
@@ -52,7 +56,7 @@ impl FetchScope {
         let epoch = request.session_epoch;
         let sessions = &broker.fetches.sessions;
 
-        // Any other epoch continues a session.
+        // Epoch 0 asks for a new session, and -1 for none. Any other epoch continues a session.
         if epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH {
             let session = sessions
                 .borrow_mut()

@@ -1,12 +1,16 @@
 //! The partitions of a fetch: those of one request, or those cached in a fetch session.
 //!
-//! [`FetchPartitions`] keeps one [`Slot`] per partition and tracks which slots are ready to be
-//! read. A slot becomes ready when a request lists its partition, or when the owning shard signals
-//! new data through the ready set. It becomes idle when a read finds nothing to return.
+//! A session can have thousands of partitions, of which few have new records. [`FetchPartitions`]
+//! therefore keeps one [`Slot`] per partition, and tracks which slots are *ready* to be read. A
+//! slot becomes ready when a request lists its partition, or when the shard that owns the partition
+//! signals new data. It becomes *idle* when a read finds nothing to return.
 //! [`FetchPartitions::take_ready`] returns the slots for the next read.
 //!
-//! Invariant: for a partition that is not ready, a watch (a request for that signal) was registered
-//! on the owning shard before the last read, so any later append marks the partition ready.
+//! The signals arrive through a [`ReadySet`], which has one flag per slot that any shard can set. A
+//! *watch* is the handle to one such flag (a [`ReadyMarker`]), registered with the partition.
+//!
+//! Invariant: an idle partition had its watch registered before its last read, so any later append
+//! marks the partition ready.
 
 use crate::Parts;
 use crate::fetch::FetchPartition;
@@ -30,9 +34,10 @@ pub(crate) struct Slot {
     pub(crate) sent_high_watermark: i64,
     /// The log start offset in the last response, or -1 if there was none.
     pub(crate) sent_log_start: i64,
-    /// The offset at which a pipelined fetch continues: after the last records that were returned
-    /// in the leader epoch of `request`. A follower's fetch that lists the partition and is not
-    /// pipelined clears the offset.
+    /// The offset after the last records that were returned in the leader epoch of `request`. A
+    /// *pipelined* fetch continues there: a follower sends it before syncing the previous response,
+    /// so its fetch offset is behind. An ordinary follower fetch that lists the partition clears
+    /// this offset.
     pub(crate) sent_end: Option<i64>,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
@@ -149,7 +154,7 @@ impl FetchPartitions {
         self.put_slot(request);
     }
 
-    /// Like [`Self::put`], for a follower, whose fetch offset is an acknowledgement.
+    /// Like [`Self::put`], for a follower, whose fetch offset acknowledges the records below it.
     pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition, is_pipelined: bool) {
         // What the session has sent is relevant only within the same leader epoch.
         let before = self

@@ -1,5 +1,9 @@
 //! The metadata backup: its contents, its encoding, and its objects `metadata/<number>` in the
-//! bucket.
+//! bucket (the object store).
+//!
+//! A backup has the topics, configuration and security state that a restore needs. The records
+//! themselves are found through each partition's *manifest*, an object that lists either tiered
+//! segments or the *snapshot* (copy) of a compacted log.
 //!
 //! Backups are numbered from 1. [`MetadataBackup::store`] creates an object only if its number is
 //! unused, so of two concurrent writers only one succeeds. The highest number is the newest backup.
@@ -98,6 +102,7 @@ pub(crate) struct Provenance {
     /// The metadata version, which orders the backups of one generation.
     pub(crate) version: u64,
     pub(crate) node_id: i32,
+    /// The random ID of the writing process, which differs between its runs.
     pub(crate) incarnation: Uuid,
 }
 
@@ -126,7 +131,7 @@ pub(crate) fn manifest_kind(topic: &Topic) -> Option<ManifestKind> {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct BackupContents {
     /// An upper bound of all leader epochs, and of the [generation](Provenance::generation) of all
-    /// producer IDs.
+    /// producer IDs. A restore continues above it, so that it reuses neither.
     pub(crate) epoch_bound: i32,
     pub(crate) topics: BTreeMap<Uuid, TopicEntry>,
     /// The encoded [`MetadataImage::backup_records`].
@@ -163,6 +168,8 @@ impl BackupContents {
             // adding do not count.
             let mut replicas = 1;
             for partition in 0..topic.partitions {
+                // A standalone broker stores no partition states. Its leader epochs derive from
+                // the generation, and the broker ID (0) is irrelevant here.
                 let derived = PartitionState::unreplicated(topic, partition, generation, 0);
                 let state = topic.state(partition).unwrap_or(&derived);
                 epoch_max = epoch_max.max(state.leader_epoch);
@@ -182,7 +189,8 @@ impl BackupContents {
             topics.insert(topic.id, entry);
         }
 
-        // Round the bound up, leaving room for at least `EPOCH_STEP` further epochs.
+        // Round the bound up, leaving room for at least `EPOCH_STEP` further epochs. For example, a
+        // highest epoch of 1,500 gives 3,000.
         Self {
             epoch_bound: (epoch_max / EPOCH_STEP + 2).saturating_mul(EPOCH_STEP),
             topics,
@@ -215,6 +223,7 @@ fn object_name(number: u64) -> String {
 async fn list_numbers(bucket: &Bucket) -> Result<Vec<u64>, RemoteError> {
     let names = bucket.list_cluster_objects(DIRECTORY).await?;
     let numbers = names.iter().filter_map(|name| name.parse().ok());
+    // Ignore absurdly high numbers, so that adding 1 to the newest cannot overflow.
     Ok(numbers.filter(|number| *number < u64::MAX / 2).collect())
 }
 
@@ -264,8 +273,8 @@ impl MetadataBackup {
         }
         count(Counter::RemoteMetadataBackups);
 
-        // Prune old backups, and check that this backup is the newest. The put of a stale writer
-        // also succeeds if its number has been pruned.
+        // Prune old backups, and check that this backup is the newest. A writer that is far behind
+        // may pick a number that has been pruned already, and its put then succeeds too.
         let numbers = list_numbers(bucket).await?;
         for old in numbers.iter().rev().skip(KEPT_BACKUPS) {
             bucket.delete_cluster_object(&object_name(*old)).await?;

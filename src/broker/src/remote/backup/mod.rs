@@ -1,12 +1,25 @@
-//! Keeps a backup of the cluster metadata in the bucket.
+//! Keeps a backup of the cluster metadata in the bucket (the object store), so that the cluster can
+//! be restored from the bucket alone.
 //!
 //! Shard 0 of every node runs a [`BackupTask`], which tracks the newest backup and passes it to the
 //! other shards. After a metadata change, the active broker with the lowest ID writes the next
 //! backup. The other brokers wait in the order of their IDs, and write only if the backup is still
 //! missing.
 //!
-//! If a restored or copied cluster wrote the newest backup, this node is *fenced*: it stops all its
-//! uploads and deletions.
+//! A cluster that was restored, or started from disk snapshots, has the same ID and bucket as its
+//! original. If such another cluster wrote the newest backup, there is a *conflict* and this node
+//! is *fenced*: it stops all its uploads and deletions. This is unrelated to the controller's
+//! fencing of brokers.
+//!
+//! # Terms
+//!
+//! - A *manifest* is the object that lists one partition's uploaded data.
+//! - The *generation* is a number that rises when a cluster takes the bucket over, and when a
+//!   standalone broker restarts. Backups are ordered by generation, and then by metadata version.
+//! - An *incarnation* is the random ID of one run of a broker process.
+//! - To *claim* the bucket is to make sure that no running process with the same node ID uses it.
+//! - A *takeover* is a new leader's loading of a diskless partition from the bucket.
+//! - A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 //!
 //! # Invariants
 //!
@@ -147,7 +160,8 @@ impl BackupTask {
                 self.next_refresh = now();
             }
 
-            // Keep the backup up to date. After a conflict, only raise an alarm periodically.
+            // Keep the backup up to date. After a conflict, only raise an alarm periodically,
+            // unless the operator has left the bucket to the other cluster (`Detached`).
             let conflict = self.broker.settings().bucket_conflict;
             if !self.is_fenced && conflict == BucketConflict::None {
                 if let Err(error) = self.update().await {
@@ -203,9 +217,12 @@ impl BackupTask {
         }
     }
 
-    /// Gives the first leaders of a cluster that has just started time to report a bucket conflict.
-    /// Every write to the bucket needs a known backup, so this wait delays all writes, including
-    /// those of partitions that show no conflict themselves.
+    /// Delays the first use of the bucket after a cluster has started, until its partitions have
+    /// leaders.
+    ///
+    /// Each new leader compares its log with the bucket, and may report a conflict. Every write to
+    /// the bucket needs a known backup, so this wait holds back the writes of all partitions until
+    /// those reports are in.
     async fn wait_for_leaders(&self) {
         let broker = &self.broker;
         let interval = self.interval.min(STARTUP_CHECK_INTERVAL_MAX);
@@ -250,7 +267,8 @@ impl BackupTask {
         let Some(provenance) = self.provenance(&image) else {
             return Ok(());
         };
-        // Use the lane of takeovers, because they wait for the claim and the backup.
+        // Requests to the bucket are divided into lanes by purpose. Use the lane of takeovers,
+        // because takeovers wait for the claim and the backup.
         let bucket = bucket.in_lane(Lane::Takeover);
 
         if now() >= self.next_refresh {
@@ -307,8 +325,9 @@ impl BackupTask {
         Ok(self.broker.storage.load_backup_number().await? > Some(1))
     }
 
-    /// Fails if the bucket has lost everything, as happens with a wrong URL. Writing a backup would
-    /// allow diskless takeovers, and with them new records in that bucket.
+    /// Fails if the bucket was used before but is empty now, as happens with a wrong URL. Writing a
+    /// backup would allow takeovers, and the diskless partitions would then start again from
+    /// nothing in that bucket.
     async fn check_not_emptied(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
         if self.latest.is_some() {
             return Ok(());
@@ -323,6 +342,8 @@ impl BackupTask {
             return Ok(());
         };
 
+        // The metadata has a journal mark for each diskless partition that has committed
+        // records to the bucket.
         let has_journal_marks = image
             .topics()
             .any(|topic| image.has_journal_marks(topic.id));
@@ -419,8 +440,9 @@ impl BackupTask {
             contents,
         };
 
-        // Schedule a listing, and cancel it only after a success. A put that fails may still take
-        // effect, and then matters even if the metadata has changed back.
+        // Schedule a listing, and cancel it only after a success. A put that reports a failure may
+        // still have created the backup. This node must find that out, because the backup is then
+        // the newest, even if the metadata has changed back since.
         let next_refresh = std::mem::replace(&mut self.next_refresh, now());
         if backup.store(bucket).await? {
             self.set_latest(Some(backup)).await;
@@ -451,8 +473,8 @@ impl BackupTask {
                 self.is_fenced = self.is_foreign(latest).await?;
             }
 
-            // Do not adopt a first backup that is ahead of this node's metadata. Publishing it
-            // would let a copy of older disks upload.
+            // Do not adopt a first backup that is ahead of this node's metadata. The node may have
+            // been started from older disks, and knowing a backup would allow it to upload.
             let Provenance {
                 generation,
                 version,
@@ -515,8 +537,10 @@ impl BackupTask {
                 || (is_same_generation && other.incarnation != own.incarnation));
         };
 
-        // In a cluster, a registration that is older than the backup and still current identifies
-        // the only process that can have written the backup under that node ID.
+        // In a cluster, compare the backup's writer with the registration under its node ID. The
+        // broker epoch is the metadata version of the registration. Suppose node 2 registered at
+        // version 40 and is still registered. A backup of version 55 by node 2 must then have that
+        // registration's incarnation, or else a copy wrote it.
         let is_other_process = cluster.broker(other.node_id).is_some_and(|writer| {
             writer.epoch.unsigned_abs() < other.version
                 && writer.identity.incarnation != other.incarnation
