@@ -9,7 +9,8 @@
 #include <stdint.h>
 
 /**
- * The result of a call. For any value but `TAILWATER_STATUS_OK`, `tailwater_last_error` has a message.
+ * The result of a call. For any value but `TAILWATER_STATUS_OK`, `tailwater_last_error` has a
+ * message.
  */
 typedef enum TailwaterStatus {
   /**
@@ -48,7 +49,8 @@ typedef enum TailwaterStatus {
 typedef struct TailwaterBroker TailwaterBroker;
 
 /**
- * A configuration key and its value, both NUL-terminated UTF-8. `tailwater config --example` lists the keys.
+ * A configuration key and its value, both NUL-terminated UTF-8. `tailwater config --example` lists
+ * the keys.
  */
 typedef struct TailwaterSetting {
   /**
@@ -120,10 +122,11 @@ extern "C" {
 #endif // __cplusplus
 
 /**
- * Starts a broker and stores its handle in `*broker`, or NULL on failure. Blocks until the broker accepts clients.
+ * Starts a broker and stores its handle in `*broker`, or NULL on failure. Blocks until the broker
+ * accepts clients.
  *
- * The settings must include "data-dir", or "in-memory" with the value "true". By default the broker listens on a
- * free port of 127.0.0.1, with one shard and 256 MiB of memory.
+ * The settings must include "data-dir", or "in-memory" with the value "true". By default the
+ * broker listens on a free port of 127.0.0.1, with one shard and 256 MiB of memory.
  *
  * # Safety
  * `settings` must point to `count` settings, and `broker` must be writable.
@@ -133,8 +136,8 @@ enum TailwaterStatus tailwater_start(const struct TailwaterSetting *settings,
                                      struct TailwaterBroker **broker);
 
 /**
- * Returns the broker's "HOST:PORT", for use as `bootstrap.servers`. The string is valid until `tailwater_stop`.
- * Returns NULL if `broker` is NULL.
+ * Returns the broker's "HOST:PORT", for use as `bootstrap.servers`. The string is valid until
+ * `tailwater_stop`. Returns NULL if `broker` is NULL.
  *
  * # Safety
  * `broker` must be a handle that has not been stopped.
@@ -150,13 +153,14 @@ const char *tailwater_address(const struct TailwaterBroker *broker);
 enum TailwaterStatus tailwater_health(const struct TailwaterBroker *broker);
 
 /**
- * Appends one record to a partition with acks=all, and stores its offset in `*offset` unless that is NULL. A missing
- * topic is created if `auto.create.topics.enable` allows it.
+ * Appends one record to a partition with acks=all, and stores its offset in `*offset` unless that
+ * is NULL. A missing topic is created if `auto.create.topics.enable` allows it.
  *
  * Retries for up to 10 seconds. After a failure, the record may or may not have been written.
  *
  * # Safety
- * `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `key` and `value` readable.
+ * `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `key` and
+ * `value` readable.
  */
 enum TailwaterStatus tailwater_produce(const struct TailwaterBroker *broker,
                                        const char *topic,
@@ -166,12 +170,14 @@ enum TailwaterStatus tailwater_produce(const struct TailwaterBroker *broker,
                                        int64_t *offset);
 
 /**
- * Reads committed records of a partition from `offset` on, and stores them in `*records`, or NULL on failure. Waits up
- * to `wait_ms` for the first record. The result may be empty, and need not reach the end of the partition: continue
- * from its `next_offset`. Free it with `tailwater_records_free`.
+ * Reads committed records of a partition from `offset` on, and stores them in `*records`, or NULL
+ * on failure. Waits up to `wait_ms` for the first record. The result may be empty, and need not
+ * reach the end of the partition: continue from its `next_offset`. Free it with
+ * `tailwater_records_free`.
  *
  * # Safety
- * `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `records` writable.
+ * `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `records`
+ * writable.
  */
 enum TailwaterStatus tailwater_fetch(const struct TailwaterBroker *broker,
                                      const char *topic,
@@ -181,7 +187,8 @@ enum TailwaterStatus tailwater_fetch(const struct TailwaterBroker *broker,
                                      struct TailwaterRecords **records);
 
 /**
- * Frees the result of `tailwater_fetch`, which stays valid until then even if the broker stops. Ignores NULL.
+ * Frees the result of `tailwater_fetch`, which stays valid until then even if the broker stops.
+ * Ignores NULL.
  *
  * # Safety
  * `records` must come from `tailwater_fetch`, and must not be used again.
@@ -189,8 +196,8 @@ enum TailwaterStatus tailwater_fetch(const struct TailwaterBroker *broker,
 void tailwater_records_free(struct TailwaterRecords *records);
 
 /**
- * Shuts the broker down gracefully and frees the handle, whatever the result. Returns `TAILWATER_STATUS_FAILED` if the
- * broker had failed. Ignores NULL.
+ * Shuts the broker down gracefully and frees the handle, whatever the result. Returns
+ * `TAILWATER_STATUS_FAILED` if the broker had failed. Ignores NULL.
  *
  * # Safety
  * `broker` must be a handle that no other thread is using, and must not be used again.
@@ -198,8 +205,8 @@ void tailwater_records_free(struct TailwaterRecords *records);
 enum TailwaterStatus tailwater_stop(struct TailwaterBroker *broker);
 
 /**
- * Returns the message of the last failed call on this thread, or "" if there was none. The string is valid until
- * another call fails on this thread, or the thread exits.
+ * Returns the message of the last failed call on this thread, or "" if there was none. The string
+ * is valid until another call fails on this thread, or the thread exits.
  */
 const char *tailwater_last_error(void);
 

@@ -158,11 +158,11 @@ fn each_lane_keeps_one_connection_until_a_call_on_it_fails() {
 
         let calls = async {
             for lane in LANES {
-                assert!(call(&clients, LEADER, lane).await, "{lane:?}");
                 assert!(
                     !call(&clients, 99, lane).await,
                     "{lane:?} to an unknown node"
                 );
+                assert!(call(&clients, LEADER, lane).await, "{lane:?}");
             }
             assert_eq!(peer.accepted_connections.get(), LANES.len());
 
