@@ -1,8 +1,9 @@
-//! The large groups that wait for a target assignment.
+//! The queue of large consumer-protocol (KIP-848) groups that wait for a new target assignment.
 //!
-//! A coordinator partition has at most one [`AssignmentJob`](crate::AssignmentJob) in flight, and
-//! serves its groups in turn. A job takes its snapshot when it starts, so it covers all changes
-//! that arrived while the group waited.
+//! The assignment of a large group takes too long to compute within a heartbeat, so an
+//! [`AssignmentJob`](crate::AssignmentJob) computes it on another thread. A coordinator partition
+//! has at most one job in flight, and serves its waiting groups round-robin. A job copies its
+//! group's state when it starts, so one job covers all changes that arrived while the group waited.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -1,8 +1,15 @@
 //! The state machine for the groups and offsets of one `__consumer_offsets` partition.
 //!
-//! It owns the groups, their timers and the requests that wait for other members. Invariants: every
-//! reply follows from records that have already been emitted, and [`GroupCoordinatorShard::replay`]
-//! of all those records yields the same [`GroupCoordinatorShard::snapshot`].
+//! The broker's coordinator runtime creates a [`GroupCoordinatorShard`] when it becomes the
+//! partition's leader. It loads the state by calling `replay` for each record, then `prepare` until
+//! that returns `false`, and then `loaded`. From then on it calls `handle` for each request and
+//! `tick` when a timer is due. Each such call is a *step*: it changes the state at once, and
+//! returns the records to write and the replies to send once those records are durable. As in
+//! Kafka's coordinator, "shard" here means the state of one partition, not a thread.
+//!
+//! Invariants: every reply follows from records that have already been emitted, and
+//! [`GroupCoordinatorShard::replay`] of all those records yields the same
+//! [`GroupCoordinatorShard::snapshot`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -93,8 +100,8 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.groups.end_transaction(producer_id, commits);
     }
 
-    /// Starts the session timers of the next slice of groups after replay. Returns whether more
-    /// groups remain.
+    /// Starts the members' session timers after replay, for a limited number of groups so that the
+    /// call stays short. Returns whether more groups remain.
     fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool {
         let mut has_more = false;
         let outcome = self.step(inputs, topics, |groups, step| {
@@ -189,8 +196,8 @@ impl CoordinatorShard for GroupCoordinatorShard {
 }
 
 impl GroupCoordinatorShard {
-    /// Applies the result of a job that this instance has emitted. It emits no other job until
-    /// then.
+    /// Applies the result of the [`AssignmentJob`] that an earlier step has returned. No other job
+    /// is started until this has been called.
     pub fn complete_assignment(
         &mut self,
         inputs: &StepContext,

@@ -217,6 +217,8 @@ impl GroupError {
             GroupError::RecordsTooLarge => -1,
             GroupError::UnknownTopicOrPartition => 3,
             GroupError::OffsetMetadataTooLarge => 12,
+            // The broker resolves a regular expression and repeats the request. A client that sees
+            // `UnresolvedRegex` anyway gets the retriable COORDINATOR_LOAD_IN_PROGRESS.
             GroupError::CoordinatorLoadInProgress | GroupError::UnresolvedRegex(_) => 14,
             GroupError::CoordinatorNotAvailable => 15,
             GroupError::NotCoordinator => 16,

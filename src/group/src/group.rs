@@ -1,4 +1,8 @@
-//! Dispatch over the kinds of group.
+//! [`Group`], which gives the coordinator one interface to all kinds of group.
+//!
+//! Offset requests, ListGroups, DeleteGroups, snapshots and memory accounting apply to every group,
+//! whatever its protocol. Each method here forwards such an operation to the group's own type.
+//! *Modern* is the common name of share groups (KIP-932) and streams groups (KIP-1071).
 
 use std::sync::Arc;
 
@@ -38,7 +42,9 @@ impl Group {
         }
     }
 
-    /// Returns the estimated size of all members except the given one.
+    /// Returns the estimated size of all members except the given one. JoinGroup and
+    /// ConsumerGroupHeartbeat use it to check that the group's records still fit in one batch. A
+    /// share or streams group accepts neither request, and returns 0.
     pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         match self {
             Group::Classic(group) => group.bytes_excluding(member, instance),
@@ -106,8 +112,8 @@ impl Group {
         }
     }
 
-    /// Validates the commit of one partition's offset. Only consumer-protocol groups check at this
-    /// level.
+    /// Validates the commit of one partition's offset. Classic groups check only the commit as a
+    /// whole.
     pub(crate) fn validate_offset(
         &self,
         commit: &CommitOffsets,
@@ -139,6 +145,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.validate_offset_delete(),
             Group::Consumer(_) => Ok(()),
+            // OffsetDelete comes from an admin client, which has no member ID and no epoch.
             Group::Modern(group) => group.check_offset_access(None, -1),
         }
     }

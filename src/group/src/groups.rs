@@ -1,12 +1,14 @@
 //! The groups and offsets of one coordinator partition, with request dispatch and log replay.
 //!
 //! [`Groups::handle`] dispatches requests, [`Groups::due`] timers and [`Groups::replay`] log
-//! records. Every change to a group goes through [`Groups::change`], which keeps the memory
-//! accounting current. The `migration`, `modern` and `offsets` modules add the handlers for the
-//! newer protocols and for offsets.
+//! records. Handling one request or timer is a *step*, and [`Step`] collects its records and
+//! replies. Every change to a group goes through [`Groups::change`], which keeps the memory
+//! accounting current. Other modules add further handlers: `migration` for consumer-protocol
+//! (KIP-848) groups, `modern` for share and streams groups, and `offsets` for offsets.
 //!
 //! Invariants: every group ID that has offsets has a group entry, and the memory usage of every
-//! group is accounted for.
+//! group is accounted for. If a client commits offsets without joining, the entry is an empty
+//! classic group that has no record of its own.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -146,6 +148,7 @@ impl Groups {
                 self.by_id.len()
             )))
         } else {
+            // Reserve from a copy of the budget, because this is only a check.
             let mut memory_budget = step.memory_budget;
             Ok(memory_budget.reserve_new(group_bytes(group))?)
         }
@@ -153,6 +156,7 @@ impl Groups {
 
     /// Applies a record from the log.
     pub(crate) fn replay(&mut self, record: &Record) -> Result<(), RecordError> {
+        // `Key` does not cover the records of share and streams groups.
         let Some(key) = Key::decode(&record.key)? else {
             return self.replay_modern(record);
         };
@@ -183,6 +187,8 @@ impl Groups {
                 self.insert(group, Group::Classic(recorded));
             }
             (Key::Group { group }, None) => {
+                // This tombstone deletes only a classic group. After a change of protocol, the ID
+                // may already belong to a group of another kind.
                 if matches!(self.find(&group), Some(Group::Classic(_))) {
                     self.drop_replayed(&group);
                 }
@@ -346,6 +352,7 @@ impl Groups {
             }
         }
 
+        // A consumer-protocol group admits classic members too, and handles their joins itself.
         if self.join_consumer(step, to, join) {
             return;
         }
@@ -390,6 +397,7 @@ impl Groups {
             return Err(GroupError::InvalidRequest(reason));
         }
 
+        // Only a member without an ID may create a group.
         if self.by_id.contains_key(&join.group) {
             Ok(())
         } else if join.member.is_empty() {
@@ -399,6 +407,9 @@ impl Groups {
         }
     }
 
+    /// Handles SyncGroup. A consumer-protocol group can have classic members, so the request goes
+    /// to `sync_consumer` if the group exists but is not classic. Heartbeat and LeaveGroup do the
+    /// same.
     fn sync(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
         match self.change_classic(&sync.group, |group| group.sync(step, to, sync)) {
             Some(()) => {}
@@ -483,7 +494,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Starts the session timers of the next slice of groups. Returns whether more may remain.
+    /// Starts the session timers of the next groups in ID order, up to about
+    /// [`SESSIONS_PER_STEP_MAX`] groups and members. Returns whether more groups may remain.
     pub(crate) fn begin_sessions(&mut self, step: &mut Step<'_>) -> bool {
         let mut started = 0;
         while started < SESSIONS_PER_STEP_MAX {
@@ -508,6 +520,7 @@ impl Groups {
     pub(crate) fn loaded(&mut self, step: &mut Step<'_>) {
         while self.begin_sessions(step) {}
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
+
         // A topic may have been deleted just before the last shutdown, and possibly re-created
         // since.
         self.topics_deleted(step);

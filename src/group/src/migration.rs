@@ -1,6 +1,12 @@
 //! Request dispatch for consumer-protocol (KIP-848) groups, and migration between the two group
 //! protocols.
 //!
+//! Every request and timer of an existing consumer-protocol group goes through
+//! `Groups::with_consumer`. That includes JoinGroup, SyncGroup, Heartbeat and LeaveGroup, because
+//! such a group can also have classic members. Afterwards `with_consumer` reschedules the group's
+//! timer, downgrades the group if necessary, and starts an *assignment job*, which computes the
+//! target assignment of a large group on another thread.
+//!
 //! A classic consumer group is upgraded when the first consumer-protocol member joins, and
 //! downgraded when the last one leaves. Offsets are keyed by group ID, so migration does not affect
 //! them.
@@ -88,10 +94,15 @@ impl Groups {
             return Err(not_found(id));
         };
 
+        // Collect the records separately, so that none is written if the upgrade fails.
         let mut records = Vec::new();
         if classic.is_recorded() {
             classic.tombstones(&mut records);
         }
+
+        // Convert the group. An empty group has nothing to carry over. A group in which a member
+        // subscribes to a topic that it may not describe stays classic, because the coordinator's
+        // assignment would reveal whether that topic exists.
         let group = if classic.is_idle() {
             ConsumerGroup::new(id.clone())
         } else if classic.has_denied_topics() {
@@ -177,6 +188,8 @@ impl Groups {
             self.assignments.waiting.insert(id.clone());
         }
 
+        // Skip the waiting groups that no longer need a job. Once a job has started, `pop` returns
+        // `None`.
         while let Some(id) = self.assignments.pop() {
             if let Some(Group::Consumer(group)) = self.by_id.get_mut(&id)
                 && let Some(job) = group.start_job(&context(step))
@@ -235,6 +248,8 @@ impl Groups {
         let Some(Group::Consumer(group)) = self.find(&join.group) else {
             return false;
         };
+
+        // A new classic member replaces an empty consumer-protocol group with a classic group.
         if group.is_empty() && join.member.is_empty() {
             group.tombstones(&mut step.outcome.records);
             self.remove_group(step, &join.group);
@@ -290,6 +305,7 @@ impl Groups {
         // The only error is that the group has since been downgraded or deleted, which leaves
         // nothing to do.
         let _ = self.with_consumer(step, id, |group, context, out| {
+            // The timer has fired, so it must not be cancelled when the next one is set.
             group.timer = None;
             Ok(((), group.on_deadline(context, out)))
         });
@@ -328,6 +344,7 @@ impl Groups {
             self.insert(id.clone(), Group::Consumer(group));
         }
 
+        // `replay` returns true for the tombstone of the group itself.
         let removed = self.change(id, |group| match group {
             Group::Classic(_) | Group::Modern(_) => Ok(false),
             Group::Consumer(group) => group.replay(key, value),

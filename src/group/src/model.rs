@@ -20,7 +20,7 @@ use crate::{CommitOffsets, GroupConfig, GroupError, JoinGroup, Reply, Request, S
 
 const PARTITIONS: u8 = 4;
 
-/// SplitMix64.
+/// A deterministic random number generator (SplitMix64).
 struct Rng(u64);
 
 impl Rng {
@@ -194,6 +194,9 @@ impl Model {
                 for partition in &synced.assignment {
                     let owner = self.owners.entry((generation, *partition));
                     let owner = owner.or_insert_with(|| client.id.clone());
+
+                    // A restarted static member keeps its partitions under a new member ID. All its
+                    // IDs start with its instance ID.
                     let instance = client.instance.as_deref();
                     let same = instance.is_some_and(|i| owner.starts_with(&format!("{i}-")));
                     assert!(same || *owner == client.id, "{partition} has two owners");
@@ -257,6 +260,8 @@ impl Model {
         })
     }
 
+    /// Builds a SyncGroup request that assigns the partitions round-robin to `members`, which is
+    /// empty unless the client is the leader. An assignment has one byte for each partition.
     fn sync(&self, client: &Client, generation: i32, members: &[Arc<str>]) -> Request {
         let mut assignments = vec![Vec::new(); members.len()];
         for partition in 0..PARTITIONS {
@@ -354,6 +359,7 @@ impl Model {
         (count > 0).then(|| self.rng.below(count) as usize)
     }
 
+    /// Takes one random action: a fault, a clock advance, a flush or a client's next request.
     fn inject_fault(&mut self) {
         match self.rng.below(20) {
             0 if self.clients.len() < 6 => self.start_client(),
@@ -367,6 +373,7 @@ impl Model {
                 let ms = self.rng.below(4_000);
                 self.advance(ms);
             }
+            // This is longer than the clients' session timeout of 10 seconds.
             6 => self.advance(11_000),
             7..=10 => self.flush(),
             _ => {
@@ -415,6 +422,8 @@ impl Model {
     }
 }
 
+/// Runs the model with one seed. Returns the last assigned generation and the number of partitions
+/// with a committed offset, with which the test checks its own coverage.
 fn run(seed: u64) -> (i32, usize) {
     let mut model = Model::new(seed);
     for _ in 0..400 {

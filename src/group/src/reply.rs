@@ -1,4 +1,9 @@
 //! The group coordinator's replies.
+//!
+//! A [`Reply`] does not depend on the API version; the broker converts it to the Kafka response.
+//! One request can name many groups, and each reply copies a group's state. [`Reply::state_bytes`]
+//! therefore estimates the size of that copy, so that the broker can limit the memory of one
+//! response.
 
 use std::sync::Arc;
 

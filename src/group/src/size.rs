@@ -44,13 +44,16 @@ fn regex_match_bytes(heartbeat: &ConsumerHeartbeat) -> u64 {
         .regex_matches
         .iter()
         .flat_map(|matches| &matches.topics);
+
+    // Allow two bytes for each name's length prefix.
     sum(names.map(|name| name.len() + 2))
 }
 
 fn commit_bytes(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
     let offsets = commit.offsets.iter().map(|offset| {
         let metadata = offset.metadata.as_ref().map_or(0, |text| text.len());
-        // An offset with longer metadata is rejected individually and never written.
+        // An offset with longer metadata is rejected individually and never written. The limit
+        // counts UTF-16 code units, and each takes fewer than four bytes in UTF-8.
         let metadata = metadata.min(4 * step.config.offset_metadata_max);
         let topic = match &offset.topic {
             TopicRef::Name(name) => name.len(),

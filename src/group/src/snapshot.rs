@@ -1,10 +1,14 @@
 //! Positions in the sequence of snapshot records, so that a snapshot can pause after any record and
 //! resume later.
 //!
-//! Invariant: a group's records have a fixed order, and a record that does not change during the
-//! snapshot is emitted exactly once. A record that does change is also written to the log after the
-//! snapshot's starting offset, so it does not matter whether the snapshot emitted its old or its
-//! new value.
+//! A *snapshot* is the latest record of every key of a coordinator partition. Loading replays it in
+//! place of the older log. It is taken in chunks, between which the coordinator handles requests.
+//! The groups come in ID order, and each group's records are ordered by kind ([`SnapshotSection`])
+//! and then by key. A [`SnapshotCursor`] names the last record of a chunk.
+//!
+//! Invariant: a record that does not change during the snapshot is emitted exactly once. A record
+//! that does change is also written to the log after the snapshot's starting offset, so it does not
+//! matter whether the snapshot emitted its old or its new value.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,8 +23,11 @@ pub(crate) enum SnapshotSection {
     MemberMetadata,
     /// The epoch of a consumer-protocol group.
     Epoch,
+    /// The topics that match each regular expression of a consumer-protocol group.
     Regex,
+    /// The target assignments of consumer-protocol members.
     Target,
+    /// The epoch of those target assignments.
     TargetEpoch,
     /// The current assignments of consumer-protocol members.
     Current,
@@ -28,6 +35,7 @@ pub(crate) enum SnapshotSection {
     Classic,
     /// The records of a share group or a streams group.
     Modern,
+    /// The group's committed offsets.
     Offset,
 }
 
@@ -79,7 +87,8 @@ impl SnapshotPosition {
         (self.section == SnapshotSection::Offset).then_some((&*self.key, self.partition))
     }
 
-    /// Returns the entries of a section that come after this position.
+    /// Returns the entries of `all`, the map behind `section`, that come after this position: every
+    /// entry if the section is still ahead, and none if it has been passed.
     pub(crate) fn rest<'a, V>(
         &self,
         section: SnapshotSection,

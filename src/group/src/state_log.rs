@@ -1,4 +1,8 @@
-//! The log events of a group's state changes. `epoch` is a classic group's generation.
+//! The log messages (`tracing` events, not records) with which all kinds of group report
+//! rebalances, removed members and their deletion.
+//!
+//! The constants are values of the `reason` field. Group and member IDs come from clients, so they
+//! are truncated. For a classic group, the `epoch` field is the generation.
 
 use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
 

@@ -1,4 +1,9 @@
-//! The inputs and accumulated result of one step of the group coordinator.
+//! The inputs and the accumulated result of one *step* of the group coordinator, which is the
+//! handling of one request, timer or topic change.
+//!
+//! The coordinator passes a [`Step`] to the handler, which adds records and replies to it. The
+//! broker then writes the records, and sends the replies once the records are durable. A JoinGroup
+//! or SyncGroup request that must wait for other members is *parked*: a later step replies to it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

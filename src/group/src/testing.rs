@@ -177,6 +177,8 @@ impl Harness {
     /// current state.
     fn take_snapshot(&mut self) {
         let after = self.snapshot.after.take();
+
+        // Vary the chunk size: one record, a few records, or all that remain.
         let bytes = [1, 300, 1 << 20][usize::try_from(self.steps % 3).unwrap()];
         let (records, next) = self.coordinator.snapshot_after(after.as_ref(), bytes);
         self.snapshot.records.extend(records);
@@ -404,6 +406,7 @@ impl Harness {
 
 /// Encodes a consumer subscription to `topics`.
 pub(crate) fn subscription(topics: &[&str]) -> Bytes {
+    // The subscription consists of version 1, the array of topics, and null user data.
     let mut bytes = vec![0, 1];
     bytes.extend_from_slice(&(topics.len() as i32).to_be_bytes());
     for topic in topics {

@@ -1,4 +1,8 @@
-//! The group coordinator's timers.
+//! The kinds of timer that the group coordinator sets.
+//!
+//! All groups of a coordinator partition share one queue of [`Timers`]. When a timer is due,
+//! `Groups::due` passes it to the group that it names. The first string of each variant is the
+//! group ID.
 
 use std::sync::Arc;
 

@@ -77,6 +77,7 @@ pub struct Subscriber<'a> {
 
 /// Returns whether all members subscribe to the same topics.
 fn is_homogeneous(members: &[Subscriber<'_>]) -> bool {
+    // Members with the same subscription usually share one set, so compare the addresses first.
     members.windows(2).all(|pair| {
         std::ptr::eq(pair[0].topics, pair[1].topics) || pair[0].topics == pair[1].topics
     })

@@ -1,4 +1,7 @@
 //! The range assignor, which splits each topic into one contiguous range per subscriber.
+//!
+//! For example, three subscribers of a topic with seven partitions get {0, 1, 2}, {3, 4} and {5,
+//! 6}. The previous assignment plays no part.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +41,7 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
         }
     }
 
+    // Order the members. `false` sorts before `true`, so static members come first.
     let mut order: Vec<usize> = (0..members.len()).collect();
     order.sort_by_key(|&index| {
         let member = members[index];

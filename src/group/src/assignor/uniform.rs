@@ -70,6 +70,9 @@ impl DraftAssignment {
                     let flag = usize::try_from(partition)
                         .ok()
                         .and_then(|at| is_free.get_mut(at));
+
+                    // Keep the partition if it is still free. `take` also marks it as no longer
+                    // free.
                     flag.is_some_and(std::mem::take)
                 });
                 if !kept.is_empty() {

@@ -55,10 +55,15 @@ impl ClassicGroup {
     /// non-member while the group is empty.
     pub(crate) fn validate_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         let generation = commit.generation_or_epoch;
+
+        // A negative generation means that the client assigns partitions manually, and uses the
+        // group only to store offsets.
         if generation < 0 && self.state == State::Empty {
             return Ok(());
         }
 
+        // A commit that claims to come from a member must match that member and the generation. Any
+        // other commit to a group with members is accepted only in a transaction.
         if generation >= 0 || !commit.member.is_empty() || commit.instance.is_some() {
             self.validate_member(&commit.member, commit.instance.as_deref())?;
             if generation != self.generation {
@@ -69,7 +74,7 @@ impl ClassicGroup {
         }
 
         // A member must not commit before it has its assignment. Transactional commits are accepted
-        // in any state, and their old versions have no member ID.
+        // in any state.
         if self.state == State::CompletingRebalance && commit.transaction.is_none() {
             return Err(GroupError::RebalanceInProgress);
         }
@@ -107,9 +112,14 @@ impl ClassicGroup {
     /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None`
     /// if offsets cannot expire in the current state.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
+        // A group that only stores offsets has no protocol type. Each offset ages from its commit.
         if self.protocol_type.is_none() {
             return Some(commit_ms);
         }
+
+        // The offsets of an empty group age from when its last member left (KIP-211). A group with
+        // members lets offsets expire only if its subscriptions are known, so that the caller can
+        // spare the subscribed topics.
         match self.state {
             State::Empty => Some(self.state_since_ms.unwrap_or(commit_ms)),
             State::Stable if self.has_consumers() && self.subscribed.is_some() => Some(commit_ms),

@@ -1,9 +1,15 @@
 //! JoinGroup handling for classic groups.
 //!
-//! [`ClassicGroup::join`] first checks the group's size, protocols and memory. A request without a
-//! member ID comes from a new member, which may have to fetch its ID first (KIP-394), or from a
-//! restarted static member (KIP-345). A known member starts a rebalance only if it has changed or
-//! is the leader.
+//! [`ClassicGroup::join`] first checks the group's size, protocols and memory. It then tells three
+//! cases apart:
+//!
+//! - A request without a member ID comes from a new member or from a restarted static member
+//!   (KIP-345). A new member may first get just its ID, and is then *pending* until it joins again
+//!   with that ID (KIP-394).
+//! - A pending member is added to the group, which starts a rebalance.
+//! - A known member starts a rebalance only if its metadata has changed or it is the leader.
+//!
+//! During a rebalance the request is *parked*: it gets its reply when all members have joined.
 
 use std::sync::Arc;
 
@@ -22,7 +28,7 @@ use crate::timers::Timer;
 /// The maximum length of the client ID or instance ID prefix in a generated member ID.
 const PREFIX_BYTES_MAX: usize = 1024;
 
-/// Generates a unique member ID.
+/// Generates a unique member ID: the instance ID or else the client ID, followed by a UUID.
 pub(crate) fn generate_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> {
     let name = join.instance.as_ref().unwrap_or(&join.identity.client_id);
     let mut end = name.len().min(PREFIX_BYTES_MAX);
@@ -167,6 +173,7 @@ impl ClassicGroup {
             self.protocol_type = Some(join.protocol_type.clone());
         }
 
+        // Park the request until the join phase completes.
         let mut member = Member::joining(join);
         member.join = Some(to);
         step.park(to);
@@ -227,6 +234,8 @@ impl ClassicGroup {
         let Some(mut member) = self.members.remove(id) else {
             return;
         };
+
+        // Take the member's old protocols out of the group's counts, and put its new ones in.
         self.unsupport(&member);
         self.bytes -= member.bytes(id);
 
@@ -243,6 +252,7 @@ impl ClassicGroup {
         }
         self.bytes += member.bytes(id);
 
+        // The new request supersedes an earlier one that is still waiting.
         if member.join.is_some() {
             self.joining -= 1;
             member.reject_join(step, GroupError::RebalanceInProgress, id);
@@ -279,6 +289,8 @@ impl ClassicGroup {
             return reject(step, to, GroupError::UnknownMemberId, &id);
         };
 
+        // Move the member to its new ID, with its assignment and its role. Requests that are still
+        // waiting come from the old process, which is now fenced.
         member.cancel_timer(step);
         member.reject_join(step, GroupError::FencedInstanceId, old);
         member.reject_sync(step, GroupError::FencedInstanceId);
@@ -294,10 +306,13 @@ impl ClassicGroup {
         }
 
         match self.state {
+            // No rebalance follows, so persist the new member ID now.
             State::Stable if self.select_protocol() == self.protocol => {
                 self.record(step);
                 self.reply_to_static_rejoin(step, to, join, &id, old_leader);
             }
+            // Either the selected protocol changes, or the leader is computing an assignment for
+            // the old member ID. Both need a new rebalance.
             State::Stable | State::CompletingRebalance => {
                 self.wait_in_join(step, &id, to);
                 self.prepare_rebalance(step, Some(&id), "static member rejoined");

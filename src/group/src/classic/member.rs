@@ -1,4 +1,10 @@
-//! A member of a classic group.
+//! A member of a classic group: its metadata, its waiting requests and its session.
+//!
+//! A [`Member`] comes from a JoinGroup request, from the group's record during loading, or from a
+//! consumer-protocol group that is downgraded. Each heartbeat extends the session through
+//! [`Member::touch`], and [`Member::is_expired`] decides whether the session has ended when its
+//! timer fires. The functions that end in `bytes` estimate sizes for the coordinator's memory
+//! limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,6 +112,7 @@ impl Member {
 
     /// Creates a member from a group record.
     pub(super) fn recorded(value: MemberValue, protocol: Option<Arc<str>>) -> Member {
+        // Records of version 0 have no rebalance timeout, which is decoded as -1.
         let rebalance_timeout_ms = match value.rebalance_timeout_ms {
             -1 => value.session_timeout_ms,
             timeout => timeout,
@@ -159,6 +166,7 @@ impl Member {
     }
 
     /// Returns whether the member is waiting in JoinGroup or SyncGroup, and so needs no heartbeats.
+    /// A new member does not count, so that its first JoinGroup can time out.
     fn is_waiting(&self) -> bool {
         !self.is_new && (self.join.is_some() || self.sync.is_some())
     }
@@ -225,14 +233,19 @@ impl Member {
         id: &Arc<str>,
         due: TimerId,
     ) -> bool {
+        // Ignore a timer that has since been replaced.
         if self.timer != Some(due) {
             return false;
         }
         self.timer = None;
+
+        // A heartbeat has moved the deadline since the timer was set.
         if self.deadline > step.inputs.now {
             self.set_timer(step, group, id);
             return false;
         }
+
+        // A waiting member stays. Its session restarts when its request is completed.
         !self.is_waiting()
     }
 

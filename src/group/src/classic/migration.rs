@@ -1,4 +1,8 @@
 //! The classic group's side of upgrades to, and downgrades from, the consumer protocol (KIP-848).
+//!
+//! The two kinds of group exchange their members and assignments as a [`ClassicState`]. For an
+//! upgrade, [`ClassicGroup::migration_state`] exports that state. For a downgrade,
+//! [`ClassicGroup::from_downgrade`] builds a stable classic group from it.
 
 use std::sync::Arc;
 
@@ -57,7 +61,8 @@ impl ClassicGroup {
     }
 
     /// Builds the classic group that results from a downgrade, writes its record and starts its
-    /// session timers.
+    /// session timers. `rebalance` is set if the members' assignments are out of date, for example
+    /// because the last consumer-protocol member has left partitions behind.
     pub(crate) fn from_downgrade(
         step: &mut Step<'_>,
         state: ClassicState,
@@ -70,6 +75,7 @@ impl ClassicGroup {
             group.insert(member.id.clone(), Member::from_migration_state(member));
         }
 
+        // Persist the group as a stable generation, in which the members keep their assignments.
         group.protocol = group.select_protocol();
         group.update_subscribed_topics();
         group.transition(step, State::Stable);

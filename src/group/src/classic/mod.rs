@@ -109,13 +109,14 @@ pub(crate) struct ClassicGroup {
     /// The estimated memory usage of `subscribed`.
     subscribed_bytes: u64,
     /// An upper bound on the memory that `subscribed` will need for the subscriptions received
-    /// since it was last recomputed.
+    /// since it was last recomputed. Subscriptions are parsed only when a join phase ends.
     unparsed_topic_bytes: u64,
     /// Present during the initial rebalance delay.
     initial: Option<InitialDelay>,
     join_timer: Option<TimerId>,
     sync_timer: Option<TimerId>,
-    /// The value of the last group record written.
+    /// The encoded value of the last group record written, which snapshots copy. `None` if the
+    /// group has no record.
     durable: Option<Bytes>,
     /// The estimated size of the members' data.
     bytes: u64,
@@ -158,6 +159,8 @@ impl ClassicGroup {
     /// Builds a group from its record. Its timers start in [`ClassicGroup::loaded`].
     pub(crate) fn recorded(id: Arc<str>, bytes: &[u8], value: GroupValue) -> ClassicGroup {
         let mut group = ClassicGroup::new(id);
+
+        // The record uses -1 for an unknown time, and an empty string for no protocol type.
         group.state_since_ms = Some(value.state_since_ms).filter(|at| *at != -1);
         group.generation = value.generation;
         group.protocol_type = Some(value.protocol_type).filter(|kind| !kind.is_empty());
@@ -169,6 +172,8 @@ impl ClassicGroup {
             group.insert(id, member);
         }
         group.leader = value.leader;
+
+        // Only completed rebalances are persisted, so a recorded group with members is stable.
         if !group.members.is_empty() {
             group.state = State::Stable;
         }
@@ -210,8 +215,8 @@ impl ClassicGroup {
         self.durable.as_ref().map_or(0, |value| value.len() as u64)
     }
 
-    /// Reserves memory for the growth of existing members. Growth that fits in `reserved_bytes`,
-    /// the memory held for this group's next generation, always succeeds.
+    /// Reserves memory for the growth of existing members. Only the part that does not fit in
+    /// `reserved_bytes` is taken from the coordinator's budget.
     fn reserve_growth(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
         let unused_reserve = self.reserved_bytes.saturating_sub(self.members_bytes());
         Ok(step

@@ -4,6 +4,10 @@
 //! JoinGroup again. [`ClassicGroup::complete_join`] ends that phase when all have done so or the
 //! rebalance timeout expires. It starts the next generation, selects a protocol and responds to the
 //! members, which then have another rebalance timeout to send SyncGroup.
+//!
+//! The functions that end in `_due` handle expired timers. Each ignores a timer that the group has
+//! since replaced. A *pending* member has been issued an ID, but has not joined with it yet
+//! (KIP-394).
 
 use std::sync::Arc;
 
@@ -46,12 +50,15 @@ impl ClassicGroup {
         reason: &'static str,
     ) {
         state_log::rebalance_started(&self.id, member, reason);
+
+        // Abandon the sync phase of the current generation, if it is still in progress.
         if self.state == State::CompletingRebalance {
             self.clear_assignments(step);
         }
         self.unsynced.clear();
         self.cancel_sync_timer(step);
 
+        // Start the join phase. It ends at once if all members are already waiting in JoinGroup.
         let was_empty = self.state == State::Empty;
         self.transition(step, State::PreparingRebalance);
         if was_empty {
@@ -76,6 +83,7 @@ impl ClassicGroup {
         self.set_join_timer(step, delay_ms);
     }
 
+    /// Notes that a member has joined during the initial rebalance delay, which extends the delay.
     pub(super) fn mark_new_member(&mut self) {
         if let Some(initial) = &mut self.initial {
             initial.new_member = true;
@@ -145,6 +153,8 @@ impl ClassicGroup {
             return;
         }
 
+        // Start the next generation. An empty group is persisted now, and any other group when its
+        // leader has sent the assignment.
         self.generation = self.generation.saturating_add(1);
         if self.members.is_empty() {
             self.protocol = None;
@@ -242,9 +252,12 @@ impl ClassicGroup {
     }
 
     /// Rewrites the record of the last persisted generation with the new member IDs of static
-    /// members. Without this, a coordinator that reloads before the next generation is persisted
-    /// would know only the old IDs and fence these members permanently. Kafka's coordinator has
-    /// that problem.
+    /// members.
+    ///
+    /// A static member that restarts during a rebalance learns its new ID from the JoinGroup
+    /// response, but the new generation is persisted only after SyncGroup. A coordinator that
+    /// reloaded in between would know only the old ID, and would fence the member permanently.
+    /// Kafka's coordinator has that problem.
     fn record_new_ids(&mut self, step: &mut Step<'_>) {
         if self.static_members.is_empty() {
             return;
@@ -280,6 +293,7 @@ impl ClassicGroup {
     fn send_join_replies(&mut self, step: &mut Step<'_>) {
         self.record_new_ids(step);
 
+        // Respond to each member and restart its session. Only the leader gets the member list.
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         for id in ids {
             let members = if self.is_leader(&id) {

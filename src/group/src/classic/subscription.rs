@@ -1,5 +1,9 @@
-//! The topics to which a classic group's members subscribe, from their
-//! `ConsumerProtocolSubscription` metadata.
+//! Finds the topics to which a classic group's members subscribe.
+//!
+//! The classic protocol treats a member's metadata as opaque, but for consumers it is a
+//! `ConsumerProtocolSubscription`. The group parses it when a join phase ends, because the offsets
+//! of subscribed topics must neither expire nor be deleted. [`bytes_max`] bounds the memory for the
+//! result in advance, so that a JoinGroup request can still be rejected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +22,8 @@ const NAMES_MAX: usize = 100_000;
 /// malformed or exceeds [`NAMES_MAX`]; the group then counts as subscribed to every topic.
 pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<Arc<str>>> {
     let metadata: Vec<Bytes> = metadata.collect();
+
+    // Members usually send the same list. Deduplicate the lists before decoding their names.
     let lists = metadata
         .iter()
         .map(|metadata| TopicList::find(metadata).ok());

@@ -1,4 +1,10 @@
 //! SyncGroup, Heartbeat and LeaveGroup handling for classic groups.
+//!
+//! After the join phase, each member sends SyncGroup to get its assignment. The followers' requests
+//! are *parked* (left without a reply) until the leader's request brings the assignments. The group
+//! then writes its record, becomes stable and replies to all of them. A Heartbeat extends a
+//! member's session and tells the member when it must rejoin. LeaveGroup removes members and starts
+//! a rebalance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +34,7 @@ impl ClassicGroup {
                 step.reply(to, Reply::Synced(Err(GroupError::RebalanceInProgress)));
             }
             State::CompletingRebalance => self.sync_during_rebalance(step, to, sync),
+            // The leader's assignment has already arrived, so reply at once.
             State::Stable => {
                 self.mark_synced(step, &sync.member);
                 if let Some(member) = self.members.get(&sync.member) {
@@ -57,6 +64,7 @@ impl ClassicGroup {
     /// Defers a member's SyncGroup request. The leader's request carries the assignment, which
     /// completes all waiting requests.
     fn sync_during_rebalance(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
+        // The leader's request makes the group grow, so reserve memory before anything is changed.
         let is_leader = self.is_leader(&sync.member);
         if is_leader && let Err(full) = self.reserve_growth(step, self.growth_by(sync)) {
             return step.reply(to, Reply::Synced(Err(full)));
@@ -86,6 +94,7 @@ impl ClassicGroup {
         let members = self.members.values();
         let before: u64 = members.map(|member| member.assignment.len() as u64).sum();
 
+        // Estimate the size of the new group record.
         let protocol = self.protocol.as_deref();
         let texts = [
             self.protocol_type.as_deref(),
@@ -105,6 +114,7 @@ impl ClassicGroup {
     /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that
     /// the leader omitted gets an empty assignment.
     fn assign(&mut self, step: &mut Step<'_>, assignments: &[(Arc<str>, Bytes)]) {
+        // Copy each assignment, so that it does not keep the whole request frame alive.
         let by_member: BTreeMap<&Arc<str>, &Bytes> = assignments
             .iter()
             .map(|(member, assignment)| (member, assignment))
@@ -122,6 +132,7 @@ impl ClassicGroup {
         self.transition(step, State::Stable);
         state_log::assigned(&self.id, self.generation, self.members.len());
 
+        // Reply to the members that are waiting. The others get their assignment when they ask.
         let template = self.synced(Bytes::new());
         for (id, member) in &mut self.members {
             let Some(to) = member.sync.take() else {
@@ -215,6 +226,7 @@ impl ClassicGroup {
             let id = instance.and_then(|instance| self.static_members.get(instance));
             id.cloned().ok_or(GroupError::UnknownMemberId)?
         } else {
+            // A pending member has an ID but has not joined yet (KIP-394). It may leave too.
             if !self.pending.contains_key(&leaving.member) {
                 self.validate_member(&leaving.member, leaving.instance.as_deref())?;
             }

@@ -1,5 +1,9 @@
-//! The computation of one target assignment, detached from its group so that it can run on another
-//! thread (KIP-1263).
+//! The computation of one target assignment of a consumer-protocol (KIP-848) group.
+//!
+//! When the group epoch has advanced, the group copies its members, subscriptions and topics into
+//! an [`AssignmentJob`]. [`AssignmentJob::run`] needs nothing else, so a large group's job can run
+//! on another thread (KIP-1263). The group then stores the [`ComputedAssignment`], which has the
+//! new *target* of each member: the partitions that the member should eventually own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,8 +51,10 @@ pub struct ComputedAssignment {
 
 impl AssignmentJob {
     /// Runs the assignor and encodes its result. The time grows with the number of partitions, and
-    /// with members times topics. Dropping the job takes as long if it holds the last reference to
-    /// the replaced targets.
+    /// with members times topics.
+    ///
+    /// Dropping the job can take just as long, because it may hold the last references to the
+    /// targets that the group has replaced.
     pub fn run(&self) -> ComputedAssignment {
         // Members with identical subscriptions, the common case, share one set of topic IDs.
         let mut subscriptions = BTreeMap::new();

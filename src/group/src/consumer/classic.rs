@@ -1,8 +1,11 @@
-//! Classic-protocol members of a consumer-protocol (KIP-848) group.
+//! Classic-protocol members of a consumer-protocol (KIP-848) group, as during a rolling upgrade of
+//! the clients.
 //!
-//! Such a member rejoins when a heartbeat response tells it to, and each join advances its
-//! reconciliation by one step. Its generation is its member epoch, and its assignment is encoded as
-//! a `ConsumerProtocolAssignment`.
+//! These members still send JoinGroup, SyncGroup, Heartbeat and LeaveGroup, but the coordinator
+//! computes their assignments, and no request waits for other members. A Heartbeat fails with
+//! `REBALANCE_IN_PROGRESS` when the member has partitions to give up or to receive. The member's
+//! JoinGroup then moves it one step towards its target assignment, and its SyncGroup returns the
+//! result as a `ConsumerProtocolAssignment`. The member's generation is its member epoch.
 //!
 //! Source: Kafka's `classicGroupJoinToConsumerGroup` and related methods.
 
@@ -30,7 +33,8 @@ use crate::state_log;
 const CONSUMER: &str = "consumer";
 
 impl ConsumerGroup {
-    /// Handles JoinGroup, without waiting for other members.
+    /// Handles JoinGroup, without waiting for other members. An error comes with the member ID for
+    /// the response.
     pub(crate) fn join(
         &mut self,
         context: &Context<'_>,
@@ -50,6 +54,9 @@ impl ConsumerGroup {
         if request.requires_known_member_id && is_new && request.instance.is_none() {
             return Err((GroupError::MemberIdRequired, id));
         }
+
+        // Read the subscription from the preferred protocol. `check_join` has ensured that there is
+        // one.
         let (_, metadata) = &request.protocols[0];
         let budget = &mut ElementBudget::for_member();
         let subscription = Subscription::decode(metadata, budget)
@@ -80,6 +87,7 @@ impl ConsumerGroup {
         };
 
         // The member has joined, and must now send SyncGroup within its rebalance timeout.
+        // Cancelling `Rebalance(0)` cancels the revocation deadline of any epoch.
         self.timers.cancel(&id, DeadlineKind::Join);
         self.timers.cancel(&id, DeadlineKind::Rebalance(0));
         let session = after(context.inputs, request.session_timeout_ms);
@@ -114,6 +122,7 @@ impl ConsumerGroup {
         }
         self.check_group_size(id, config)?;
 
+        // The member must support a protocol that all the other classic members support.
         let classic = || {
             self.members
                 .values()
@@ -142,6 +151,7 @@ impl ConsumerGroup {
             .and_then(|instance| self.static_members.get(instance));
         if request.instance.is_some() {
             match static_member_id {
+                // A restarted static member has no member ID, and takes over from its predecessor.
                 Some(static_member) if request.member.is_empty() => {
                     return Ok(self.replacing(&self.members[static_member], id));
                 }
@@ -209,7 +219,9 @@ impl ConsumerGroup {
         let timeout = member.meta.rebalance_timeout_ms;
         let session = classic.session_timeout_ms;
 
-        // The group has moved on since the join, so the member must rejoin.
+        // The group has moved on since the join, so the member must rejoin. A member with
+        // partitions to revoke stays in its old epoch, and first needs this response to learn which
+        // they are.
         if self.epoch > member.epoch && member.state != MemberState::UnrevokedPartitions {
             let at = after(context.inputs, timeout);
             self.timers.set_if_none(id, DeadlineKind::Join, at);
@@ -240,10 +252,14 @@ impl ConsumerGroup {
         let member = self.classic_member(id, instance, request.generation)?;
         let session = after(context.inputs, classic_of(member).session_timeout_ms);
         self.timers.set(id, DeadlineKind::Session, session);
+
+        // Notice changes to the subscribed topics. That may write a new group epoch.
         if !context.inputs.is_disk_full {
             self.refresh(context, false, out);
         }
 
+        // The member must rejoin if it is behind the group, has partitions to revoke, or was
+        // waiting for partitions that are free now.
         let member = &self.members[id];
         let must_rejoin = member.epoch < self.epoch
             || match member.state {

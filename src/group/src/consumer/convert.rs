@@ -1,5 +1,10 @@
-//! Online conversion of a group between the classic and consumer protocols, preserving members and
-//! offsets.
+//! Online conversion of a group between the classic and consumer (KIP-848) protocols.
+//!
+//! [`ConsumerGroup::from_classic`] upgrades a classic group when the first consumer-protocol member
+//! joins. It decodes each member's subscription and assignment, which a classic group keeps as
+//! opaque bytes. [`ConsumerGroup::to_classic`] encodes the assignments again when the last
+//! consumer-protocol member leaves. The members keep their partitions in both directions, and
+//! offsets are not affected.
 //!
 //! Source: Kafka's `ConsumerGroup.fromClassicGroup` and `ClassicGroup.fromConsumerGroup`.
 
@@ -68,6 +73,9 @@ impl ConsumerGroup {
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
+
+        // Each member's current assignment also becomes its target. `budget` limits the topic names
+        // and partitions that are decoded for all members together.
         let mut already_assigned = BTreeSet::new();
         let mut budget = ElementBudget::for_group();
         for classic in &state.members {
@@ -83,6 +91,7 @@ impl ConsumerGroup {
             group.apply_current(member);
         }
 
+        // Write all records of the new group, and start the members' timers.
         group.snapshot(out);
         group.loaded(context.inputs, context.config, context.topics);
         Ok(group)
@@ -155,6 +164,7 @@ fn upgrade_member(
 ) -> Result<Member, GroupError> {
     let malformed = |_| upgrade_error(&state.group, "the embedded consumer protocol is malformed");
 
+    // Decode the member's metadata for the group's protocol, or else for its preferred protocol.
     let mut protocols = classic.protocols.iter();
     let metadata = protocols
         .find(|(name, _)| *name == state.protocol)
@@ -163,6 +173,8 @@ fn upgrade_member(
         .unwrap_or_default();
     let subscription = Subscription::decode(&metadata, budget).map_err(malformed)?;
     let assignment = Assignment::decode(&classic.assignment, budget).map_err(malformed)?;
+
+    // User data belongs to a client-side assignor, and the coordinator's assignments have none.
     if assignment.has_user_data {
         let reason = "an unsupported custom assignor is in use. Please refer to the documentation \
                       or switch to a default assignor before re-attempting the upgrade";

@@ -64,7 +64,8 @@ impl ConsumerGroup {
     }
 
     /// Validates the member epoch of an offset commit. An older epoch is accepted for a partition
-    /// that the member has owned since that epoch.
+    /// that the member has owned since that epoch (KIP-1251). For example, a member that got the
+    /// partition in epoch 3 and is now in epoch 5 may commit with epoch 3, 4 or 5.
     pub(crate) fn check_commit(
         &self,
         commit: &CommitOffsets,
@@ -86,6 +87,8 @@ impl ConsumerGroup {
             .members
             .get(&commit.member)
             .ok_or(GroupError::UnknownMemberId)?;
+
+        // OffsetCommit has member epochs only from version 9 on.
         if !member.is_classic() && !commit.supports_member_epochs && !in_transaction {
             return Err(GroupError::UnsupportedVersion);
         }
@@ -101,6 +104,7 @@ impl ConsumerGroup {
 
     /// Validates the member ID and epoch of an offset fetch.
     pub(crate) fn check_fetch(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError> {
+        // A non-member, such as an admin client, sends no member ID and a negative epoch.
         if member.is_none() && epoch < 0 {
             return Ok(());
         }

@@ -1,7 +1,12 @@
-//! The state of a consumer-protocol group: members, target and current assignments, and epochs.
+//! The state of a consumer-protocol (KIP-848) group, and its records in `__consumer_offsets`.
 //!
-//! Except for timers and cached topic metadata, all state is derived from records. Each change is
-//! applied and emitted in one place, so [`ConsumerGroup::replay`] rebuilds the same group.
+//! Each member has a *target* assignment, which the assignor has computed, and a *current*
+//! assignment, which heartbeats move towards the target. A large group's targets are computed by a
+//! *job* on another thread. The request handlers are in the sibling modules.
+//!
+//! Except for timers and cached topic metadata, all state is derived from records. A handler calls
+//! a `set_*` method, which emits a record and applies it with the matching `apply_*` method.
+//! [`ConsumerGroup::replay`] calls the same `apply_*` methods, and so rebuilds the same group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,9 +46,11 @@ pub(crate) struct ConsumerGroup {
     /// The number of members that subscribe to each topic by name.
     subscriber_counts: BTreeMap<Arc<str>, usize>,
     pub(super) targets: BTreeMap<Arc<str>, Arc<Target>>,
-    /// Whether a heartbeat has left the next target assignment to a job that has not started yet.
+    /// Whether the target assignment is out of date, and the job that will compute it has not
+    /// started yet.
     pub(crate) needs_job: bool,
-    /// Whether the result of the coordinator's job in flight is valid for this group.
+    /// Whether the group has a job in flight and will accept its result. Cleared if the result
+    /// becomes unusable, for example because a static member has been replaced.
     pub(super) awaits_job: bool,
     /// The memory for the partitions that a job will add to the target assignment.
     pub(super) reserved_bytes: u64,
@@ -189,6 +196,8 @@ impl ConsumerGroup {
             };
             self.timers
                 .set(&member.id, DeadlineKind::Session, after(inputs, session));
+
+            // A member that still has partitions to revoke gets a new rebalance timeout to do so.
             if !member.is_classic() && !member.to_revoke.is_empty() {
                 let at = after(inputs, member.meta.rebalance_timeout_ms);
                 self.timers
@@ -239,6 +248,7 @@ impl ConsumerGroup {
             *self.subscriber_counts.entry(name.clone()).or_default() += 1;
         }
 
+        // Count a new member's default metadata, because it is subtracted as `before` below.
         let member = self.members.entry(id.clone()).or_insert_with(|| {
             let member = Member::new(id.clone());
             self.bytes += member_metadata_bytes(&member.id, &member.meta);
@@ -293,6 +303,9 @@ impl ConsumerGroup {
                 self.bytes -= PARTITION_BYTES * partitions.len() as u64;
                 for partition in partitions.keys() {
                     let at = (*topic, *partition);
+
+                    // During replay, another member's record may already have claimed the
+                    // partition.
                     if self.owners.get(&at) == Some(&member.id) {
                         self.owners.remove(&at);
                     }
@@ -573,6 +586,7 @@ impl ConsumerGroup {
                 self.apply_current(next);
             }
             (Key::CurrentMember { member, .. }, None) => {
+                // Reset the member's assignment and epochs, and keep its metadata.
                 if let Some(known) = self.members.get(member) {
                     let mut next = Member::new(member.clone());
                     next.meta = known.meta.clone();

@@ -1,7 +1,12 @@
-//! ConsumerGroupHeartbeat handling: joining, staying in and leaving a group.
+//! ConsumerGroupHeartbeat handling (KIP-848): joining, staying in and leaving a group.
 //!
-//! A request is fully validated before the first change, so a rejected request modifies no
-//! persistent state.
+//! The request's member epoch says what the member wants: 0 joins, -1 leaves, and -2 leaves
+//! temporarily (static members only). Fields that have not changed are omitted, as `None` or -1.
+//!
+//! [`ConsumerGroup::heartbeat`] stores the member's subscription, and bumps the group epoch if
+//! anything has changed. It then updates the target assignment, and moves the member one step
+//! towards its target. A request is fully validated before the first change, so a rejected request
+//! modifies no persistent state. Records to write are appended to `out`.
 //!
 //! Source: Kafka's `GroupMetadataManager.consumerGroupHeartbeat`.
 
@@ -140,6 +145,10 @@ impl ConsumerGroup {
         let found = self.find(&id, request)?;
         let meta = merged_metadata(request, &found.member.meta);
         let session_deadline = self.session_deadline(context);
+
+        // A subscription by regular expression needs the list of matching topics. If the group's
+        // list is out of date, fail with `UnresolvedRegex`, so that the caller computes the list
+        // and repeats the request.
         let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
             // Extend the session, so that it does not expire while the caller matches the member's
@@ -188,6 +197,7 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &ConsumerHeartbeat,
     ) -> Result<ConsumerHeartbeatReply, GroupError> {
+        // Joining and leaving need records.
         if request.member_epoch <= 0 {
             return Err(GroupError::CoordinatorNotAvailable);
         }
@@ -195,6 +205,8 @@ impl ConsumerGroup {
         let ResolvedMember { member, .. } = self.find(&request.member, request)?;
         let session = self.session_deadline(context);
         self.timers.set(&member.id, DeadlineKind::Session, session);
+
+        // A revocation cannot be recorded now, so do not hold the member to its deadline.
         if member.state == MemberState::UnrevokedPartitions {
             let at = after(context.inputs, member.meta.rebalance_timeout_ms);
             self.timers
@@ -412,6 +424,8 @@ impl ConsumerGroup {
             let mut departed = member.clone();
             departed.epoch = STATIC_LEAVE_EPOCH;
             departed.to_revoke = Owned::new();
+
+            // This cancels the revocation deadline of any epoch.
             self.timers.cancel(&departed.id, DeadlineKind::Rebalance(0));
             self.set_current(departed, out);
             return Ok((reply, ProtocolChange::Unchanged));
@@ -450,6 +464,7 @@ impl ConsumerGroup {
             }
         }
 
+        // Bump the group epoch. The next heartbeat then reassigns the members' partitions.
         self.metadata_hash = self.hash_of_topics(context.topics);
         self.set_epoch(self.epoch + 1, out);
         ProtocolChange::Unchanged
@@ -555,6 +570,8 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
         return Err(fenced("greater"));
     }
 
+    // Epoch 0 is a rejoin, which is always allowed. Any other older epoch must be the previous one,
+    // from a member that owns nothing beyond its assignment.
     let owned = request.owned.as_deref();
     let owns_subset = owned.is_some_and(|owned| {
         owned.iter().all(|(topic, partitions)| {
@@ -573,6 +590,7 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
         return Err(fenced("smaller"));
     }
 
+    // A member whose state was written by a later version must first give up all partitions.
     let owns_nothing = owned.is_some_and(<[_]>::is_empty);
     if member.state == MemberState::Unknown && !owns_nothing {
         return Err(GroupError::FencedMemberEpoch(

@@ -1,4 +1,10 @@
-//! A member of a consumer-protocol group: its subscription, assignment and epoch.
+//! A member of a consumer-protocol (KIP-848) group, and the conversions between its assignments and
+//! their records.
+//!
+//! A [`Target`] has the partitions that the assignor wants a member to own. A [`Member`] has the
+//! *current* assignment: the partitions that the member may consume now, and those that it must
+//! still revoke. Each heartbeat *reconciles* the two by one step, and [`MemberState`] says what the
+//! member is waiting for.
 
 use crate::reply::TopicAssignment;
 use std::collections::BTreeMap;
@@ -14,7 +20,8 @@ use crate::records::{AssignedTopic, ConsumerMemberValue, CurrentValue, Key, Targ
 /// The epoch of a static member that has left temporarily.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
-/// A member's partitions, each with the epoch at which it was assigned.
+/// A member's partitions: for each topic ID, a map from the partition index to the member epoch at
+/// which the partition was assigned.
 pub(super) type Owned = BTreeMap<Uuid, BTreeMap<i32, i32>>;
 
 /// The state of a member's reconciliation with its target assignment.
@@ -31,6 +38,7 @@ pub(super) enum MemberState {
 }
 
 impl MemberState {
+    /// Returns Kafka's code for the state in a current-assignment record.
     const fn code(self) -> i8 {
         match self {
             MemberState::Stable => 0,

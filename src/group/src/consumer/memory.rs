@@ -1,8 +1,12 @@
-//! Memory accounting and limits for consumer-protocol groups.
+//! Memory accounting and limits for consumer-protocol (KIP-848) groups.
 //!
-//! A join or subscription change that exceeds the memory budget is rejected. The coordinator cannot
-//! reject partitions that are added to a topic, so a group that lacks memory for them leaves them
-//! unassigned and keeps its current partitions.
+//! Before a join or a subscription change is applied, [`ConsumerGroup::check_memory`] estimates its
+//! cost, and rejects it if that exceeds the coordinator's remaining memory budget. The coordinator
+//! cannot reject partitions that are added to a topic. A group that lacks memory for those
+//! partitions leaves them unassigned, and keeps its current ones.
+//!
+//! The functions here only check: they reserve from a copy of the budget. Memory is counted when
+//! the group stores the change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,11 +49,16 @@ impl ConsumerGroup {
                 partitions += topic.partitions;
             }
         }
+
+        // Add the partitions of the topics that match a new regular expression, and the partitions
+        // that were added to subscribed topics since the group last looked.
         let subscribed = u64::try_from(partitions).unwrap_or(0) * NEW_PARTITION_BYTES
             + self.new_partition_bytes(context.topics, matched.iter().map(|name| &**name));
         let grown = self.grown_bytes(context.topics);
         let bytes = member_metadata_bytes(id, meta) + names_bytes(matched) + subscribed + grown;
 
+        // Existing members have a slightly higher limit, so that they keep working when no new
+        // members are admitted.
         let mut memory_budget = context.inputs.memory_budget;
         if is_new {
             memory_budget.reserve_new(bytes + MEMBER_BYTES)?;

@@ -1,6 +1,11 @@
-//! A randomized model test that checks a consumer-protocol group against its clients' view, with
-//! joins, leaves, lost and duplicated heartbeats, crashed members, added partitions, and restarts
-//! from the durable log.
+//! A randomized model test that checks a consumer-protocol (KIP-848) group against its clients'
+//! view.
+//!
+//! Each seed runs 250 random actions (`Model::step`): joins, leaves, lost and duplicated
+//! heartbeats, crashed members, added partitions, and restarts from the durable log. A response is
+//! delivered only after its records have become durable. After every event, `Model::check` asserts
+//! that no two clients consume the same partition. Finally the faults stop, and every client must
+//! converge to its target assignment. A parameter `at` is a client's index.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -90,6 +95,7 @@ enum ModelReply {
     Join(Result<(i32, Arc<str>), GroupError>),
     Sync(Result<PartitionSet, GroupError>),
     Classic(Result<(), GroupError>),
+    /// An event without a response for any client: a leave, a timer or a completed assignment job.
     Left,
 }
 
@@ -154,6 +160,7 @@ impl Model {
             topics,
             config: GroupConfig {
                 consumer_migration: MigrationPolicy::Disabled,
+                // Compute assignments in a job whenever possible, for larger groups only, or never.
                 inline_assignment_size_max: [0, 15, usize::MAX][seed as usize % 3],
                 ..GroupConfig::default()
             },
@@ -618,6 +625,8 @@ impl Model {
                 while !self.pending.is_empty() {
                     self.commit(false);
                 }
+
+                // The first call may only revoke partitions. The second acquires the new ones.
                 self.apply(at);
                 self.apply(at);
             }

@@ -1,8 +1,17 @@
-//! Reconciles a member's assignment with its target, one step at a time.
+//! Reconciles the assignment of a consumer-protocol (KIP-848) member with its *target*, the
+//! partitions that the assignor wants it to own.
 //!
-//! A member revokes the partitions outside its target before it advances to the target epoch, and
-//! receives only partitions that no other member owns. A partition therefore never has two owners,
-//! even if messages are lost.
+//! Each heartbeat calls [`Reconciler::step`] once. A member revokes the partitions outside its
+//! target before it advances to the target epoch, and receives only partitions that no other member
+//! owns. A partition therefore never has two owners, even if messages are lost. For example, a
+//! member owns {0, 1} in epoch 1, and its target for epoch 2 is {1, 2}:
+//!
+//! ```text
+//!   event                        state afterwards       epoch   assigned
+//!   first heartbeat              UnrevokedPartitions    1       {1}
+//!   it reports owning only {1}   UnreleasedPartitions   2       {1}
+//!   2's owner has released it    Stable                 2       {1, 2}
+//! ```
 //!
 //! Source: Kafka's `CurrentAssignmentBuilder`.
 
@@ -42,6 +51,7 @@ impl Reconciler<'_> {
                     self.revoke_unsubscribed(member)
                 }
             }
+            // The member advances only when it reports that it has given up the revoked partitions.
             MemberState::UnrevokedPartitions => {
                 if !self.may_still_own(&member.to_revoke) {
                     self.advance(member)
@@ -52,6 +62,8 @@ impl Reconciler<'_> {
                 }
             }
             MemberState::UnreleasedPartitions => self.advance(member),
+            // A later version wrote this state. The member has since reported that it owns nothing,
+            // so it can enter the target epoch directly.
             MemberState::Unknown => {
                 let mut known = member.clone();
                 known.move_to(self.target_epoch);
@@ -84,6 +96,7 @@ impl Reconciler<'_> {
             }
         }
 
+        // Stop if no topic was removed.
         if next.assigned.len() == member.assigned.len() {
             return next;
         }

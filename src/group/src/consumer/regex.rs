@@ -65,6 +65,7 @@ impl ConsumerGroup {
             return Ok(None);
         };
 
+        // `known` is the metadata version of the stored matches. `None` is older than any version.
         let known = self.regex_versions.get(key).copied();
         match &request.regex_matches {
             Some(matches) if matches.regex == *regex => {
@@ -131,6 +132,9 @@ impl ConsumerGroup {
     ) -> bool {
         let known = self.regexes.get(key).map(|value| &value.topics);
         let mut topics = matches.topics.clone();
+
+        // Without memory, keep only the topics that were already stored. Do not record the metadata
+        // version then, so that the matches stay out of date.
         if let Some(known) = known
             && *known != topics
             && !self.has_memory_for_matches(context, known, &topics)

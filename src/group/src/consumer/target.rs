@@ -1,8 +1,10 @@
-//! Tracks a group's subscribed topics and computes its target assignment.
+//! Tracks the subscribed topics of a consumer-protocol (KIP-848) group, and computes its *target
+//! assignment*: the partitions that each member should eventually own.
 //!
 //! Every heartbeat calls [`ConsumerGroup::refresh`], which bumps the group epoch after a change,
 //! and then [`ConsumerGroup::update_target_assignment`]. A small group computes its new target at
-//! once. A large group leaves the work to an [`AssignmentJob`], which runs on another thread.
+//! once. A large group only sets `needs_job`. The coordinator later calls `start_job`, runs the
+//! [`AssignmentJob`] on another thread, and passes the result to `complete_job`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +33,8 @@ impl ConsumerGroup {
         {
             return;
         }
+
+        // Stop if nothing has changed. A new group, in epoch 0, always needs its first epoch.
         if version == self.topics_seen && !changed && self.epoch != 0 {
             return;
         }
@@ -88,6 +92,7 @@ impl ConsumerGroup {
             return;
         }
         if self.is_large(context) {
+            // Hold the memory for the new partitions until the job's result is stored.
             self.needs_job = true;
             self.reserved_bytes = self.unassigned_bytes(context.topics);
         } else {
@@ -103,6 +108,7 @@ impl ConsumerGroup {
             return false;
         }
 
+        // Each topic costs its partitions plus the number of members.
         let topics = self
             .subscribed_names()
             .into_iter()
@@ -121,8 +127,10 @@ impl ConsumerGroup {
     }
 
     /// Applies the result of [`Self::start_job`], even if the group epoch has advanced, so that
-    /// constant changes cannot starve a group. If the result is dropped, the next heartbeat
-    /// requests another job.
+    /// constant changes cannot starve a group.
+    ///
+    /// The result is dropped if the group no longer awaits it, or if the disk is full. The next
+    /// heartbeat then requests another job.
     pub(crate) fn complete_job(
         &mut self,
         context: &Context<'_>,

@@ -1,5 +1,10 @@
-//! The deadlines of a consumer-protocol group's members. They are not persisted, and restart when
-//! the coordinator loads.
+//! The deadlines of the members of one consumer-protocol (KIP-848) group. A member that misses a
+//! deadline is removed.
+//!
+//! Request handlers set and cancel deadlines in the group's [`Timers`]. The coordinator has only
+//! one timer for the whole group, due at [`Timers::next`], and the group then takes the expired
+//! deadlines with [`Timers::pop`]. Deadlines are not persisted, and restart when the coordinator
+//! loads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,12 @@
-//! What share groups and streams groups have in common: sessions, an epoch, and records that are
-//! keyed by group and name.
+//! What share groups (KIP-932) and streams groups (KIP-1071) have in common: sessions, an epoch,
+//! and records that are keyed by group and name. *Modern* group means one of these two kinds, and
+//! does not include consumer-protocol groups.
 //!
 //! Both kinds implement [`ModernGroup`], and keep their common state in a [`Membership`]. Handlers
 //! reach a group through [`Groups::find_modern`] or [`Groups::change_modern`], which check its kind
 //! and return its concrete type. A group writes all its records through its [`RecordStore`], which
-//! also provides its snapshot and its memory usage.
+//! also provides its snapshot and its memory usage. A [`Step`] has the inputs of the request or
+//! timer being handled, and collects its records.
 
 mod store;
 
@@ -133,7 +135,8 @@ pub(crate) trait GroupKind: ModernGroup + Default {
 }
 
 impl Membership {
-    /// Returns the group's configuration `KIND.key`.
+    /// Returns a setting of this group. `key` lacks the kind's prefix: for a share group,
+    /// `session.timeout.ms` means `share.session.timeout.ms`.
     pub(crate) fn setting(&self, step: &Step<'_>, key: &str) -> i32 {
         let value = step
             .topics
@@ -169,9 +172,11 @@ impl Membership {
         }
     }
 
-    /// Checks a heartbeat's member epoch, or for a new member the group's size. `known` is the
-    /// member's current and previous epoch, or `None` if it is not a member. The previous epoch is
-    /// accepted because the response that raised it may have been lost.
+    /// Checks a heartbeat's member epoch, or for a new member the group's size. Epoch 0 joins, and
+    /// a negative epoch leaves.
+    ///
+    /// `known` is the member's current and previous epoch, or `None` if it is not a member. The
+    /// previous epoch is accepted because the response that raised it may have been lost.
     pub(crate) fn check_epoch(
         &self,
         step: &Step<'_>,
@@ -293,6 +298,7 @@ impl Groups {
             return result;
         }
 
+        // Fail if the group is missing or of another kind.
         self.find_modern::<G>(id)?;
         let changed = self.change(id, |group| match group {
             Group::Modern(group) => (&mut **group as &mut dyn Any)
@@ -350,6 +356,7 @@ impl Groups {
             self.insert(id.clone(), Group::Modern(empty));
         }
 
+        // The group is deleted with the last of its records.
         let is_deleted = self.change(&id, |group| {
             let Group::Modern(group) = group else {
                 return Ok::<_, RecordError>(false);

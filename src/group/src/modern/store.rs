@@ -16,7 +16,9 @@ use tailwater_coordinator::{Record, RecordError, record_buffer};
 use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 
-/// The version at the start of a record's key. All but the last are Kafka's.
+/// The type of a record, which is encoded as the version at the start of its key. All numbers but
+/// the last are Kafka's. `Member` is a member's metadata, `Target` the assignment that it should
+/// reach, and `Current` the assignment that it has now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordType {
     ShareMember = 10,
@@ -142,6 +144,7 @@ impl RecordStore {
         name: &str,
         value: &impl Field,
     ) {
+        // A value is its version, which is always 0, followed by its fields.
         let value = [record_buffer(0), value.encoded(0)].concat();
         self.write(step, record_type, name, Some(value.into()));
     }
@@ -159,6 +162,8 @@ impl RecordStore {
         value: Option<Bytes>,
     ) {
         let index = index(record_type, name);
+
+        // Skip a value that is already stored, and a tombstone for a key that has no record.
         if self
             .records
             .get(&index)

@@ -1,4 +1,10 @@
-//! OffsetCommit and OffsetDelete handling.
+//! OffsetCommit, TxnOffsetCommit and OffsetDelete handling.
+//!
+//! [`Groups::commit`] checks that the partitions exist and that the sender may commit for the
+//! group. It then emits one record for each accepted offset, and stores the offset. An offset that
+//! is committed in a transaction is stored as *pending*, and takes effect only when the transaction
+//! commits. [`Groups::delete_offsets`] emits tombstones, except for topics to which the group still
+//! subscribes.
 
 use std::sync::Arc;
 
@@ -76,6 +82,8 @@ impl Groups {
                 self.touch_session_on_commit(step, &commit.group, &commit.member);
                 Ok(())
             }
+            // A client that is not a member sends a negative generation. Its commit creates a group
+            // that only stores offsets.
             None if commit.generation_or_epoch < 0 => self
                 .may_create(step, &commit.group)
                 .map_err(GroupError::for_commit),
@@ -94,11 +102,15 @@ impl Groups {
         id: Uuid,
     ) -> Result<(), GroupError> {
         let metadata = offset.metadata.clone().unwrap_or_else(|| Arc::from(""));
+
+        // As in Kafka, the configured limit counts UTF-16 code units. The record's format also
+        // limits the bytes.
         let units = metadata.encode_utf16().count();
         if units > step.config.offset_metadata_max || metadata.len() > STRING_BYTES_MAX {
             return Err(GroupError::OffsetMetadataTooLarge);
         }
 
+        // Old request versions have their own retention time, where -1 means the broker's default.
         let expire_ms = commit.retention_ms.filter(|ms| *ms != -1);
         let value = OffsetValue {
             offset: offset.offset,
@@ -113,7 +125,9 @@ impl Groups {
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.ensure(&commit.group);
 
-        // A transactional offset takes effect only when its transaction commits.
+        // A transactional offset takes effect only when its transaction commits. An ordinary offset
+        // takes effect now, and overrides the partition's pending offsets, because it is later in
+        // the log.
         let group = &commit.group;
         let partition = offset.partition;
         if let Some(transaction) = commit.transaction {

@@ -1,9 +1,12 @@
 //! Incremental removal of expired offsets and of the offsets of deleted topics.
 //!
-//! Both are scans over all groups, which run in short steps so that they do not delay requests. A
-//! step ends when its [`ScanBudget`] is used up. It then saves its position and sets a timer that
-//! is due at once. [`Groups::expire`] starts periodically, and [`Groups::topics_deleted`] after
-//! each deletion of a topic.
+//! Each is a *scan* that visits all groups in ID order, and emits tombstones for the offsets that
+//! it removes. A scan runs in short steps so that it does not delay requests. A step ends when its
+//! [`ScanBudget`] is used up. It then saves its position and sets a timer that is due at once.
+//! [`Groups::expire`] starts periodically, and [`Groups::topics_deleted`] after each deletion of a
+//! topic.
+//!
+//! A *pending* offset was committed in a transaction that is still open.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -70,6 +73,8 @@ impl ScanBudget {
     }
 }
 
+/// Returns whether an offset has outlived its retention time. A retention time from the commit
+/// request (`expire_ms`) overrides the broker's.
 fn is_expired(group: &Group, value: &OffsetValue, now_ms: i64, retention_ms: i64) -> bool {
     let Some(start_ms) = group.retention_start_ms(value.commit_ms) else {
         return false;
@@ -160,6 +165,8 @@ impl Groups {
         let retention_ms = step.config.offsets_retention_ms;
         let now_ms = step.inputs.wall_ms;
         let mut budget = ScanBudget::all();
+
+        // Resume the scan in progress, or else start at the first group.
         let mut next = self
             .expiring
             .take()
@@ -203,11 +210,14 @@ impl Groups {
                         && !pending.has(topics, &id, topic, partition)
                 },
             );
+
+            // The budget ran out inside this group. The next iteration saves the position.
             if !is_done {
                 next = Some(scan);
                 continue;
             }
 
+            // Delete a group that has neither offsets nor members left.
             if !self.has_offsets(&id) && group.is_idle() {
                 group.tombstones(&mut step.outcome.records);
                 state_log::deleted(&id, "no members or unexpired offsets");
@@ -215,6 +225,8 @@ impl Groups {
             }
             next = self.next_scan_position(Some(&id));
         }
+
+        // The scan is complete, so schedule the next one.
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
     }
 
@@ -256,9 +268,11 @@ impl Groups {
 
     /// Removes the next partition's pending (transactional) offsets if their topic was deleted.
     ///
-    /// On replay, a tombstone removes all offsets of its partition, committed or pending. So if any
-    /// of those offsets belongs to a re-created topic of the same name, no tombstone is written,
-    /// and that later offset takes precedence.
+    /// A record's key has the topic's name, not its ID, and a tombstone removes all offsets with
+    /// that key, committed or pending. Suppose that `orders` was deleted and re-created, and the
+    /// group has already committed an offset for the new `orders`. A tombstone would remove that
+    /// offset too, so none is written. The new offset is later in the log, and takes precedence
+    /// anyway.
     fn scan_pending(
         &mut self,
         step: &mut Step<'_>,
@@ -317,6 +331,7 @@ impl Groups {
 pub(super) fn is_of_deleted_topic(topics: &dyn Topics, topic: &str, value: &OffsetValue) -> bool {
     match topics.by_name(topic) {
         None => true,
+        // An offset from an old record version has no topic ID, and is assumed to be current.
         Some(info) => !value.topic.is_nil() && value.topic != info.id,
     }
 }

@@ -1,7 +1,10 @@
-//! OffsetFetch.
+//! OffsetFetch handling: returns a group's committed offsets, for the requested partitions or for
+//! all that have one.
 //!
-//! Offsets of deleted topics are removed in the background, so each offset's topic id is checked
-//! before it is returned.
+//! A partition without an offset gets -1. So does a partition whose offset belongs to a deleted
+//! topic: those offsets are removed in the background, so each offset's topic ID is checked here.
+//! If an open transaction has committed an offset for a partition, a request with `require_stable`
+//! gets `UNSTABLE_OFFSET_COMMIT` for it (KIP-447).
 
 use std::sync::Arc;
 

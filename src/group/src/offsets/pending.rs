@@ -1,8 +1,12 @@
-//! Pending transactional offsets, which take effect when their transaction commits.
+//! *Pending* offsets: those that were committed in a transaction that is still open.
 //!
-//! As in Kafka, the latest record for a partition wins, whether or not it is transactional: a
-//! pending offset that is superseded before its transaction ends never takes effect. While a
-//! partition has a pending offset, fetches that require stable offsets fail for it.
+//! TxnOffsetCommit stores them with [`Pending::put`], and the transaction's marker releases them
+//! with [`Pending::end`]. While a partition has a pending offset, fetches that require stable
+//! offsets fail for it.
+//!
+//! As in Kafka, the latest record for a partition wins, whether or not it is transactional. For
+//! example, a transaction writes offset 10, an ordinary commit writes 20, and then the transaction
+//! commits. The offset stays 20, because 10 was *superseded*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -178,6 +182,8 @@ impl Pending {
                 self.by_partition.remove(&key);
             }
 
+            // An offset that takes effect supersedes the earlier offsets of other open
+            // transactions.
             if commits && !pending.is_superseded {
                 self.supersede_before(key.clone(), pending.order);
                 ended.push((key, Some(pending.value)));

@@ -23,7 +23,9 @@ pub struct TopicOffsets {
 }
 
 impl Offsets {
-    /// See [`GroupCoordinatorShard::clamp_offsets`](crate::GroupCoordinatorShard::clamp_offsets).
+    /// Returns the records that lower every committed offset beyond `end_offset(topic, partition)`
+    /// to that offset. A restore needs them, because a restored log can end before the offsets that
+    /// were committed for it.
     pub(crate) fn clamp(&self, end_offset: &dyn Fn(&str, i32) -> i64) -> Vec<Record> {
         let mut records = Vec::new();
         for (group, by_topic) in &self.by_group {
@@ -44,7 +46,8 @@ impl Offsets {
         records
     }
 
-    /// Returns the offsets of the first group and topic that sort after `after`.
+    /// Returns the offsets of the first group and topic that sort after `after`, which is the group
+    /// and topic of the previous result. Returns `None` after the last.
     pub(crate) fn next_topic(
         &self,
         after: Option<(&str, &str)>,

@@ -1,10 +1,14 @@
-//! Regular expressions from clients, in RE2's syntax. The cost of compilation is bounded, and
-//! matching runs in short slices so that the caller can yield between them.
+//! Matches topic names against the regular expressions to which consumers subscribe (KIP-848), in
+//! RE2's syntax.
 //!
-//! The expression must match the whole name, as with Java's `Pattern.matches`. The engine is the
-//! lazy DFA of `regex-automata`, driven one byte at a time so that its work can be counted and a
-//! match can be suspended anywhere. The unit of work is one cached transition, or one NFA state
-//! that a cache miss may visit.
+//! The expressions come from clients, so the cost of [`Matcher::compile`] is bounded, and
+//! [`Matcher::poll_match`] stops after each *slice* of work so that the caller can yield to other
+//! tasks. The expression must match the whole name, as with Java's `Pattern.matches`.
+//!
+//! The engine is the lazy DFA of `regex-automata`, which computes each transition from the NFA on
+//! first use and then caches it. It is driven one byte at a time, so that its work can be counted
+//! and a match can be suspended anywhere. The unit of work is one cached transition, or one NFA
+//! state that a cache miss may visit.
 
 #[cfg(test)]
 mod tests;
@@ -106,6 +110,8 @@ impl Matcher {
                 self.suspended = Some((state, position));
                 return Ok(Poll::Pending);
             }
+
+            // No input leads from the dead state to a match.
             if state.is_dead() {
                 return Ok(Poll::Ready(false));
             }
@@ -131,6 +137,8 @@ impl Matcher {
 
     /// Follows one transition, and charges for it if it is not cached.
     fn next_state(&mut self, state: LazyStateID, byte: u8) -> Result<LazyStateID, GroupError> {
+        // Look in the cache first. That lookup is allowed only for ordinary states, not for
+        // *tagged* ones such as match states, which are always charged as a miss.
         if !state.is_tagged() {
             let cached = self.dfa.next_state_untagged(&self.cache, state, byte);
             if !cached.is_unknown() {
@@ -145,6 +153,8 @@ impl Matcher {
 
     /// Returns whether the input matches if it ends in `state`.
     fn end_of_input(&mut self, state: LazyStateID) -> Result<bool, GroupError> {
+        // The DFA cannot tell whether an end-of-input transition is cached, so `ended` tracks that.
+        // Clearing the cache invalidates all state IDs.
         if self.cache_clears != self.cache.clear_count() {
             self.cache_clears = self.cache.clear_count();
             self.ended.clear();
@@ -181,6 +191,8 @@ fn build(expression: &str) -> Result<DFA, String> {
     let translated = Translator::translate(expression)?;
     let mut parser = ParserBuilder::new().nest_limit(NEST_MAX).build();
     let parsed = parser.parse(&translated).map_err(|error| {
+        // The parser's message quotes the translated expression, which the client did not write.
+        // Keep only its last line, which has the reason.
         let text = error.to_string();
         let last = text.lines().last().unwrap_or_default();
         last.trim_start_matches("error: ").to_owned()

@@ -56,6 +56,7 @@ impl<'a> Translator<'a> {
         };
 
         while let Some(next) = translator.peek() {
+            // Translate one token, and note whether it was a repetition operator.
             let repeats = match next {
                 '*' | '+' | '?' => translator.repetition(1)?,
                 '{' => match counted(translator.rest)? {
@@ -94,7 +95,8 @@ impl<'a> Translator<'a> {
         Ok(translator.out)
     }
 
-    /// Counts a class that may span much of Unicode.
+    /// Counts a class that may span much of Unicode against [`FOLDED_CLASSES_MAX`], if it may be
+    /// case-insensitive.
     fn count_large_class(&mut self) -> Result<(), String> {
         self.folded_classes += usize::from(self.may_fold);
         if self.folded_classes > FOLDED_CLASSES_MAX {
@@ -116,6 +118,7 @@ impl<'a> Translator<'a> {
         }
         self.count_large_class()?;
 
+        // The name is either in braces, as in `\p{Greek}`, or a single letter, as in `\pL`.
         let name = match self.bump() {
             Some('{') => self.rest.split_once('}').map(|(name, rest)| {
                 self.rest = rest;
@@ -125,8 +128,9 @@ impl<'a> Translator<'a> {
         };
         let name = name.ok_or("invalid character class range")?;
 
-        // RE2 has only general categories and scripts. Naming the property excludes the others,
-        // which `regex-syntax` accepts whenever any crate in the build enables their tables.
+        // RE2 has only general categories (`gc`) and scripts (`sc`). Name the property, because
+        // `regex-syntax` accepts further ones whenever any crate in the build enables their tables.
+        // Category names have at most two letters, and `Yi` is the only script name that short.
         let is_category = name == "Any" || (name.len() <= 2 && name != "Yi");
         let property = if is_category { "gc" } else { "sc" };
         let _ = write!(self.out, "\\{kind}{{{property}={name}}}");
@@ -150,6 +154,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates a repetition operator of length `bytes`, and an optional `?` that makes it lazy.
+    /// Always returns true, the new value of `repeated`.
     fn repetition(&mut self, bytes: usize) -> Result<bool, String> {
         if self.repeated {
             return Err(format!(
@@ -168,6 +173,7 @@ impl<'a> Translator<'a> {
 
     /// Translates an escape sequence outside a character class.
     fn escape(&mut self) -> Result<(), String> {
+        // Everything between `\Q` and `\E` is literal text.
         if let Some(quoted) = self.rest.strip_prefix("\\Q") {
             let (text, rest) = quoted.split_once("\\E").unwrap_or((quoted, ""));
             self.out.push_str(&escape(text));
@@ -376,8 +382,8 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Returns the length of a counted repetition at the start of `rest`, or `None` if RE2 treats the
-/// brace as a literal.
+/// Returns the length of a counted repetition (`{2}`, `{2,}` or `{2,5}`) at the start of `rest`, or
+/// `None` if RE2 treats the brace as a literal, as in `{a}`.
 fn counted(rest: &str) -> Result<Option<usize>, String> {
     let Some(end) = rest.find('}') else {
         return Ok(None);

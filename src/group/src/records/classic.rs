@@ -1,4 +1,10 @@
-//! Record values for committed offsets and classic groups.
+//! Encodes and decodes the values of two kinds of `__consumer_offsets` record, in Kafka's formats:
+//! committed offsets and classic groups.
+//!
+//! A value starts with its version. Decoding accepts versions 0 to 4, and gives a field that an old
+//! version lacks its default, usually -1. Version 4 is flexible: it has compact lengths and tagged
+//! fields. `version(reader, key, newest)` reads the version and rejects one above `newest`; `key`
+//! is the key's version, for the error message.
 
 use std::sync::Arc;
 
@@ -37,6 +43,8 @@ impl OffsetValue {
         let leader_epoch = if version >= 3 { reader.i32()? } else { -1 };
         let metadata = reader.str(LengthEncoding::of(version >= 4))?.into();
         let commit_ms = reader.i64()?;
+
+        // Only version 1 has the expiry time as a regular field, where -1 means none.
         let mut expire_ms = match version {
             1 => Some(reader.i64()?).filter(|at| *at != -1),
             _ => None,
@@ -72,6 +80,7 @@ impl OffsetValue {
         buffer.put_str(Compact, &self.metadata);
         buffer.put_i64(self.commit_ms);
 
+        // The topic ID is tagged field 0.
         let topic = (0, &self.topic.as_bytes()[..]);
         let expire_ms = self.expire_ms.map(i64::to_be_bytes);
         match (&expire_ms, self.topic.is_nil()) {
@@ -120,6 +129,8 @@ impl GroupValue {
         let protocol = reader.nullable_str(lengths)?.map(Arc::from);
         let leader = reader.nullable_str(lengths)?.map(Arc::from);
         let state_since_ms = if version >= 2 { reader.i64()? } else { -1 };
+
+        // The 1 is a lower bound on a member's size, against which the array's length is checked.
         let members = reader.array(lengths, 1, |reader| MemberValue::decode(reader, version))?;
         Ok(GroupValue {
             protocol_type,

@@ -1,5 +1,10 @@
-//! Record values for consumer-protocol (KIP-848) groups. All use version 0 and the flexible
-//! encoding.
+//! Encodes and decodes the values of the `__consumer_offsets` records of consumer-protocol
+//! (KIP-848) groups, in Kafka's formats.
+//!
+//! A value starts with its version, which is always 0, and uses the flexible encoding. Each decoder
+//! begins with `version(reader, key, 0)`, which rejects any other version; `key` is the key's
+//! version, for the error message. The number passed to `reader.array` is the minimum size of an
+//! element in bytes, against which the array's length is checked.
 
 use std::sync::Arc;
 
@@ -70,8 +75,9 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) client_host: Arc<str>,
     pub(crate) topic_names: Arc<[Arc<str>]>,
     pub(crate) topic_regex: Option<Arc<str>>,
-    /// If ACLs restrict which topics the member may describe, the key under which the topics that
-    /// match `topic_regex` are stored: `(?#SCOPE)REGEX`.
+    /// The key under which the group stores the topics that match `topic_regex`, if ACLs restrict
+    /// the topics that the member may describe. It has the form `(?#SCOPE)REGEX`, where `SCOPE`
+    /// identifies the member's permissions.
     pub(crate) scoped_regex: Option<Arc<str>>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) assignor: Option<Arc<str>>,
@@ -125,7 +131,8 @@ impl ConsumerMemberValue {
         buffer.put_i32(self.rebalance_timeout_ms);
         buffer.put_nullable_str(Compact, self.assignor.as_deref());
 
-        // Kafka writes an explicit null here instead of omitting the tagged field.
+        // Tagged field 0 is the classic metadata. For a member without any, Kafka writes an
+        // explicit null (a zero byte) instead of omitting the field.
         let classic = self
             .classic
             .as_ref()
@@ -143,7 +150,7 @@ impl ConsumerMemberValue {
 }
 
 impl ClassicMetadata {
-    /// Decodes a nullable struct, which starts with a presence marker.
+    /// Decodes a nullable struct, which starts with 0 if it is null and with 1 otherwise.
     fn decode(reader: &mut Reader<'_>) -> Result<Option<ClassicMetadata>, DecodeError> {
         if reader.varint()? == 0 {
             return Ok(None);

@@ -1,4 +1,8 @@
-//! Record keys of `__consumer_offsets`.
+//! Encodes and decodes the record keys of `__consumer_offsets`, in Kafka's format.
+//!
+//! A key is a 16-bit version, which identifies the type of record, followed by the group ID and the
+//! type's further fields. The topic is compacted, so a record replaces the previous one with its
+//! key, and a tombstone deletes it. The keys of share and streams groups are in `modern::store`.
 
 use std::sync::Arc;
 

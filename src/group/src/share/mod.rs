@@ -2,9 +2,13 @@
 //!
 //! The members of a share group read the same partitions together, and acknowledge records
 //! individually. This module handles membership and assignment, starting at
-//! [`Groups::share_heartbeat`]. The `state` module stores which records of each partition are
-//! finished, and `window` is the state machine with which a partition's leader locks and delivers
-//! records.
+//! [`Groups::share_heartbeat`]. A heartbeat with member epoch 0 joins, and one with -1 leaves. Any
+//! change of subscriptions or topics raises the group epoch, and each member's assignment is
+//! recomputed in its own next heartbeat.
+//!
+//! The `state` module stores which records of each partition are finished; to *initialize* a
+//! partition is to create that state. `window` is the state machine with which a partition's leader
+//! locks and delivers records.
 
 mod state;
 mod window;
@@ -161,6 +165,8 @@ impl ShareGroup {
             return Ok(response);
         }
 
+        // A request has the subscription only if the member joins, changes it, or repeats all
+        // fields.
         let mut has_changed = false;
         if let Some(names) = &request.subscribed_topic_names {
             let stored_rack = || self.members.get(id)?.metadata.rack_id.clone();
@@ -173,6 +179,7 @@ impl ShareGroup {
             has_changed = self.update_member(step, id, metadata)?;
         }
 
+        // Extend the session, and bring the member's assignment up to date.
         self.base.touch(step, id, None);
         if !step.inputs.is_disk_full {
             self.follow_topics(step, has_changed)?;
@@ -300,6 +307,9 @@ impl ShareGroup {
                     .collect(),
             })
         });
+
+        // State 0 is Kafka's code for a stable member. A share group's members have nothing to
+        // revoke.
         let current = CurrentValue {
             epoch,
             previous_epoch: member.current.epoch,
@@ -412,6 +422,8 @@ impl ModernGroup for ShareGroup {
     }
 
     fn is_subscribed(&self, _: &str) -> bool {
+        // The subscription only protects committed offsets from removal, and a share group has
+        // none.
         false
     }
 

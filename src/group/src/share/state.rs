@@ -3,11 +3,13 @@
 //!
 //! A partition's leader reads the [`ShareState`] when it starts to serve the group, and writes it
 //! back as records are acknowledged. Both go through [`ShareGroup::access_state`]. Each log record
-//! holds a partition's whole state.
+//! holds a partition's whole state. An offset is *finished* once it is acknowledged or archived,
+//! and so will not be delivered again.
 //!
 //! Invariant: a write is accepted only for the current state epoch, and only if no later read or
 //! write has been accepted. Operations are ordered by leader epoch and then by the leader's
-//! sequence number, so a new leader's read fences the previous leader.
+//! sequence number. For example, once the leader of epoch 8 has read the state, a delayed write
+//! from epoch 7 fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -97,11 +99,13 @@ impl ShareState {
             "The state batches must ascend without overlapping.",
         )?;
 
-        // A delivery window merges overlapping ranges, and drops those below the start offset.
+        // Let a delivery window merge the overlapping ranges, and drop those below the start
+        // offset. The coordinator does not know the log end offset, so `i64::MAX` cuts nothing off.
         self.start_offset = self.start_offset.max(update.start_offset);
         let mut window = DeliveryWindow::restore(&self, i64::MAX);
         window.apply(&changes.batches, i64::MAX);
 
+        // In the request, an epoch of -1 keeps the stored epoch.
         let or_stored = |new, stored| if new == -1 { stored } else { new };
         Ok(Self {
             state_epoch: or_stored(update.state_epoch, self.state_epoch),
@@ -332,6 +336,7 @@ impl ShareGroup {
 
         match request.operation {
             StateOperation::Inspect => return Ok(stored.clone()),
+            // Store the reader's epoch and sequence number, which fences all earlier writers.
             StateOperation::Read(leader_epoch, sequence) => {
                 check_order(leader_epoch, sequence)?;
                 let state = ShareState {
@@ -347,6 +352,8 @@ impl ShareGroup {
             }
             StateOperation::Write(ref state) => {
                 check_order(state.leader_epoch, state.sequence)?;
+
+                // Only the batches vary in size, so reserve memory for any additional ones.
                 let cost = |state: &ShareState| {
                     self.base.store.cost(
                         0,
@@ -384,6 +391,9 @@ impl ShareGroup {
                     offsets.values().all(|offset| *offset >= -1),
                     "A start offset is negative.",
                 )?;
+
+                // Create the missing states of these topics first, which also checks the group's
+                // limits.
                 let mut topics = offsets
                     .keys()
                     .map(|partition| topic_of(step.topics, *partition))

@@ -58,8 +58,9 @@ pub struct DeliveryRules {
 }
 
 impl DeliveryRules {
-    /// Returns whether the delivery limit applies to a fetch. A fetch can waive the limit only if
-    /// the group has no dead-letter topic, where the limit would lose records.
+    /// Returns whether the delivery limit applies to a fetch. A fetch may ask to waive the limit.
+    /// That is honoured only if the group has no dead-letter topic, because only then would the
+    /// limit discard records.
     pub fn has_limit(&self, waives_limit: bool) -> bool {
         !waives_limit || self.has_dead_letter_topic
     }
@@ -273,7 +274,7 @@ impl DeliveryWindow {
         self.version
     }
 
-    /// Raises the version, and returns it.
+    /// Raises the version to mark the window as needing to be stored, and returns the new version.
     pub fn touch(&mut self) -> u64 {
         self.version += 1;
         self.version

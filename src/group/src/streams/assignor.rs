@@ -1,9 +1,13 @@
-//! The sticky task assignor.
+//! The sticky task assignor, which computes the target assignment of a streams group (KIP-1071).
+//!
+//! A *task* is one partition of one subtopology of a Kafka Streams application. It is *active* on
+//! one member, and a stateful task may have *standby* copies that keep its state warm. Each member
+//! is a stream thread, and the threads of one application instance form a *process*. Members are
+//! identified by their index.
 //!
 //! [`assign`] works in three passes. It first returns each task to a member that had it before, as
 //! far as that member's quota allows, because such a member already has the task's state. It then
-//! gives the remaining tasks to the least loaded members. Finally it places the standby copies of
-//! stateful tasks. Members are identified by their index.
+//! gives the remaining tasks to the least loaded members. Finally it places the standby copies.
 //!
 //! Invariants: each task is active on exactly one member, the members' active tasks differ by at
 //! most one in number, and no process has two copies of a task.
@@ -106,6 +110,7 @@ impl<'a> DraftAssignment<'a> {
                         && self.targets[index].active.len() < limit
                 });
                 if let Some(index) = holder {
+                    // A member that goes beyond the quota uses up one of the extras.
                     if self.targets[index].active.len() == quota {
                         extras -= 1;
                     }

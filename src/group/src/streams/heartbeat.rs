@@ -1,9 +1,14 @@
-//! StreamsGroupHeartbeat handling.
+//! StreamsGroupHeartbeat handling (KIP-1071).
 //!
-//! [`Groups::streams_heartbeat`] validates the request and finds or creates the group. The group
-//! then stores the member's changes, recomputes the target assignment if necessary, moves the
-//! member one step towards its target, and responds with the member's tasks and any status that it
-//! must know.
+//! A Kafka Streams application's *topology* is divided into *tasks*, one for each partition of each
+//! subtopology. The coordinator computes a *target* set of tasks for each member, and moves the
+//! member towards it: the member gives up tasks first, and gets new ones once their owners have
+//! released them.
+//!
+//! [`Groups::streams_heartbeat`] validates the request and finds or creates the group. Member epoch
+//! 0 joins, and -1 leaves. The group then stores the member's changes, recomputes the target
+//! assignment if necessary, and moves the member by one step. The response has the member's tasks
+//! and any *statuses*, which report conditions such as missing topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +39,7 @@ pub struct StreamsHeartbeatReply {
     /// The response.
     pub response: Response,
     /// The internal topics that the caller should create with the member's permissions. The last
-    /// status names them.
+    /// entry of the response's `status` names them.
     pub missing_topics: Vec<InternalTopic>,
 }
 
@@ -290,6 +295,8 @@ impl StreamsGroup {
             .store
             .put(step, RecordType::StreamsTopology, "", &topology);
         self.topology = topology;
+
+        // Make `update_target` derive the tasks of the new topology.
         self.metadata_version = None;
         Ok(())
     }
@@ -302,6 +309,9 @@ impl StreamsGroup {
         has_new_member: bool,
     ) -> Result<(), GroupError> {
         let standbys = self.base.setting(step, "num.standby.replicas");
+
+        // After a metadata change, derive the tasks again. The hash includes the number of
+        // standbys, so that changing that setting also raises the epoch.
         let version = Some(step.topics.version());
         let mut hash = self.base.epoch.metadata_hash;
         if self.metadata_version != version {
@@ -314,6 +324,8 @@ impl StreamsGroup {
             self.base.raise_epoch(step, RecordType::StreamsEpoch, hash);
         }
 
+        // Compute a new target if it is behind the group epoch and the initial rebalance delay is
+        // over.
         if self.target.epoch == self.base.epoch.epoch || step.inputs.now < self.delayed_until {
             return Ok(());
         }
@@ -325,6 +337,7 @@ impl StreamsGroup {
         let members: Vec<_> = members.collect();
         let targets = assignor::assign(&self.configured.tasks, &members, standbys as usize);
 
+        // Reserve memory for any additional tasks before the new targets are stored.
         let tasks_before = members
             .iter()
             .flat_map(|member| member.previous.all())
@@ -356,6 +369,9 @@ impl StreamsGroup {
     /// Moves a member towards its target. Returns whether its tasks have changed.
     fn reconcile(&mut self, step: &mut Step<'_>, id: &Arc<str>, owned: Option<&Tasks>) -> bool {
         let member = &self.members[id];
+
+        // A member may join before the first target is computed. It needs an epoch above 0 even
+        // then, because epoch 0 means a join.
         let epoch = self.target.epoch.max(1);
         if member.is_reconciled(epoch) {
             return false;
@@ -385,8 +401,9 @@ impl StreamsGroup {
         has_changed
     }
 
-    /// Returns the tasks that a member must not get yet: those that are still active on another
-    /// member, and those of which its own process still has a copy.
+    /// Returns the tasks that a member must not get yet. A task is blocked if it is still active on
+    /// another member, or if another member in the same process (application instance) still has a
+    /// copy.
     fn blocked_tasks(&self, id: &Arc<str>) -> Tasks {
         let member = &self.members[id];
         let mut blocked = Tasks::default();

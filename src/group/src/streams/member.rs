@@ -1,4 +1,11 @@
-//! A member of a streams group, and its records.
+//! A member of a streams group (KIP-1071): its tasks, how they move towards its target, and its
+//! records.
+//!
+//! A *task* is one partition of one subtopology. A member runs its *active* tasks, and keeps a copy
+//! of the state of its *standby* tasks. The assignor sets the member's `target`, and each heartbeat
+//! calls [`Member::reconcile`]. That first moves the tasks outside the target from `assigned` to
+//! `revoked`. Once the member reports that it has given them up, it enters the target's epoch and
+//! gets the tasks that other members have released.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -142,9 +149,11 @@ impl Member {
         self.epoch == target_epoch && self.revoked.is_empty() && self.assigned == self.target
     }
 
-    /// Takes the next step towards the target. `owned` is what the member reports, and `blocked`
-    /// has the tasks that the member must not get yet.
+    /// Takes the next step towards the target. `owned` has the tasks that the member reports, or is
+    /// `None` if the heartbeat omits them. `blocked` has the tasks that the member must not get
+    /// yet.
     pub(super) fn reconcile(&mut self, target_epoch: i32, owned: Option<&Tasks>, blocked: &Tasks) {
+        // The member may still run some of `tasks` unless it reports that it owns none of them.
         let may_run = |tasks: &Tasks| {
             !tasks.is_empty() && owned.is_none_or(|owned| !owned.is_disjoint(tasks))
         };
@@ -162,6 +171,9 @@ impl Member {
         // With nothing left to revoke, enter the target epoch and take the tasks that are free.
         if !may_run(&self.revoked) {
             self.revoked = Tasks::default();
+
+            // Assign the whole target, except for blocked tasks that the member does not have
+            // already.
             self.assigned = self.target.without(&blocked.without(&self.assigned));
             if self.epoch != target_epoch {
                 self.previous_epoch = std::mem::replace(&mut self.epoch, target_epoch);

@@ -56,7 +56,9 @@ pub(crate) struct StreamsGroup {
     delayed_until: Duration,
     /// The member that has asked the whole application to shut down.
     shutdown_requester: Option<Arc<str>>,
-    /// A positive number that changes with any member's endpoint or tasks.
+    /// A positive number that changes with any member's tasks or *endpoint*, the address at which
+    /// it serves interactive queries. A member that reports another number is sent all endpoints
+    /// again.
     endpoint_epoch: i32,
 }
 
@@ -73,6 +75,7 @@ impl StreamsGroup {
 
     /// Returns the group's StreamsGroupDescribe entry.
     pub(crate) fn describe(&self) -> DescribedStreamsGroup {
+        // Report each internal topic with the partition count that the coordinator has derived.
         let sized = |topic: &InternalTopic| {
             let configured = self.configured.partitions.get(&topic.name).copied();
             InternalTopic {
@@ -151,6 +154,7 @@ impl ModernGroup for StreamsGroup {
             return Ok(());
         };
 
+        // `name` is a member ID only in a member's records, so only those arms create the entry.
         let member = self.members.entry(name.clone());
         match record_type {
             RecordType::StreamsEpoch => self.base.epoch = decode(record_type, value)?,
@@ -253,7 +257,8 @@ impl ModernGroup for StreamsGroup {
         }
 
         // An older epoch is accepted if the member has had the partition's task since then
-        // (KIP-1251).
+        // (KIP-1251). For example, a member that got the task in epoch 3 and is now in epoch 5 may
+        // commit with epoch 3, 4 or 5.
         let subtopology = self.configured.readers.get(&topic);
         let active_since =
             subtopology.and_then(|id| member.active_since.get(&(id.clone(), partition)));

@@ -1,17 +1,21 @@
-//! A topology's tasks and internal topics, given the topics that exist.
+//! Validates the topology of a Kafka Streams application (KIP-1071), and derives its tasks and
+//! internal topics from the topics that exist.
 //!
-//! A subtopology has as many tasks as its largest source topic has partitions. Subtopologies are
-//! connected by *repartition topics*, and keep their state in *changelog topics*. Both are
-//! *internal*, and [`ConfiguredTopology::new`] derives their partition counts:
+//! A topology consists of subtopologies, which the code calls *parts*. A subtopology has as many
+//! tasks as its largest source topic has partitions. Subtopologies are connected by *repartition
+//! topics*, and keep their state in *changelog topics*. Both are *internal*, and
+//! [`ConfiguredTopology::new`] derives their partition counts:
 //!
 //! ```text
 //!   orders (6) --> subtopology 0 --> repartition topic (6) --> subtopology 1 --> changelog (6)
 //!                  6 tasks                                     6 tasks
 //! ```
 //!
-//! Topics that a subtopology joins form a *copartition group*, and must have equal partition
-//! counts. A problem that creating or changing topics can solve is reported as a status, and any
-//! other problem as an error.
+//! An internal topic whose count in the topology is 0 leaves the count to the broker. Topics that a
+//! subtopology joins form a *copartition group*, and must have equal partition counts.
+//!
+//! A problem that creating or changing topics can solve is reported as a [`Status`] in a successful
+//! heartbeat response. Any other problem is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -209,6 +213,7 @@ impl ConfiguredTopology {
             )));
         }
 
+        // Note which subtopology reads each topic. Create tasks only if no problem was found.
         for part in parts {
             let id = &part.subtopology_id;
             configured.readers.extend(
@@ -264,6 +269,7 @@ impl ConfiguredTopology {
             }
         }
 
+        // Every topic that a subtopology reads must have a count by now.
         match parts
             .iter()
             .flat_map(sources)
