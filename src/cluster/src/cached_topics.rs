@@ -1,10 +1,14 @@
 //! The `write.caching` topics for which this node may have acknowledged records without syncing
-//! them (safety rule 9).
+//! them (safety rule 9 in `docs/decisions/replication.md`).
 //!
-//! After a crash the node reports these topics to the controller, which removes it from their
-//! eligible leader replicas (ELRs). Each topic is stored as the name of an empty file in the
-//! cluster directory, because creating a file is atomic. A file that is no longer needed is
-//! harmless: it only costs the node its place in that topic's ELRs after the next crash.
+//! The metadata publisher adds a topic before any replica of it caches a record. After a crash, the
+//! node's registration reports these topics, and the controller removes the node from their
+//! eligible leader replicas (ELRs, KIP-966). The set is cleared after that registration, and by a
+//! shutdown that has synced all records.
+//!
+//! Each topic is stored as the name of an empty file in the cluster directory, because creating a
+//! file is atomic. A file that is no longer needed is harmless: it only costs the node its place in
+//! that topic's ELRs after the next crash.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -71,6 +75,7 @@ impl CachedTopics {
             file.close().await;
         }
 
+        // Sync the directory, and only then count the topics as stored.
         self.sync().await?;
         self.ids.borrow_mut().extend(added);
         Ok(())
@@ -126,6 +131,7 @@ fn changed_topics<'a>(
             | MetadataRecord::SetTopicOverrides { id, .. } => {
                 topics.extend(image.topic_by_id(*id).map(|topic| &**topic));
             }
+            // A broker-wide setting can change the default of `write.caching` for every topic.
             MetadataRecord::SetBrokerValues { .. } | MetadataRecord::SetBrokerConfigs { .. } => {
                 return all();
             }

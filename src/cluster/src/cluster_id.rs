@@ -1,8 +1,9 @@
 //! The ID of the cluster that a data directory belongs to.
 //!
-//! It is stored apart from the metadata log, so that a node that has lost its log still cannot join
-//! another cluster and delete its replicas as unassigned. The ID is the name of an empty file,
-//! which is created atomically.
+//! A node stores the ID when it first receives a cluster's metadata, and from then on rejects nodes
+//! that have another. The ID is stored apart from the metadata log. Otherwise a node that had lost
+//! its log could join another cluster, and would delete its replicas because that cluster has not
+//! assigned them. The ID is the name of an empty file, which is created atomically.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,9 @@ use crate::ClusterError;
 
 const FILE_PREFIX: &str = "cluster-id-";
 
-/// A data directory's cluster ID, which is set once. After a recovery it is the new
-/// [quorum's ID](tailwater_metadata::ClusterImage::quorum_id).
+/// A data directory's cluster ID. It changes only if an operator recovers the cluster after most
+/// voters were lost, and is then the new [quorum's
+/// ID](tailwater_metadata::ClusterImage::quorum_id).
 pub(crate) struct StoredClusterId {
     dir: PathBuf,
     id: Cell<Option<Uuid>>,
@@ -49,6 +51,8 @@ impl StoredClusterId {
                 .await
                 .map_err(|error| ClusterError::io(&from, error))?;
         }
+
+        // `join` syncs the directory, and creates the file if there was none to rename.
         self.join(id).await
     }
 

@@ -13,13 +13,13 @@ use tailwater_partition::BatchTime;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-/// The longest that a node reads batches for one request.
+/// The longest that a node spends on one request reading batches from its logs.
 const READ_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A [`BatchTime`]: last offset and timestamp.
 type EncodedBatchTime = Option<(i64, i64)>;
 
-/// A [`PartitionLag`], with its fields in order.
+/// A [`PartitionLag`] as `(records, is_caught_up, oldest)`, or `None` if the query has no result.
 pub(crate) type EncodedLag = Option<(u64, bool, EncodedBatchTime)>;
 
 /// The arguments of [`Broker::partition_lags`].

@@ -88,11 +88,15 @@ impl ControllerClient {
                         response,
                         metadata_version,
                     } if response.is_response_to(&request) => {
+                        // A controller with older metadata than this broker's has been replaced, so
+                        // try again.
                         if !is_from_stale_controller(&response) {
                             return Ok((response, metadata_version));
                         }
                     }
+                    // The request had no effect, so any request can be repeated.
                     ControllerOutcome::NotController { .. } => {}
+                    // The outcome is unknown, or the response is of the wrong type.
                     _ if may_repeat => {}
                     _ => return Err(NoResponse),
                 }
@@ -150,6 +154,8 @@ impl ControllerClient {
             .as_ref()
             .and_then(|leader| leader.address.parse::<Address>().ok());
         let leader_id = leader.map(|leader| leader.id);
+
+        // A new election result overrides what earlier responses have said.
         if self.last_leader.replace(leader_id) != leader_id && leader_id.is_some() {
             self.controller.replace(leader_address.clone());
         }
@@ -202,6 +208,8 @@ impl ControllerClient {
             return Err(rpc::unexpected_response());
         };
 
+        // Dropping the guard clears the known controller. The response then says where it is, if
+        // the node knows.
         drop(forget);
         match &outcome {
             ControllerOutcome::Done { .. } => {

@@ -1,4 +1,5 @@
-//! The errors that stop a node.
+//! The errors that stop a node, and [`Failure`], through which the background tasks of the control
+//! plane report such an error to the server.
 
 use std::cell::OnceCell;
 use std::path::PathBuf;

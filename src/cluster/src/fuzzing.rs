@@ -1,4 +1,8 @@
-//! Entry points for the fuzz targets.
+//! Entry points through which the fuzz targets reach the private codec of the messages between
+//! nodes (`rpc`).
+//!
+//! Those messages are the payload of ClusterRpc, Tailwater's own request type. A payload has a CBOR
+//! header, which the functions here encode and decode without a runtime.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

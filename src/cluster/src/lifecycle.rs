@@ -1,9 +1,13 @@
 //! The broker's registration, heartbeats and controlled shutdown (KIP-631).
 //!
-//! [`BrokerLifecycle::run`] registers the broker, which gives it a broker epoch, and then keeps its
-//! session alive with heartbeats. A broker that responds to heartbeats but receives no metadata is
-//! *stuck*. It stops sending heartbeats on purpose, so that the controller fences it and moves its
-//! leaderships.
+//! [`BrokerLifecycle::run`] registers the broker with the controller, which gives it a broker
+//! epoch, and then keeps its session alive with heartbeats. Meanwhile the *publisher* hands
+//! committed metadata to this node's shards (its per-core threads).
+//!
+//! Heartbeats go out over this node's own connections, but metadata arrives through Raft. A broker
+//! can therefore get heartbeat responses and yet no metadata, for example behind a firewall that
+//! blocks incoming connections. Such a broker is *stuck*. It stops sending heartbeats on purpose,
+//! so that the controller fences it and moves its leaderships.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -24,12 +28,12 @@ use crate::{ClusterConfig, ClusterError};
 
 /// The timeout of one registration attempt.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// A registration that is rejected as a duplicate is retried for this many sessions, in case the
-/// other process has died.
+/// A registration that is rejected as a duplicate is retried for this many session timeouts, in
+/// case the other process has died.
 const DUPLICATE_RETRY_SESSIONS: u32 = 5;
 /// A stuck broker sends only one heartbeat in this many session timeouts.
 const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
-/// A broker reports that it is not ready after this many sessions without a controller.
+/// A broker reports that it is not ready after this many session timeouts without a controller.
 const DISCONNECTED_SESSIONS: u32 = 3;
 /// The heartbeat interval during a controlled shutdown.
 const SHUTDOWN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
@@ -62,7 +66,7 @@ pub(crate) struct BrokerLifecycle {
     phase_changed: Notify,
     /// When the controller last responded.
     last_response: Cell<Instant>,
-    /// Whether that response asked for probes of the bucket.
+    /// Whether that response asked this broker to test its access to the object storage bucket.
     should_probe_bucket: Cell<bool>,
     /// When this broker last had a responding controller while it was not stuck.
     informed_at: Cell<Instant>,
@@ -122,6 +126,9 @@ impl BrokerLifecycle {
         let broker_epoch = self.register().await?;
         self.last_response.set(now());
         self.set_phase(Phase::Running);
+
+        // The registration has told the controller which records this node may have lost in a
+        // crash, so the node can forget that.
         let publish = async {
             self.publisher.clear_reported_losses().await?;
             self.publisher.run(&self.identity, broker_epoch).await
@@ -147,7 +154,8 @@ impl BrokerLifecycle {
                 Ok((Ok(broker_epoch), _)) => return Ok(broker_epoch),
                 Ok((Err(reason), _)) => reason,
                 Err(NoResponse) => {
-                    // A new controller starts a new session for the process that this one replaces.
+                    // The controller may have changed. A new controller gives this node's previous
+                    // process a fresh session, so restart the wait for that session to expire.
                     give_up_at = None;
                     continue;
                 }
@@ -185,6 +193,8 @@ impl BrokerLifecycle {
             // gets the broker fenced.
             let health = self.broker.check_health(is_informed).await;
 
+            // The broker is stuck if it is behind the controller and applies nothing, or if the
+            // controller responds to heartbeats without ever contacting this node through Raft.
             let metadata_version = self.publisher.version();
             let session_timeout = self.quorum.session_timeout();
             is_stuck = progress.stuck_for(metadata_version, now()) > session_timeout
@@ -203,8 +213,9 @@ impl BrokerLifecycle {
                     .probe_bucket(health.has_bucket_errors || self.should_probe_bucket.get()),
             };
 
-            // A stuck broker would not act on elections, so it lets its session expire. It still
-            // sends an occasional heartbeat, to learn whether it has been replaced.
+            // A stuck broker would not act on elections, so it lets its session expire. While its
+            // own metadata still shows it as unfenced, it sends only an occasional heartbeat, to
+            // learn whether another process has replaced it.
             let is_overdue = now() - self.last_response.get()
                 > self.quorum.session_timeout() * STUCK_HEARTBEAT_SESSIONS;
             if !is_stuck || !self.publisher.is_unfenced() || is_overdue {
@@ -283,6 +294,8 @@ impl BrokerLifecycle {
             return;
         }
 
+        // Let the followers catch up first. The heartbeats then ask for the shutdown, and the
+        // controller's response names the metadata version in which the leaderships have moved.
         let handover = async {
             self.broker.prepare_handover().await;
             self.set_phase(Phase::ShuttingDown);

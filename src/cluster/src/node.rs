@@ -1,8 +1,14 @@
-//! Starts and stops a node's control plane, and connects it to the broker.
+//! Starts and stops a node's *control plane*, the tasks that keep it in the cluster, and connects
+//! it to the broker.
 //!
-//! [`Node::start`] opens the metadata quorum, builds the controller client, the metadata publisher
-//! and the broker lifecycle on top of it, and runs each as a task on shard 0. The first task that
-//! fails stops the node; see [`Node::failed`].
+//! [`Node::start`] builds four parts, and runs their tasks on shard 0 (the first core's thread):
+//!
+//! - The *quorum* is this node's member of the Raft group that replicates the metadata.
+//! - The *controller client* sends requests to the active controller, on whichever node it runs.
+//! - The *publisher* hands committed metadata to all shards.
+//! - The *lifecycle* registers the broker and sends its heartbeats.
+//!
+//! The first task that fails stops the node; see [`Node::failed`].
 
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -130,7 +136,8 @@ impl Node {
                 cached_topics,
             ));
 
-            // A backup may lack acknowledged records. The mark makes the registration say so.
+            // A backup may lack acknowledged records. Flag the data directory durably, so that the
+            // registration tells the controller.
             if config.restored_from_backup {
                 publisher.set_loss_mark(true).await?;
             }
@@ -219,7 +226,8 @@ impl Node {
     pub fn cluster_id(&self) -> Option<Uuid> {
         let quorum = &self.services.quorum;
 
-        // A recovery gives the quorum a new ID, but the cluster keeps the first one.
+        // Recovering a cluster that has lost most voters gives its quorum a new ID. The cluster ID
+        // remains the first one.
         quorum
             .former_ids()
             .first()
@@ -310,11 +318,12 @@ impl Node {
     }
 }
 
-/// Opens this node's part in the quorum, converting a standalone data directory first if there is
-/// one.
+/// Opens this node's part in the quorum. If the data directory belongs to a standalone broker,
+/// first converts it into the only node of a new cluster.
 ///
-/// A conversion takes effect with its last step, which marks the data directory. Until then the
-/// directory is still a standalone one, and the next attempt starts afresh.
+/// A conversion takes effect with its last step, which records in the data directory that it
+/// belongs to a cluster. Until then the directory is still a standalone one, and the next attempt
+/// starts afresh.
 async fn open_quorum(
     params: &mut NodeParams,
     failure: &Rc<Failure>,
@@ -328,7 +337,8 @@ async fn open_quorum(
         converted.map_err(|error| ClusterError::Conversion(error.to_string()))
     });
 
-    // A directory that was restored from the bucket has a plan for the whole cluster.
+    // A directory that was restored from object storage has a *plan*: the replication factors that
+    // its topics should get in the new cluster. Extend the one-node state accordingly.
     let plan = ClusterPlan::load(&params.data_dir).await;
     let plan = plan.map_err(|error| ClusterError::io(&params.data_dir, error))?;
     let converted = match (converted.transpose()?, &plan) {
@@ -351,7 +361,7 @@ async fn open_quorum(
     });
     let quorum = quorum.await?;
 
-    // Commit the converted state as the only voter, and then mark the directory.
+    // Commit the converted state as the only voter, and then complete the conversion.
     if let Some(state) = converted {
         let formed = quorum
             .form_alone(params.config.advertise.to_string(), &state)
@@ -424,7 +434,8 @@ impl Services {
                 | ControllerRequest::SetJournalMarks(_)
                 | ControllerRequest::AllocateProducerIds(_)
         ) {
-            // The shards limit these, and they must not wait behind admin requests.
+            // These requests come from the broker's shards, not from admin clients. The shards
+            // limit how many are in flight, and they must not wait behind admin requests.
             return Ok(self.client.call(request, CONTROLLER_TIMEOUT).await?.0);
         }
 

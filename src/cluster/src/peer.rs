@@ -1,4 +1,10 @@
-//! Connections to the cluster listeners of other nodes.
+//! Opens connections to the other nodes of the cluster.
+//!
+//! All traffic between nodes goes to a node's *cluster listener*, which speaks the Kafka protocol
+//! on a port of its own. [`PeerConnector::connect`] resolves the host, names the peer's shard
+//! (core) that should serve the connection, and then completes TLS and SASL. The connection carries
+//! ordinary Kafka requests, such as Fetch, and ClusterRpc, Tailwater's own request for everything
+//! else ([`call_control_plane`]).
 
 use std::io;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -88,7 +94,8 @@ impl PeerConnector {
     }
 
     /// Makes this connector and its clones dial the second address of each pair in place of the
-    /// first.
+    /// first. The quorum sets this at startup if all voters have new addresses, which the metadata
+    /// does not have yet. Only the first call has an effect.
     pub(crate) fn set_moves(&self, moves: Vec<(Address, Address)>) {
         self.moves.get_or_init(|| moves);
     }
@@ -151,6 +158,7 @@ pub(crate) async fn call_control_plane(
     let call = connection.call_cluster_rpc(&payload, timeout);
     match tailwater_shards::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response),
+        // The peer's error code and a malformed message are rejections, not connection failures.
         Ok(Err(error @ (Error::Broker(_) | Error::Malformed { .. } | Error::Usage(_)))) => {
             Err(PeerError::Rejected(error.to_string()))
         }

@@ -126,6 +126,9 @@ fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
     let mut exited = Vec::new();
     for (id, peer) in peers {
         let seen = peer.observations.borrow();
+
+        // A node has exited if its connection broke and its port now refuses connections. A node
+        // that is merely silent is unreachable, but may still be running.
         status.round_trip = status.round_trip.max(seen.round_trip());
         if let Some(disconnected_at) = seen.disconnected_at {
             status.disconnected.extend([(*id, disconnected_at)]);
@@ -138,6 +141,8 @@ fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
         }
     }
 
+    // The quorum is *lost* if no majority of the voters is reachable. It is *down* if that is
+    // certain, because the missing voters have exited.
     let lacks_majority = |absent: &[i32]| {
         !voters.is_empty()
             && voters.iter().filter(|id| !absent.contains(id)).count() <= voters.len() / 2
@@ -198,6 +203,7 @@ impl PeerMonitor {
             let began = now();
             let mut is_refusing = true;
             for address in &addresses {
+                // `ping` returns only with an error.
                 let Err(error) = match self.connector.connect(address, ShardId(0)).await {
                     Ok(connection) => self.ping(id, connection, &seen).await,
                     Err(error) => Err(error),

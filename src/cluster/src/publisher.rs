@@ -1,7 +1,14 @@
-//! Hands committed metadata to this node's shards.
+//! Hands committed metadata to this node's shards (its per-core threads).
 //!
-//! Before an image is published, whatever the node must remember about it after a crash is made
-//! durable: the cluster ID, the feature level and the `write.caching` topics.
+//! Once the broker has registered, [`MetadataPublisher::run`] waits for each new metadata image and
+//! publishes it. Before that, it makes durable what the node must remember after a crash: the
+//! cluster ID, the feature level, and the `write.caching` topics, whose records are acknowledged
+//! without an fsync.
+//!
+//! The next *incarnation* (run of the process) reports those topics in its registration, because it
+//! may have lost their records. It also reports the *loss mark*, a durable flag which says that the
+//! data directory may lack acknowledged records of any topic. The numbered safety rules are in
+//! `docs/decisions/replication.md`.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -98,8 +105,9 @@ impl MetadataPublisher {
         self.cached_topics.clear().await
     }
 
-    /// Records that a shutdown has synced all write-cached records. Does nothing if the cached
-    /// topics are still those of an earlier incarnation.
+    /// Records that a shutdown has synced all write-cached records. Does nothing before the first
+    /// image, because the set may then still hold an earlier incarnation's topics, which have not
+    /// been reported.
     pub(crate) async fn record_synced_shutdown(&self) {
         if self.version() > 0
             && let Err(error) = self.cached_topics.clear().await
@@ -108,15 +116,20 @@ impl MetadataPublisher {
         }
     }
 
-    /// Publishes each image that contains the registration with `broker_epoch`. Older images are
-    /// never published: they could assign roles that an earlier incarnation has already played, or
-    /// lack replicas that it has stored (safety rule 5). Returns only with an error.
+    /// Publishes each image that contains the registration with `broker_epoch`. Returns only with
+    /// an error.
+    ///
+    /// Older images are never published (safety rule 5). They could make this process lead in an
+    /// epoch in which an earlier incarnation has already led, or lack replicas that it has stored.
     pub(crate) async fn run(
         &self,
         identity: &BrokerIdentity,
         broker_epoch: i64,
     ) -> Result<(), ClusterError> {
         let metadata = &self.quorum.metadata;
+
+        // A broker epoch is also a metadata version, and only later versions have this
+        // registration.
         let registered_at = u64::try_from(broker_epoch).unwrap_or(0);
         loop {
             while metadata.version() <= self.version().max(registered_at) {
@@ -152,6 +165,9 @@ impl MetadataPublisher {
                     .await;
                 stored.map_err(|error| ClusterError::io(&self.data_dir, error))?;
             }
+
+            // `is_injected` is true only when the simulator's self-test enables this deliberate
+            // bug.
             if !mutant::is_injected(Mutant::WriteCachingNotMarked) {
                 let cached = &self.cached_topics;
                 cached

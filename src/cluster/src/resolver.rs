@@ -1,8 +1,9 @@
 //! A cache of the other nodes' IP addresses, so that a slow or failing name server cannot prevent a
 //! failover.
 //!
-//! A connection uses the last known addresses, and starts a lookup for the next connection (as in
-//! RFC 8767).
+//! Every new connection to a node calls [`Resolver::resolve`]. That returns the host's last known
+//! addresses at once, and starts a lookup in the background whose result serves the next connection
+//! (as in RFC 8767). Only the first connection to a host waits for a lookup.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,16 @@
-//! The messages between control planes, which travel as the payload of ClusterRpc requests.
+//! The messages that the nodes of a cluster exchange apart from Kafka's own requests: Raft
+//! messages, requests for the controller, and queries between brokers.
 //!
-//! A payload is a format version, a CBOR header, and for Raft messages the bytes that follow it.
-//! CBOR names its fields, so a later version can add some without a new format version. They must
-//! have `#[serde(default)]`, or a rolling upgrade fails.
+//! They travel as the payload of ClusterRpc, a Tailwater-specific request on the cluster listener.
+//! [`call`] sends a [`PeerRequest`] and returns the [`PeerResponse`]. Both have the same layout:
+//!
+//! ```text
+//!   format version (u8) | header length (u32, little-endian) | header (CBOR) | attachment
+//! ```
+//!
+//! The *attachment* holds bytes that another module has already encoded, and is usually empty. CBOR
+//! names its fields, so a later version can add some without a new format version. They must have
+//! `#[serde(default)]`, or a rolling upgrade fails.
 
 use std::time::Duration;
 
@@ -63,9 +71,9 @@ pub(crate) enum RequestBody {
     Load,
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
-    /// Asks for a report about a link.
+    /// Asks for the node's report about a link, which mirrors topics from another cluster.
     Link(LinkQuery),
-    /// Calls of share partitions, in the attachment.
+    /// The attachment has operations on share partitions (KIP-932) that the node serves.
     Share,
 }
 
@@ -99,7 +107,8 @@ pub(crate) struct PeerIdentity {
     /// The node IDs in its `--voters`, in ascending order.
     pub(crate) configured_voters: Vec<i32>,
     pub(crate) storage: StorageSettings,
-    /// The values that `cluster_id` had before the quorum was recovered.
+    /// The values that `cluster_id` had earlier. It changes whenever an operator recovers the
+    /// cluster after most voters were lost.
     pub(crate) former_ids: Vec<Uuid>,
 }
 
@@ -121,7 +130,7 @@ pub(crate) enum ControllerOutcome {
     },
     /// The node is not the active controller, and the request had no effect.
     NotController {
-        /// The cluster address of the node that it believes to be.
+        /// The cluster address of the node that it believes to be the controller.
         leader_address: Option<String>,
     },
     /// The node stopped being the active controller before the request's changes were committed.

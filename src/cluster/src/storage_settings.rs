@@ -1,4 +1,8 @@
-//! The storage settings that all nodes of a cluster should share.
+//! The storage settings that all nodes of a cluster should share: the object storage bucket, and
+//! whether data is encrypted.
+//!
+//! Nodes send each other their [`StorageSettings`] when they identify themselves. Any difference is
+//! logged. A starting node also stops if its settings conflict with those of most voters.
 
 use std::fmt;
 
@@ -23,8 +27,11 @@ impl StorageSettings {
     }
 
     /// Returns whether a node with these settings must not join nodes with those of `cluster`.
-    /// Other differences occur while a bucket or encryption is introduced one node at a time.
     /// `is_new` says whether the node has no data yet.
+    ///
+    /// Settings conflict if both sides have a bucket and differ in any way, or if a new node
+    /// without encryption joins an encrypted cluster. Other differences are allowed, because they
+    /// occur while a bucket or encryption is introduced one node at a time.
     pub(crate) fn conflicts_with(&self, cluster: &Self, is_new: bool) -> bool {
         let both_upload = self.bucket.is_some() && cluster.bucket.is_some();
         let would_weaken_encryption = is_new && cluster.is_encrypted && !self.is_encrypted;

@@ -1,8 +1,11 @@
-//! A shard's calls to the other nodes: for share groups, links, schema IDs, consumer lag and load.
+//! The calls that one shard (a per-core thread) makes to other nodes: for share groups, schema IDs,
+//! consumer lag, load reports, and the status of *links*, which mirror topics from another cluster.
 //!
-//! A call takes the idle connection for its node and [`Lane`], or opens a new one, and puts it back
-//! after the response. A call that fails or is dropped closes its connection, so a late response
-//! can never be taken for that of the next call.
+//! The broker defines a trait for most of these, and [`PeerClients`] implements them all with one
+//! `send` function. Each kind of call is a *lane*, with its own connection to each node. A call
+//! takes the idle connection for its node and lane, or opens a new one, and puts it back after the
+//! response. A call that fails or is dropped closes its connection, so a late response can never be
+//! taken for that of the next call.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,5 +1,9 @@
-//! The controller while this node leads the quorum: decides requests, and commits the records
-//! through Raft.
+//! Runs the metadata controller while this node leads the Raft quorum.
+//!
+//! [`ActiveController::handle`] passes a request to the [`Controller`] state machine. Its
+//! *decision* is a response and the metadata records that the request causes. The records are
+//! queued, [`ActiveController::commit_decisions`] proposes them to Raft, and the response is
+//! returned once they are committed. The metadata *version* counts the records.
 //!
 //! Decisions are made on a state that includes uncommitted records, so they do not wait for each
 //! other's commits. If a commit fails, that state is discarded together with the
@@ -44,14 +48,15 @@ struct Batch {
 /// The active controller of one Raft term.
 pub(super) struct ActiveController {
     controller: RefCell<Controller>,
-    /// Held during a decision, which may run on a worker thread.
+    /// A lock that allows one decision at a time. It is asynchronous, because a decision may run on
+    /// a worker thread.
     turn: Semaphore,
-    /// Acquired before `turn` by large requests, so that a heartbeat waits behind at most one of
-    /// them.
+    /// A lock that large requests take before `turn`, so that a heartbeat waits behind at most one
+    /// of them.
     large_turn: Semaphore,
-    /// The decisions that have not been proposed yet. Each belongs to a request that is waiting, or
-    /// fences a broker or moves leaders, so the queue is limited by the connections and the size of
-    /// the metadata.
+    /// The decisions that have not been proposed yet. The queue needs no limit of its own: a
+    /// request's decision keeps its connection waiting, and the other decisions, which fence
+    /// brokers or move leaders, are limited by the size of the metadata.
     queue: RefCell<VecDeque<Batch>>,
     queued: Notify,
     /// The version up to which this controller's decisions are committed.
@@ -81,6 +86,7 @@ impl ActiveController {
             controller.backdate_session(node_id, since_origin(last_contact).max(earliest));
         }
 
+        // Some defaults depend on the number of voters, so setting it can produce records.
         let defaults = controller.set_voter_count(voters);
         let this = Self {
             controller: RefCell::new(controller),
@@ -110,6 +116,8 @@ impl ActiveController {
         // Respond to a heartbeat without waiting for the commit. A broker sends one heartbeat at a
         // time, so a slow commit would make its session expire.
         let is_urgent = matches!(response, ControllerResponse::BrokerHeartbeat(Ok(_)));
+
+        // `is_injected` is true only when the simulator's self-test enables this deliberate bug.
         while !is_urgent
             && self.committed_version.get() < version
             && !mutant::is_injected(Mutant::ControllerRespondsBeforeCommit)
@@ -140,8 +148,8 @@ impl ActiveController {
 
         self.controller.borrow_mut().set_time(since_origin(now()));
         let decision = if is_large {
-            // If this future is dropped meanwhile, the copy is discarded and the request has no
-            // effect.
+            // Decide on a copy of the controller, on a worker thread. If this future is dropped
+            // meanwhile, the copy is discarded and the request has no effect.
             let mut copy = self.controller.borrow().clone();
             let (decision, copy) = spawn_blocking(move || {
                 let decision = copy.handle(request);
@@ -171,6 +179,7 @@ impl ActiveController {
         self.controller.borrow().state().image().clone()
     }
 
+    /// Combines the brokers' load reports with the metadata, as input for the partition balancer.
     /// See [`Controller::observe`].
     pub(super) fn observe(&self, reports: BTreeMap<i32, LoadReport>) -> Observation {
         self.controller.borrow().observe(reports)
@@ -213,6 +222,8 @@ impl ActiveController {
                 continue;
             }
 
+            // Every node skips an entry whose base version is not its current version. The random
+            // ID shows afterwards whether this entry was applied.
             let id = random_u64();
             let base_version = self.committed_version.get();
             if let Err(error) = raft
@@ -340,6 +351,8 @@ fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
     for unit in records.chunk_by(continues) {
         let records: Vec<Bytes> = unit.iter().map(MetadataRecord::encode).collect();
+
+        // Each record has a four-byte length prefix in the entry.
         let bytes = records.iter().map(|record| record.len() + 4).sum();
         match batches.last_mut() {
             Some(last) if last.bytes + bytes <= bytes_max => {

@@ -1,7 +1,9 @@
-//! Runs the [balancer](tailwater_metadata::balancer) while this node is the active controller.
+//! Runs the [balancer](tailwater_metadata::balancer), which moves replicas between brokers to even
+//! out their load, while this node is the active controller.
 //!
-//! Each round collects the brokers' load reports, lets the balancer plan on a worker thread, and
-//! commits the moves that it proposes.
+//! Each round of [`run`] collects the brokers' load reports, lets the balancer plan on a worker
+//! thread, and commits the reassignments that it proposes. The round then publishes a status for
+//! operators, which lists any *obstacles* that keep the balancer from moving replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -95,6 +97,7 @@ pub(super) async fn run(
 
         // While the balancer is off and has no moves to finish, only wait for a new configuration.
         if settings.balancer.mode == BalancerMode::Off && !balancer::has_moves(&active.image()) {
+            // Forget the balancer's history, and close its connections.
             balancer = Balancer::default();
             loads.peers.retain_nodes(|_| false);
             publish(

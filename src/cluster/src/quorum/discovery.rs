@@ -1,8 +1,12 @@
-//! Contacts the configured voters at startup: forms a new cluster, or notices that they belong to
-//! another one.
+//! Contacts the voters in `--voters` at startup: forms a new cluster with them, or notices that
+//! they belong to another one.
 //!
-//! A node *probes* a voter by asking for its identity. If all voters are empty and agree on who the
-//! voters are, the voter with the lowest node ID initializes the Raft membership.
+//! [`discover`] *probes* each voter, by asking for its identity, until this node has registered. A
+//! voter is *empty* if it has never been part of a cluster. If all voters are empty and agree on
+//! who the voters are, the voter with the lowest node ID initializes the Raft membership.
+//!
+//! When an operator *recovers* a cluster that has lost most voters, its quorum gets a new ID. A
+//! node that still has the former ID was left out, and must stop.
 
 use std::time::Duration;
 
@@ -70,6 +74,8 @@ pub(crate) async fn check_voters(
     let conflicting: Vec<_> = settings
         .filter(|remote| local.conflicts_with(remote, is_new))
         .collect();
+
+    // An element at this index exists only if more than half of the voters conflict.
     if let Some(remote) = conflicting.get(probes.len() / 2).cloned() {
         return Err(ClusterError::StorageMismatch {
             local: local.clone(),
@@ -99,8 +105,9 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     })
 }
 
-/// Returns a voter other than `node_id` that is part of a working quorum of cluster `cluster_id`,
-/// or of its successor.
+/// Returns the identity of a voter, other than `node_id`, that knows a Raft leader. If `cluster_id`
+/// is given, the voter must belong to that cluster, or to the quorum that has replaced it in a
+/// recovery.
 pub(super) async fn find_running_quorum(
     peers: &PeerConnector,
     voters: &[Voter],
@@ -158,8 +165,8 @@ fn founding_members(voters: &[Voter], probes: &[Probe]) -> Option<Vec<Member>> {
     voters.iter().zip(probes).map(member).collect()
 }
 
-/// Returns how the configuration of the node at `voter`'s address prevents forming a cluster with
-/// it.
+/// Returns why no cluster can be formed with `peer`, the node at `voter`'s address, or `None` if
+/// its configuration fits.
 fn mismatch(voters: &[Voter], voter: &Voter, peer: &PeerIdentity) -> Option<String> {
     let node_ids = voters.iter().map(|voter| &voter.node_id);
     if peer.member.node_id != voter.node_id {

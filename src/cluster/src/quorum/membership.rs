@@ -2,8 +2,12 @@
 //! (KIP-853).
 //!
 //! Every registered broker receives the metadata log, either as a voter or as a learner (which
-//! Kafka calls an observer). A member is identified by its node ID and the ID of its metadata
-//! directory, so a node that has lost its disk returns as a new member.
+//! Kafka calls an observer). The active controller applies [`MembershipChange::next`] until the
+//! members match the registrations.
+//!
+//! A member is identified by its node ID and the ID of its metadata directory. A voter that has
+//! lost its disk therefore returns as a new member: it is added as a learner, and takes over its
+//! old identity's vote once it has caught up.
 
 use std::time::Duration;
 

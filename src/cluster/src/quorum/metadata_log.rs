@@ -1,9 +1,13 @@
-//! The entries of the metadata log, and the state that the committed ones build.
+//! The entries of the Raft metadata log, and the state that the committed ones build.
 //!
-//! The first entry holds the cluster's initial state. Every later entry holds records, and the
-//! metadata version on which the controller decided them. An entry whose base version is not the
-//! current one is skipped on every node: it comes from a controller that was deposed before the
-//! entry was committed.
+//! Raft passes each committed entry to [`CommittedMetadata`] on every node. The first entry holds
+//! the cluster's initial state. Every later entry holds metadata records and their *base version*:
+//! the metadata version on which the controller decided them. An entry whose base version is not
+//! the current one is skipped on every node, because it comes from a controller that was deposed
+//! before the entry was committed.
+//!
+//! The applied records are also kept as *unpublished* until [`CommittedMetadata::take_update`]
+//! hands them to the broker's shards, which then need not compare whole images.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -136,7 +140,8 @@ impl CommittedMetadata {
         let id = from.u64()?;
         let base_version = from.u64()?;
 
-        // Skip an entry that was decided on an outdated state.
+        // Skip an entry that was decided on an outdated state. `is_injected` is true only when the
+        // simulator's self-test enables this deliberate bug.
         let is_current = |state: &MetadataState| {
             state.image().version() == base_version
                 || mutant::is_injected(Mutant::StaleDecisionApplied)
@@ -145,7 +150,8 @@ impl CommittedMetadata {
             return Ok(());
         };
 
-        // Apply the records to a copy, so that an error leaves the state unchanged.
+        // Apply the records to a copy, so that an error leaves the state unchanged. The count is
+        // checked against the entry's size, at four bytes or more for each record.
         let records = (0..from.count(4)?).map(|_| MetadataRecord::decode(from.bytes()?));
         let records = records.collect::<Result<Vec<_>, _>>()?;
         from.finish()?;
@@ -188,6 +194,8 @@ impl StateMachine for CommittedMetadata {
 
     fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), String>> {
         let settings = Arc::clone(&self.settings);
+
+        // An empty snapshot stands for the time before the cluster's first state.
         let decode = move || (!snapshot.is_empty()).then(|| decode_snapshot(settings, &snapshot));
         Box::pin(async move {
             let state = spawn_blocking(decode).await.transpose();

@@ -6,8 +6,11 @@
 //! - [`Quorum::handle_peer_request`] dispatches every control plane request from another node.
 //! - [`Quorum::run`] waits until this node is elected, runs an [`ActiveController`] for that term,
 //!   and discards it when the term ends.
-//! - It answers questions about the quorum for the rest of the control plane, such as who leads and
-//!   how long a session lasts.
+//! - It tells the rest of the control plane who leads, and how long a broker's session lasts.
+//!
+//! Two repairs by an operator affect the quorum. A *recovery* forms a new quorum, with a new ID,
+//! from one surviving node after most voters were lost. A *restore* starts a node from a backup of
+//! its disk, or a whole cluster from the object storage bucket.
 
 mod active_controller;
 mod balancing;
@@ -64,15 +67,15 @@ const REACTIVATION_PAUSE: Duration = Duration::from_millis(20);
 /// The interval at which the membership is compared with the registrations when the metadata does
 /// not change.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of checks without a request after which a controller resigns. There are ten checks in
-/// a session timeout, so this is longer than a heartbeat's timeout, and ends before the sessions
-/// expire.
+/// The number of consecutive checks without a request from another node after which a controller
+/// resigns. There are ten checks in a session timeout. The controller thus waits longer than a
+/// heartbeat's timeout (half a session), but resigns before any session expires.
 const SILENT_CHECKS_MAX: u32 = 7;
 const MISMATCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// The shortest session, in round trips. Half of it must suffice to connect, authenticate and send
-/// a heartbeat.
+/// The minimum session timeout, in network round trips. Half of it must suffice to connect,
+/// authenticate and send a heartbeat.
 const SESSION_ROUND_TRIPS: u32 = 16;
-/// The longest session that round trips can cause.
+/// The longest session timeout that a slow network can cause.
 const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
 
 /// This node's part in the metadata quorum.
@@ -96,9 +99,11 @@ pub(crate) struct Quorum {
     session_timeout_min: Duration,
     /// The latest result of the peer monitor.
     pub(crate) peer_status: RefCell<PeerStatus>,
+    /// The controller, while this node is the active one.
     active: RefCell<Option<Rc<ActiveController>>>,
+    /// The members whose ports have refused a connection, which the controller fences at once.
     refused: Rc<RefusedConnections>,
-    /// Held during a membership change.
+    /// A lock that allows one membership change at a time.
     membership_turn: Semaphore,
     failure: Rc<Failure>,
 }
@@ -172,6 +177,7 @@ impl Quorum {
             opened => opened?,
         };
 
+        // If all voters have new addresses, redirect connections away from the recorded ones.
         transport
             .peers
             .set_moves(moved_voters(config, node_id, &raft.status().members));
@@ -223,7 +229,8 @@ impl Quorum {
             former_ids: self.former_ids(),
             storage: self.storage.clone(),
             cluster_id: self.cluster_id.get(),
-            // A new cluster would delete existing logs as unassigned.
+            // A node with partition logs must not help to form a new cluster, which would delete
+            // those logs as unassigned.
             is_empty: self.raft.is_empty() && self.cluster_id.get().is_none() && !self.had_logs,
             has_leader: self.raft.status().leader.is_some(),
             configured_voters: self
@@ -394,7 +401,8 @@ impl Quorum {
         request: ControllerRequest,
     ) -> ControllerOutcome {
         let Some(active) = self.active.borrow().clone() else {
-            // A leader that has lost its quorum must not keep attracting requests.
+            // Point the sender to the leader. That may still be this node after it has lost its
+            // majority, and it must not name itself then.
             let leader = self.leader().filter(|leader| leader.id != self.raft.id());
             let leader_address = leader.map(|leader| leader.address);
             return ControllerOutcome::NotController { leader_address };
@@ -473,6 +481,8 @@ impl Quorum {
             return self.create_initial_state().await;
         };
 
+        // The previous leader's last contact lets the new controller fence that node sooner if it
+        // has died.
         let status = self.raft.status();
         let previous = status
             .last_leader_contact
@@ -489,6 +499,7 @@ impl Quorum {
         self.active.replace(Some(Rc::clone(&active)));
         tracing::info!(term, "this node is now the active controller");
 
+        // Only the commits can end. The other tasks run until then.
         let commits = async {
             let error = active.commit_decisions(&self.raft, &self.metadata).await;
             tracing::debug!(%error, "metadata commit failed");
@@ -534,6 +545,9 @@ impl Quorum {
     async fn create_initial_state(&self) {
         let cluster_id = Uuid::from_bytes(random_uuid());
         let empty = self.metadata.empty_state();
+
+        // The metadata is converted like that of a standalone broker on its first startup
+        // (generation 1). That fails only for the metadata of a read-only broker, or of a cluster.
         let state = empty.into_cluster(cluster_id, self.raft.id().node_id, 1);
         let state = state.expect("empty metadata has no views of a bucket");
         if let Err(error) = self.raft.propose(initial_entry(&state)).await {
@@ -595,6 +609,7 @@ async fn discard_restored_log(
     .await;
     let peer = peer.ok_or(ClusterError::RestoredWithoutQuorum)?;
 
+    // `is_injected` is true only when the simulator's self-test enables this deliberate bug.
     if !mutant::is_injected(Mutant::RestoredNodeKeepsRaftIdentity) {
         RaftNode::discard(log_dir).await?;
     }

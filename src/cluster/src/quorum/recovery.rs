@@ -1,8 +1,9 @@
-//! Forms a new quorum from the data directory of one stopped node, after most voters are lost.
+//! Forms a new metadata quorum from the data directory of one stopped node, after most voters are
+//! lost for good. An operator starts this from the command line.
 //!
-//! The node's metadata log is replayed, and the result becomes the first snapshot of a quorum with
-//! a new ID, in which that node is the only voter. The new ID keeps the old nodes out if they
-//! return.
+//! [`recover_quorum`] replays the node's metadata log. The result becomes the first snapshot of a
+//! quorum with a new ID, in which that node is the only voter. The new ID keeps the old nodes out
+//! if they return.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -89,7 +90,8 @@ async fn recover(
         let state = state
             .into_recovered(node_id, quorum_id)
             .map_err(ClusterError::UnreadableMetadata)?;
-        // Change the ID first, so that the old nodes never see the new term.
+        // Store the new ID before the Raft state. After a crash in between, the old nodes then
+        // reject this node's messages, and never see its new term.
         stored_id.replace(quorum_id).await?;
         member
             .become_only_voter(address.to_string(), state.snapshot())

@@ -1,8 +1,11 @@
-//! Forms a cluster from a directory that `restore --cluster` has written, and from empty nodes.
+//! Forms a new cluster after `restore --cluster` has rebuilt one data directory from the object
+//! storage bucket. The other nodes start with empty directories.
 //!
-//! The restored node starts as the only voter, because an empty node that won the first election
-//! would create empty metadata. The others join as observers, and all get their votes in one
-//! change.
+//! The restored directory has a [`ClusterPlan`] with the topics' replication factors, and
+//! [`restored_state`] turns it into the cluster's first metadata. The restored node starts as the
+//! only voter, because an empty node that won the first election would create empty metadata. The
+//! others join as observers, and [`Quorum::add_restored_voters`] then gives them all their votes in
+//! one change.
 
 use std::path::Path;
 
@@ -14,7 +17,8 @@ use uuid::Uuid;
 use super::{MEMBERSHIP_INTERVAL, Quorum, discovery, membership};
 use crate::{ClusterError, NodeParams};
 
-/// Returns the first state of a restored cluster, given that of its first node alone.
+/// Returns the first state of a restored cluster. `alone` is the metadata of a cluster that has
+/// only the restored node, to which this adds replicas on the other voters.
 pub(crate) async fn restored_state(
     params: &NodeParams,
     plan: &ClusterPlan,
@@ -83,6 +87,7 @@ impl Quorum {
 
     /// Returns whether the voters have been added: now, before a restart, or by the operator.
     async fn try_add_configured_voters(&self) -> bool {
+        // Hold the lock that allows one membership change at a time.
         let _turn = self.membership_turn.acquire(1).await;
         let status = self.raft.status();
         if membership::voters(&status).len() > 1 {

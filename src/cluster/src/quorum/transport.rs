@@ -1,6 +1,11 @@
 //! Carries Raft messages over the cluster listeners, and notices members whose process has died.
 //!
-//! A voter has two addresses: the one recorded in the metadata log, and the one configured in
+//! Raft asks [`PeerTransport`] for a *link* to each other member, which connects on demand and
+//! sends one request at a time. A refused connection shows that the member's process is not
+//! running. It is noted in [`RefusedConnections`], so that the controller can fence that broker at
+//! once.
+//!
+//! A voter has two addresses: the one *recorded* in the metadata log, and the one *configured* in
 //! `--voters`. They usually agree. After a failure a link alternates between them, so that a quorum
 //! can still form when most voters have moved.
 
@@ -45,9 +50,9 @@ pub(super) struct PeerTransport {
     pub(super) cluster_id: Rc<StoredClusterId>,
     pub(super) configured_voters: Rc<[Voter]>,
     pub(super) refused: Rc<RefusedConnections>,
-    /// The members that a new link first tries at their address in `--voters`. Links share this,
-    /// because the link of an election lasts for only one attempt. Cleared when it exceeds
-    /// [`ADDRESS_HINTS_MAX`].
+    /// The members that a new link first tries at their address in `--voters`. Links share this
+    /// set, because Raft creates a new link for each vote request, which would otherwise always try
+    /// the recorded address. Cleared when it exceeds [`ADDRESS_HINTS_MAX`].
     pub(super) use_configured: Rc<RefCell<BTreeSet<MemberId>>>,
 }
 
@@ -173,9 +178,11 @@ impl PeerLink {
     }
 }
 
-/// Returns the recorded and the configured address of each voter, if this node and all voters have
-/// moved. The old addresses must not be dialled then: if the disks are copies, the original cluster
-/// is still running there.
+/// Returns the recorded and the configured address of each voter if this node and all voters have
+/// moved, and otherwise nothing.
+///
+/// The old addresses must not be dialled then. The cluster may have been started from copies of the
+/// disks, and the original cluster may still be running at those addresses.
 pub(super) fn moved_voters(
     config: &ClusterConfig,
     node_id: i32,

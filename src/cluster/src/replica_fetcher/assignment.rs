@@ -1,4 +1,9 @@
-//! The partitions of one fetcher, and which of them the next request must list.
+//! The partitions of one replica fetcher, and which of them the next Fetch request must list.
+//!
+//! An [`Assignment`] is shared by two sides. The shard inserts and removes partitions as
+//! leaderships change. The fetcher's task takes the *changed* partitions before each request,
+//! because an incremental fetch (KIP-227) lists only those. A replica that fails, is being
+//! truncated or is throttled is *paused*: it is left out of requests until it is resumed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,7 +106,7 @@ impl Assignment {
         selected.cloned().collect()
     }
 
-    /// Makes the next request check a partition's position.
+    /// Makes the fetcher update a partition's entry in the fetch session before its next request.
     pub(super) fn mark_changed(&self, tp: TopicPartition) {
         self.changed.borrow_mut().insert(tp);
     }
@@ -124,6 +129,7 @@ impl Assignment {
 
     /// Fetches a paused replica again, unless it was removed.
     pub(super) fn resume(&self, replica: &Replica) {
+        // `pause` only sets the state, so it also serves to make the replica active.
         if self.pause(replica, ReplicaState::Active) {
             self.has_new_replicas.set(true);
             self.updated.notify_all();

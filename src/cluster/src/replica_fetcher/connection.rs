@@ -1,4 +1,8 @@
-//! A fetcher's connection to its leader.
+//! A replica fetcher's connection to its leader.
+//!
+//! Several Fetch requests can be in flight, and their responses arrive in order. The fetcher calls
+//! `send`, then `wait_for_response`, and then `receive`, which reads the response once there is
+//! memory for it.
 //!
 //! The leader holds a fetch until it has records, but responds at once when another request arrives
 //! on the connection. To *interrupt* a fetch, for example because it lacks a new partition, the
@@ -114,7 +118,8 @@ impl LeaderConnection {
             .await?)
     }
 
-    /// Returns the oldest fetch, its response, and the `memory` that the response holds.
+    /// Returns the oldest fetch and its response. A response that exceeds the fetcher's part of
+    /// `memory` comes with a permit for the excess.
     pub(super) async fn receive(
         &mut self,
         memory: &FetcherMemory,

@@ -1,4 +1,8 @@
-//! The errors of replication, their backoff, and the limit on how often they are logged.
+//! The errors of a follower's replica fetcher, their backoff, and the limit on how often they are
+//! logged.
+//!
+//! Every [`FetchError`] is retried after a growing delay. Many are normal for a moment after a
+//! leader change, so [`LogLimiter`] logs those only once the delay has reached its maximum.
 
 use std::cell::Cell;
 use std::time::Duration;

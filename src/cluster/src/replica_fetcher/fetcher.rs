@@ -1,10 +1,15 @@
-//! The loop between one shard and one leader.
+//! The task with which the follower replicas of one shard copy their partitions from one leader.
 //!
-//! Each round has three steps: wait until the last appends are stored, send a fetch that
-//! acknowledges them, and append the response's records. Under load the disk and the network would
-//! then alternate, so a round continues with *pipelined* fetches, which ask for more records while
-//! earlier ones are still being stored. The pipeline *drains*, and the round ends, as soon as
-//! anything other than a plain append happens.
+//! [`Fetcher::run`] works in *rounds* of three steps: wait until the last appends are stored, send
+//! a fetch that acknowledges them, and append the response's records. Records are *stored* once
+//! they are durable, or just written if their topic uses `write.caching`. A replica's *position* is
+//! what a fetch says about it, mainly the fetch offset. The *assignment* holds this fetcher's
+//! partitions, and the *session* is its incremental fetch session (KIP-227).
+//!
+//! Under load the disk and the network would alternate, so a round continues with *pipelined*
+//! fetches, which ask for more records while earlier ones are still being stored. As soon as
+//! anything other than a plain append happens, the pipeline *drains*: no further fetch is sent, and
+//! the round ends with the last response.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -67,7 +72,8 @@ pub(super) struct Fetcher {
     assignment: Rc<Assignment>,
     session: FetchSession<Rc<Replica>>,
     connection: Option<LeaderConnection>,
-    /// The memory of the last response beyond this fetcher's share, until its records are stored.
+    /// The permit for the part of the last response that exceeds this fetcher's share of the
+    /// shard's memory. It is held until the records are stored.
     response_memory: Option<Permit>,
     backoff: Backoff,
     /// When to repeat the positions next; see [`Self::repeat_positions`].
@@ -98,13 +104,17 @@ impl Fetcher {
                 // space.
                 sleep(DISK_FULL_DELAY).await;
             }
+
+            // Charging zero bytes only asks whether the throttle still applies.
             if self.throttled_until.is_some_and(|until| until <= now()) {
                 self.charge_throttle(0).await;
             }
 
+            // This waits until all appended records are stored, so their memory can be released.
             self.update_session().await;
             self.response_memory = None;
 
+            // With all replicas paused or throttled, there is nothing to fetch.
             if self.session.len() == 0 {
                 _ = timeout(
                     self.wait_max(REPEAT_INTERVAL),
@@ -156,8 +166,9 @@ impl Fetcher {
         }
     }
 
-    /// Waits until the replicas' logs are stored, and updates their positions. Returns the replicas
-    /// whose log start offset has moved instead.
+    /// Waits until the replicas' logs are stored, adopts the leader's high watermark and log start
+    /// offset, and updates the replicas' positions. A replica whose log start offset has moved is
+    /// returned instead, because that move must be stored first.
     async fn store(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
         // Begin all waits before awaiting the first, so that they share one fsync.
         let begin = |replica: &Rc<Replica>| {
@@ -214,6 +225,8 @@ impl Fetcher {
         }
         self.repeat_at = now() + REPEAT_INTERVAL;
 
+        // A replica waits if it is not in the ISR, or if the high watermark has not reached its log
+        // end.
         let is_in_sync = self.assignment.id.is_in_sync;
         let waits = |replica: &Replica| {
             !is_in_sync || replica.partition.high_watermark().0 < replica.partition.log_end()
@@ -255,11 +268,13 @@ impl Fetcher {
                 RoundEvent::Response => {
                     self.handle_response(&mut connection, &mut pipeline).await?
                 }
+                // Acknowledge the stored records with another fetch.
                 RoundEvent::Stored(stored) => {
                     let listed = stored.and_then(|positions| self.put_stored(positions));
                     pipeline.is_draining |= listed.is_err();
                     true
                 }
+                // Only an ordinary fetch can add a partition, so end the round.
                 RoundEvent::NewReplicas => {
                     pipeline.is_draining = true;
                     false
@@ -326,8 +341,8 @@ impl Fetcher {
         connection: &mut LeaderConnection,
         pipeline: &mut Pipeline,
     ) -> Result<bool, FetchError> {
-        // Release the last response's memory first. A fetcher that waited for memory while it holds
-        // some could wait for itself.
+        // Release the last response's memory first, which requires its records to be stored.
+        // Otherwise this fetcher could wait for memory that it holds itself.
         while self.response_memory.is_some() && pipeline.unstored() > 0 {
             _ = pipeline.next_stored().await;
         }
@@ -357,13 +372,18 @@ impl Fetcher {
         let partitions = self.session.len();
         let changed = self.apply(fetched, is_pipelined(&request)).await;
         pipeline.is_draining |= self.session.len() < partitions;
+
+        // Track the wait for the disk. After a single batch in an ordinary response, the next round
+        // does that instead.
         if is_loaded || is_pipelined(&request) {
             pipeline.push(changed);
         }
         Ok(is_loaded && connection.is_idle() && pipeline.unstored() < pipeline::DEPTH_MAX)
     }
 
-    /// Returns whether pipelined fetches may follow a response with `record_bytes`.
+    /// Returns whether pipelined fetches may follow a response with `record_bytes`. Only in-sync
+    /// replicas pipeline, and only with small responses. A round must also end when it is time to
+    /// repeat positions.
     fn may_pipeline(&self, record_bytes: usize) -> bool {
         let broker = &self.shared.broker;
         let share = self.shared.memory.share_bytes();
@@ -374,8 +394,8 @@ impl Fetcher {
             && !broker.is_disk_full()
     }
 
-    /// Lists the positions of a response that is now stored in the next request. Fails if a replica
-    /// needs a new round.
+    /// Puts the positions that a stored response has reached into the next request. Fails if a
+    /// replica needs a new round, because it has changed or its log start offset has moved.
     fn put_stored(&mut self, positions: Positions) -> Result<(), FetchError> {
         for (replica, position) in positions {
             replica.check_stored(position)?;
@@ -429,7 +449,7 @@ impl Fetcher {
         let broker_id = shared.broker.local_broker_id();
 
         // The response's size is limited by the fetcher's memory share, the throttle and the
-        // setting.
+        // setting. A limit of zero, for a full disk, still returns one batch.
         let share = if shared.broker.is_disk_full() {
             0
         } else {
@@ -560,10 +580,13 @@ impl Fetcher {
                 replica.backoff.borrow_mut().reset();
                 return Ok(());
             }
+            // `false` means that the leader's log is not treated as compacted.
             Action::Diverged { epoch, end_offset } => {
                 partition.truncation_for(epoch, end_offset, false)
             }
             Action::Restart { offset } => Truncation::RestartAt(offset),
+            // The leader has moved the next records to tiered storage. *Attach* the replica:
+            // replace its log by the remote records, and continue at their end.
             Action::Attach { log_start } => {
                 let shared = Rc::clone(&self.shared);
                 self.change_log(Rc::clone(replica), async move |replica| {

@@ -1,4 +1,8 @@
-//! The memory for the responses of a shard's fetchers.
+//! Limits the memory for Fetch responses that a shard's replica fetchers have received but not yet
+//! written to disk.
+//!
+//! A fetcher requests at most its *share* of the budget ([`FetcherMemory::share_bytes`]), and calls
+//! [`FetcherMemory::reserve`] before it reads a response from the socket.
 
 use std::cell::Cell;
 
@@ -10,9 +14,9 @@ use tailwater_shards::sync::{Permit, Semaphore};
 /// the others. The other half forms two equal pools, one for in-sync replicas and one for replicas
 /// that are catching up.
 ///
-/// A response exceeds its fetcher's share if its first batch does (KIP-74). It then stays in the
-/// socket until its pool has room for the excess. An excess that is larger than the pool waits
-/// until the pool is entirely free.
+/// A response can exceed its fetcher's share, because the leader always returns the first batch
+/// whole (KIP-74). The response then stays in the socket until its pool has room for the excess. An
+/// excess that is larger than the pool waits until the pool is entirely free.
 pub(super) struct FetcherMemory {
     divided_bytes: u64,
     fetcher_count: Cell<u64>,
@@ -39,8 +43,8 @@ impl FetcherMemory {
         self.divided_bytes / self.fetcher_count.get().max(1)
     }
 
-    /// Waits until a response with `record_bytes` may be received. The permit must be held until
-    /// they are stored.
+    /// Waits until a response with `record_bytes` may be received. Returns `None` if it fits in the
+    /// fetcher's share. Otherwise the permit must be held until the records are stored.
     pub(super) async fn reserve(&self, record_bytes: usize, is_in_sync: bool) -> Option<Permit> {
         let pool = if is_in_sync {
             &self.in_sync_pool

@@ -1,10 +1,15 @@
-//! The fetchers with which a shard's followers copy their leaders' logs.
+//! The fetchers with which the follower replicas of a shard (a per-core thread) copy their leaders'
+//! logs.
 //!
-//! For each leader, a shard has one fetcher for its in-sync replicas and another for the replicas
-//! that are catching up, so that catching up never delays an acknowledgement. If the leader has a
-//! different shard count, there is such a pair for each of the leader's shards that owns some of
-//! the partitions. A fetch therefore never crosses shards on the leader, where it could wait for
-//! mesh credits that are held by the very produce requests that wait for the fetch.
+//! [`run_replica_fetchers`] waits for replicas whose role or leader has changed, and gives each to
+//! the right *fetcher*: a task with one connection to one leader. For each leader, a shard has one
+//! fetcher for its in-sync replicas and another for the replicas that are catching up, so that
+//! catching up never delays an acknowledgement.
+//!
+//! If the leader has a different shard count, there is such a pair for each of the leader's shards
+//! that owns some of the partitions. The leader thus never forwards a fetch to another shard.
+//! Messages between shards are limited, and the produce requests that wait for this fetch could
+//! have used up that limit.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
@@ -50,7 +55,8 @@ use self::fetcher::Fetcher;
 use self::memory::FetcherMemory;
 use crate::{PeerConnection, PeerConnector, PeerError};
 
-/// The most replicas of a shard that load their state from the bucket at a time. Further ones wait.
+/// The most replicas of a shard that *attach* at a time: they load their state from tiered storage,
+/// because the leader has moved their next records there. Further ones wait.
 const ATTACHES_MAX: u64 = 16;
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched
@@ -158,6 +164,7 @@ impl Fetchers {
         let partition = self.shared.broker.replica(tp)?;
         let leader = partition.followed_leader()?;
 
+        // Find the leader's shard that owns the partition, which follows from its shard count.
         let image = self.shared.broker.image();
         let registration = image
             .cluster()

@@ -1,5 +1,11 @@
-//! Decides when a fetcher sends a fetch although earlier records are not stored yet. See
-//! docs/decisions/replication.md.
+//! Tracks the Fetch responses that a follower has appended but not yet synced, so that it can fetch
+//! again meanwhile. See `docs/decisions/replication.md`.
+//!
+//! An ordinary fetch is sent only when all earlier records are *stored* (durable), so the disk and
+//! the network would alternate. A *pipelined* fetch asks for the records after those already
+//! returned, while its fetch offsets still acknowledge only stored ones. The fetcher calls
+//! [`Pipeline::push`] after it has appended a response, and [`Pipeline::next_stored`] returns the
+//! positions that it may then acknowledge.
 //!
 //! Invariant: the fetches in flight and the responses that wait for the disk are at most
 //! [`DEPTH_MAX`] together.
@@ -41,6 +47,8 @@ impl Pipeline {
 
     /// Begins to wait until the current logs of `replicas` are stored.
     pub(super) fn push(&mut self, replicas: Vec<Rc<Replica>>) {
+        // Request all syncs now, so that they can share one fsync. A replica whose leader has
+        // changed ends the pipeline.
         let mut waits = Vec::with_capacity(replicas.len());
         for replica in replicas {
             match replica.check_current() {

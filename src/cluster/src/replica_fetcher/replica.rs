@@ -1,5 +1,11 @@
-//! A replica that a fetcher follows in one leader epoch, and the changes that responses make to its
-//! log.
+//! A follower replica as one fetcher sees it in one leader epoch, and the changes that Fetch
+//! responses make to its log.
+//!
+//! The fetcher appends batches with [`Replica::append`], and cuts off a diverging log with
+//! [`Replica::truncate`]. The partition's leader can change during any await, so each change is
+//! preceded by [`Replica::check_current`]. A [`Position`] is what the next fetch reports. Its
+//! offset acknowledges all records below it, so they must be *stored*: durable, or just written if
+//! the topic uses `write.caching`.
 
 use std::cell::{Cell, RefCell};
 use std::future::ready;
@@ -41,7 +47,8 @@ pub(super) struct Replica {
     pub(super) leader_epoch: i32,
     pub(super) state: Cell<ReplicaState>,
     pub(super) backoff: RefCell<Backoff>,
-    /// The offsets in the last response, if it confirmed that the log does not diverge.
+    /// The leader's log start offset and high watermark from the last response. `None` until a
+    /// response has confirmed that the log does not diverge.
     leader: Cell<Option<LeaderOffsets>>,
 }
 
@@ -62,6 +69,8 @@ impl Replica {
         let leader = self.partition.followed_leader();
         let is_current = self.state.get() != ReplicaState::Removed
             && leader.is_some_and(|leader| leader.leader_epoch == self.leader_epoch);
+
+        // `is_injected` is true only when the simulator's self-test enables this deliberate bug.
         if is_current || mutant::is_injected(Mutant::StaleFetchResponseApplied) {
             Ok(())
         } else {
@@ -98,8 +107,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether the balancer is adding this replica, or the follower's replication throttle
-    /// has a rate and lists it.
+    /// Returns whether the replication throttle applies to this replica. It does if the balancer is
+    /// adding the replica, or if a follower rate is set and the topic lists the replica as
+    /// throttled.
     pub(super) fn is_throttled(&self, broker: &Broker) -> bool {
         let broker_id = broker.local_broker_id();
         let index = self.partition.tp().partition;
@@ -115,8 +125,9 @@ impl Replica {
         (rate.is_some() && is_listed) || is_balancing
     }
 
-    /// Returns whether a gap in the offsets may precede uncommitted batches. That is so for a
-    /// compacted topic, and for a mirror, whose source may have been compacted.
+    /// Returns whether the leader's log may have gaps in its offsets even above the high watermark.
+    /// That is so for a compacted topic, and for a mirror of a topic in another cluster (`origin`),
+    /// which may have been compacted there.
     pub(super) fn may_have_gaps(&self) -> bool {
         let topic = self.partition.topic();
         topic.config.compact || topic.origin.is_some()
@@ -161,6 +172,8 @@ impl Replica {
             verify_crc(header, &batch).await?;
             if let Some(truncation) = self.truncation_before(header) {
                 Box::pin(self.truncate(truncation)).await?;
+
+                // The truncation has cleared the leader's offsets, which are still valid.
                 self.leader.set(Some(leader));
             }
 
@@ -190,17 +203,21 @@ impl Replica {
         let partition = &self.partition;
         let end = self.partition.log_end();
         if header.base_offset < end {
-            // The log is empty, and starts inside the batch.
+            // The log is empty, and starts inside the batch. For example, after DeleteRecords up to
+            // offset 15, the leader still returns the whole batch 10 to 19.
             Some(Truncation::RestartAt(header.base_offset))
         } else if partition.last_epoch() > Some(header.partition_leader_epoch) {
-            // This replica has led an epoch without records, and the batch is older.
+            // This replica once led a later epoch in which it wrote no records. Truncating to the
+            // log end removes that epoch, so that the older batch can follow.
             Some(Truncation::TruncateTo(end))
         } else {
             None
         }
     }
 
-    /// Replaces the log by the remote records. Not cancellation safe.
+    /// Replaces the log by the records in tiered storage, after the leader has responded with
+    /// `OFFSET_MOVED_TO_TIERED_STORAGE`. Fetching then continues at their end. Not cancellation
+    /// safe.
     pub(super) async fn attach(
         &self,
         shared: &Shared,
@@ -219,6 +236,8 @@ impl Replica {
         self.partition.sync().await?;
         self.check_current()?;
 
+        // The second argument of `truncate` is awaited before reads resume. A follower has nothing
+        // to wait for.
         let partition = &self.partition;
         let old_end_offset = partition.log_end();
         let old_epoch = partition.last_epoch();

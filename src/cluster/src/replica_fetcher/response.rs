@@ -1,7 +1,10 @@
-//! Validates what a leader returned for one partition. Does no I/O.
+//! Validates what a leader's Fetch response has for one partition, and decides what the follower
+//! does with it. Does no I/O.
 //!
-//! A batch's CRC does not cover its base offset and leader epoch, so these are checked against the
-//! log and the request.
+//! [`action_for`] compares the response with the follower's [`Position`], which is the fetch offset
+//! and the epochs in the request. The result is an [`Action`]: append, truncate, or continue at
+//! another offset. A batch's CRC does not cover its base offset and leader epoch, so these are
+//! checked against the log and the request.
 
 use bytes::Bytes;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
@@ -32,7 +35,8 @@ pub(super) enum Action {
     Diverged { epoch: i32, end_offset: i64 },
     /// Empties the log, and continues at the leader's log start offset.
     Restart { offset: i64 },
-    /// Continues at the end of the remote records. The leader's log starts at this offset.
+    /// Continues at the end of the records in tiered storage, to which the leader has moved the
+    /// requested offset. The leader's log starts at `log_start`.
     Attach { log_start: i64 },
 }
 
@@ -65,8 +69,8 @@ pub(super) fn action_for(
         code => return Err(FetchError::ErrorCode(code)),
     }
 
-    // A diverging epoch means that this log has records that the leader lacks (KIP-595). Check that
-    // it really ends before this log does.
+    // A diverging epoch means that this log has records that the leader lacks (KIP-595). Its end
+    // offset is -1 otherwise. Check that the epoch really ends before this log does.
     let epoch = data.diverging_epoch.epoch;
     let end_offset = data.diverging_epoch.end_offset;
     if end_offset >= 0 {
@@ -98,9 +102,10 @@ pub(super) fn action_for(
     })
 }
 
-/// Like [`action_for`], for a pipelined fetch and the `position` at the end of the log. The leader
-/// has not seen that position, so anything but its exact continuation is [`FetchError::Stale`], and
-/// is left to an ordinary fetch.
+/// Like [`action_for`], for a *pipelined* fetch, which was sent before the previous responses were
+/// synced. `position` is the current end of the log, which the leader has not seen. Anything but
+/// the exact continuation of the log is therefore [`FetchError::Stale`], and is left to an ordinary
+/// fetch.
 pub(super) fn pipelined_action_for(
     position: Position,
     data: PartitionData,
@@ -140,17 +145,20 @@ fn valid_batches(
 
         let continues = match base.cmp(&end) {
             std::cmp::Ordering::Equal => true,
-            // Only compaction leaves gaps, and only among committed records. A new leader's high
-            // watermark can be stale.
+            // Only compaction leaves gaps, and only among committed records. In a compacted topic,
+            // accept a gap above the high watermark too, because a new leader's high watermark can
+            // be stale.
             std::cmp::Ordering::Greater => {
                 is_compacted || header.next_offset() <= leader.high_watermark
             }
-            // DeleteRecords can put the log start offset inside a batch.
+            // Only the first batch of an empty log may start earlier, because DeleteRecords can put
+            // the log start offset inside a batch.
             std::cmp::Ordering::Less => {
                 position.log_start == end && valid.is_empty() && header.next_offset() > end
             }
         };
 
+        // Leader epochs never decrease, and cannot exceed the current leader's.
         let is_in_order = continues && is_offset(base) && header.last_offset_delta >= 0;
         if !is_in_order || !(last_epoch..=position.leader_epoch).contains(&epoch) {
             return Err(FetchError::InvalidResponse(format!(

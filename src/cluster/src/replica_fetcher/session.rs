@@ -49,9 +49,11 @@ pub(super) fn is_pipelined(request: &FetchRequest) -> bool {
 
 /// A fetch session, with a value of type `T` for each partition.
 pub(super) struct FetchSession<T> {
-    /// The session ID, or 0 if the next request must be a full one.
+    /// The session ID for the next request, or 0 if that must be a full one. Building a request
+    /// resets it to 0, and accepting the response restores it.
     id: i32,
-    /// The session ID in the last response, or 0 if that has ended the session.
+    /// The session ID in the last response, or 0 if that has ended the session. A pipelined request
+    /// uses it, because an earlier request may still be in flight.
     accepted_id: i32,
     /// The epoch of the last request.
     epoch: i32,
@@ -158,8 +160,9 @@ impl<T: Clone> FetchSession<T> {
             .with_forgotten_topics_data(forgotten)
     }
 
-    /// Builds a request that continues after the responses to all earlier ones, unless the session
-    /// has ended.
+    /// Builds a *pipelined* request, which asks for the records after those that all earlier
+    /// requests return. Its fetch offsets still acknowledge only stored records. A private tagged
+    /// field marks it. Returns `None` if the session has ended.
     pub(super) fn pipelined_request(&mut self, params: RequestParams) -> Option<FetchRequest> {
         if self.accepted_id == 0 {
             return None;
@@ -200,6 +203,8 @@ impl<T: Clone> FetchSession<T> {
             }
             code => return Err(FetchError::ErrorCode(code)),
         }
+
+        // A session ID of 0 is valid: the leader has closed the session.
         if is_incremental && ![0, request.session_id].contains(&response.session_id) {
             return Err(invalid("it belongs to another fetch session"));
         }

@@ -1,4 +1,10 @@
-//! Builds WriteTxnMarkers and AddPartitionsToTxn requests, and checks their responses against them.
+//! Builds the WriteTxnMarkers and AddPartitionsToTxn requests that a broker sends to other brokers,
+//! and checks their responses.
+//!
+//! A *call* is one transaction's part of a request: a [`MarkerCall`] or an [`AddPartitionsCall`].
+//! The queue combines several calls with [`Call::request`], and splits the response with
+//! [`Call::outputs`]. A response must list the requested transactions and partitions in the same
+//! order, or all of it is rejected.
 
 use tailwater_broker::transaction::{AddPartitions, MarkerTarget, Partitions, TransactionError};
 use tailwater_client::kafka_protocol::messages::add_partitions_to_txn_request::{
@@ -54,6 +60,8 @@ impl MarkerCall {
             .map(|target| target.leader_epoch)
             .collect();
 
+        // A private tagged field carries each partition's expected leader epoch, and the fields of
+        // the marker that version 1 of the request lacks.
         WritableTxnMarker::default()
             .with_producer_id(self.marker.producer_id.into())
             .with_producer_epoch(self.marker.producer_epoch)

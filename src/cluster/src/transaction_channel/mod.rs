@@ -1,7 +1,11 @@
-//! Transaction requests between brokers: WriteTxnMarkers and AddPartitionsToTxn.
+//! Sends transaction requests to other brokers: WriteTxnMarkers from a coordinator to partition
+//! leaders, and AddPartitionsToTxn from a leader to a coordinator, to add or verify a partition.
 //!
-//! A broker handles one such request at a time on each connection. It responds when the request's
-//! slowest transaction has a result, or after
+//! The broker calls these through its `TransactionChannel` trait, one transaction at a time.
+//! `queue` combines the calls for each target broker into batches, and `calls` encodes them.
+//!
+//! The receiving broker handles one such request at a time on each connection. It responds when the
+//! request's slowest transaction has a result, or after
 //! [`PEER_WAIT_MAX`](tailwater_broker::transaction::PEER_WAIT_MAX). Each API therefore has its own
 //! connections, and retries use other connections than first attempts. That keeps a stuck partition
 //! or coordinator from delaying other transactions.

@@ -1,8 +1,10 @@
-//! Queues transaction calls for each broker, and sends them in batches.
+//! Queues transaction calls for each broker, and sends them in batches. A *call* is one
+//! transaction's part of a WriteTxnMarkers or AddPartitionsToTxn request.
 //!
-//! A caller puts its call into the [`Queue`] of the target broker and waits on a [`ResultSlot`]. Up
-//! to two *sender* tasks for each queue, started on demand and each with its own connection,
-//! combine the waiting calls into one request and hand out the results.
+//! [`CallQueues::call`] puts a call into the [`Queue`] of the target broker and waits on a
+//! [`ResultSlot`]. Up to two *sender* tasks for each queue, started on demand and each with its own
+//! connection, combine the waiting calls into one request and hand out the results. Retries have
+//! separate queues, so that a stuck transaction does not delay first attempts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -199,6 +201,7 @@ impl<C: Call> CallQueues<C> {
             let outputs = Box::pin(self.send(broker_id, &mut connection, &calls)).await;
             queue.busy.update(|count| count - 1);
             match outputs {
+                // Dropping `results` at the end of this iteration wakes the callers.
                 Ok(outputs) => {
                     for (result, output) in results.iter().zip(outputs) {
                         if let Some(slot) = result.slot.upgrade() {
