@@ -28,6 +28,7 @@ pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<S
     }
 
     let request = || async {
+        // The token has no renewers, and a lifetime of 1 ms.
         match Box::pin(caller.client().await?.create_token(&[], Some(1))).await {
             Ok(token) => Ok(token.owner),
             Err(error) if error.error_code().is_none() || error.is_retriable() => {
@@ -79,6 +80,8 @@ pub(crate) async fn check_settings(
     operation: &str,
     spec: &JobSpec,
 ) -> Result<(), JobError> {
+    // Check only the topics that the job names. A pattern is resolved later, and then matches only
+    // the topics that the job's user may read.
     for topic in topics::selectors(spec).filter(|selector| !selector.contains('*')) {
         if !may_read(caller, &[topic]).await? {
             return Err(deny(

@@ -1,8 +1,9 @@
-//! The record counts of commits whose outcome is not known yet.
+//! Keeps the record counts in a job's status exact across crashes.
 //!
-//! A job's output and its status cannot change atomically. So the counts of a commit are stored
-//! with the status before it starts, and are added to the totals by whichever instance finds its
-//! offsets in the output.
+//! A job commits records to its output, such as a table, but its status is in the jobs topic. The
+//! two cannot change atomically. So the job first stores the counts of a commit beside its status,
+//! in [`PendingCommits`], and then commits. Whichever process next finds that commit's offsets in
+//! the output adds the counts to the status.
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::JobStatus;
@@ -41,7 +42,7 @@ impl CommitId {
     }
 }
 
-/// The commits that have been announced, but not seen in the output, oldest first.
+/// The commits whose counts are stored, but which have not been seen in the output, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingCommits(Vec<(CommitId, RecordCounts)>);
 

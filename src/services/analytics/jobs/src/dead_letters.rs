@@ -1,9 +1,10 @@
-//! Writing rejected records to a dead-letter topic, each once.
+//! Writes the records that a job rejects to its dead-letter topic, each once.
 //!
-//! Dead letters are written before the output's commit, so a restarted job rejects some records
-//! again. [`DeadLetters::open`] therefore fences earlier writers with the job's transactional ID,
-//! and then reads the dead-letter topic to learn which of the records ahead of the job have already
-//! been sent.
+//! A *session* is one attempt to run a job on one topic. It sends dead letters before it commits
+//! the job's output, so after a crash the next session rejects some records again.
+//! [`DeadLetters::open`] therefore fences earlier sessions with the job's transactional ID. It then
+//! reads the dead-letter topic to learn which of the records ahead of the job have already been
+//! sent.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -47,8 +48,8 @@ impl DeadLetters {
         topic: &str,
         positions: &Offsets,
     ) -> Result<Self, JobError> {
-        // Give the writer of each of several topics its own ID, so that they do not fence each
-        // other.
+        // A job with several source topics has a session for each. Give each session its own
+        // transactional ID, so that they do not fence each other.
         let id = if context.is_one_of_several {
             Uuid::from_u128(context.id.as_u128() ^ context.topic.id.as_u128())
         } else {
@@ -169,7 +170,8 @@ pub(crate) async fn start_producer(
     })
     .await?;
 
-    // No topic's name has a slash, so an ACL on this prefix covers no other topic.
+    // The transactional ID starts with the topic's name and a slash. No topic's name has a slash,
+    // so a prefix ACL for this dead-letter topic cannot cover the IDs for another.
     let prefix = format!("tailwater-dlq-{topic}-/");
     let mut config = TransactionConfig::new(format!("{prefix}{job}"));
     // A record may have fit its topic only because it was compressed.

@@ -1,8 +1,9 @@
-//! The list of jobs, for other parts of the service.
+//! Gives other parts of the analytics service, such as search and the Connect API, access to jobs.
 //!
-//! A [`JobDirectory`] can be created before the runtime, and is a handle to the runtime's state.
-//! Other parts use it to list jobs, to change them for a user, and to send requests to their
-//! workers.
+//! A [`JobDirectory`] is a handle to the state of the [`JobRuntime`], and can be created before the
+//! runtime. Its holders list jobs, change them for a user, and send requests to their *workers*,
+//! the child processes in which views and transforms run. Each job is assigned to one *instance*,
+//! which is one of the cluster's processes that run the analytics service.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -96,8 +97,8 @@ impl JobDirectory {
         Box::pin(self.request(caller, kind).await?.delete(name)).await
     }
 
-    /// Asks the databases of the captures among `jobs` for their current state, and adds it to the
-    /// statuses. This takes a few seconds at most, and checks no permission.
+    /// Updates the statuses of those `jobs` that capture a database's changes, by asking each
+    /// database for its current state. This takes a few seconds at most, and checks no permission.
     pub async fn refresh_sources(&self, jobs: Vec<&mut Job>) {
         let Some(runtime) = self.runtime.get().and_then(Weak::upgrade) else {
             return;
@@ -118,6 +119,8 @@ impl JobDirectory {
             tokio::time::timeout(OFFSETS_TIMEOUT, futures_util::future::join_all(requests)).await;
     }
 
+    /// Routes the requests of [`Self::call`] for job `id` to `requests`, and forgets the workers
+    /// that have ended.
     pub(crate) fn register_worker(&self, id: Uuid, requests: mpsc::Sender<Request>) {
         let mut workers = lock(&self.workers);
         workers.retain(|_, queue| !queue.is_closed());

@@ -39,8 +39,9 @@ pub enum JobError {
 }
 
 impl JobError {
-    /// Turns the failed check of an external system into [`JobError::Invalid`], which tells a
-    /// client that the job is unchanged.
+    /// Turns [`JobError::Unavailable`] into [`JobError::Invalid`]. Use it when a request fails
+    /// because an external system could not be checked: the status 400 tells the client that the
+    /// job is unchanged.
     #[must_use]
     pub fn into_rejection(self) -> Self {
         match self {
@@ -83,6 +84,8 @@ impl From<SourceError> for JobError {
 
 impl IntoResponse for JobError {
     fn into_response(self) -> Response {
+        // The second number is the `error_code` in the JSON body: the HTTP status, followed by two
+        // digits that tell errors with the same status apart.
         let (status, code) = match self {
             Self::Service(error) => return error.into_response(),
             Self::Invalid(_) | Self::Fatal(_) => (StatusCode::BAD_REQUEST, 40002),

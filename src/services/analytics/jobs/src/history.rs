@@ -1,9 +1,12 @@
-//! The identity of a topic's offsets across clusters.
+//! Lets a sink continue its table after its topic has failed over to another cluster.
 //!
-//! A link copies a topic to another cluster with the same offsets, so both copies have the same
-//! *history*. After a failover the copy takes writes of its own and begins a new history. The
-//! earlier one becomes its *ancestor*, which the topic shares up to the offsets of the failover. A
-//! sink stores its offsets under the history, so it can continue its table in the other cluster.
+//! A cluster *link* copies a topic to another cluster with the same offsets. Both copies then have
+//! the same *history*: an ID that says which records their offsets refer to. After a failover the
+//! copy takes writes of its own and begins a new history. The earlier history becomes its
+//! *ancestor*, which the topic shares up to the offsets of the failover. A sink stores its offsets
+//! in its table under the history's ID, so a sink in the other cluster finds them.
+//!
+//! Other jobs cannot continue in this way, and [`check_start`] keeps users from overlooking that.
 
 use tailwater_analytics_api::{JobKind, JobSpec, StartPosition};
 use tailwater_client::{Client, ErrorCode, Tokio};
@@ -36,9 +39,9 @@ pub struct Ancestor {
 }
 
 impl TopicHistory {
-    /// Requests a topic's history. Returns `None` for a deleted topic, from a broker that has no
-    /// links, and if the request is not authorized. Only Apache Kafka rejects it, because Tailwater
-    /// requires only `Describe`.
+    /// Requests a topic's history. Returns `None` if the topic is deleted, if the broker does not
+    /// support links, or if the request is not authorized. Only Apache Kafka denies the request,
+    /// because Tailwater requires only `Describe` for it.
     pub(crate) async fn load(
         client: &mut Client<Tokio>,
         topic: &str,
@@ -142,6 +145,8 @@ pub(crate) async fn check_start(
         return Ok(());
     }
 
+    // Only a topic that a link copies has `link.source`. Reject the job if that topic has lost
+    // records to retention, or has had any record and the results would always differ.
     for name in names {
         if link_config(client, &name, "link.source").await?.is_some()
             && let Some(topic) = provision::find(client, &name).await?

@@ -1,4 +1,10 @@
-//! The identity of an instance.
+//! The persistent ID of an *instance*, which is one of a cluster's processes that run the analytics
+//! service.
+//!
+//! Jobs are assigned to instances by this ID. When the cluster has its first job, the runtime calls
+//! [`InstanceFile::open`], which reads the ID from the file `instance-id` in `--analytics-dir`, or
+//! creates a random one. The file stays locked, so that two processes cannot share a directory and
+//! an ID.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
@@ -9,8 +15,8 @@ use uuid::Uuid;
 
 use crate::JobError;
 
-/// The locked file with the instance's ID. The ID survives a restart, so that the instance keeps
-/// its jobs and their data.
+/// The instance's ID, and the lock on its file. The ID survives a restart, so that the instance
+/// keeps its jobs and their local data, such as search indexes.
 pub(crate) struct InstanceFile {
     pub(crate) id: Uuid,
     _lock: File,

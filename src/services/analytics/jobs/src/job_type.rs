@@ -1,4 +1,15 @@
-//! The interface between the runtime and each kind of job.
+//! The traits that a kind of job implements to copy a topic to an output, such as a table or a
+//! search index.
+//!
+//! The runtime reads the topic, and the kind of job only writes. A *session*, which is one attempt
+//! to run a job on one topic, gets a [`JobWriter`] from [`JobType::open`]. It resumes at
+//! [`JobWriter::committed`], passes chunks of records to [`JobWriter::write`], and periodically
+//! calls [`JobWriter::commit`]. The output stores the offsets atomically with the records, which
+//! makes delivery exactly-once.
+//!
+//! An output may also store *fingerprints*: a summary of what was read from each partition, with a
+//! checksum of the last record. They reveal a log that was truncated and has grown again. An
+//! *instance* is one of the cluster's processes that run jobs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,8 +74,8 @@ pub trait JobWriter: Send {
         false
     }
 
-    /// Returns how many of the last `records`, a few at most, must be written together with the one
-    /// after them.
+    /// Returns how many records at the end of `records` must wait for the next record, because they
+    /// must be in the same commit. The count is small.
     fn incomplete_records(&self, _records: &[Record]) -> usize {
         0
     }
@@ -164,7 +175,8 @@ pub struct JobContext {
     pub is_one_of_several: bool,
     /// The source topic.
     pub topic: TopicSnapshot,
-    /// The source topic's history, if the job is a sink and the broker supports links.
+    /// The identity of the source topic's offsets across failovers to other clusters. It is set if
+    /// the job is a sink and the broker supports cluster links.
     pub history: Option<crate::TopicHistory>,
     /// The client configuration, with the owner's credentials.
     pub kafka: Config,

@@ -1,8 +1,9 @@
-//! The runtime of everything that runs continuously: sinks, indexes, transforms and views
-//! (docs/jobs.md).
+//! The runtime of *jobs*, the continuous work of the analytics service: sinks, indexes, transforms,
+//! views, pipelines and database captures (docs/jobs.md).
 //!
-//! Definitions, assignments, heartbeats and statuses are records in one compacted topic. The
-//! modules follow a job from its creation to its output:
+//! A cluster can have several *instances*, which are processes that run the analytics service. They
+//! keep the jobs' definitions, assignments and statuses, and their own heartbeats, in one compacted
+//! topic. The modules follow a job from its creation to its output:
 //!
 //! 1. `request` checks a user's request, and appends the job's definition to the topic through
 //!    `log`.

@@ -3,6 +3,9 @@
 //! An edge points in the direction in which records flow. The graph is not stored, but built from
 //! the jobs' settings when it is needed: [`of_topic`] shows the paths through a topic, and
 //! [`check_flows`] rejects settings that would make a cycle.
+//!
+//! A *view* is a job that keeps the result of a query in a topic with the view's name. A *capture*
+//! is a job that copies a database's changes to topics.
 
 use std::collections::BTreeSet;
 
@@ -58,6 +61,8 @@ impl Direction {
 /// Returns the edges into and out of a job that reads the topics `inputs`.
 fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> Vec<LineageEdge> {
     let mut sources = Vec::from_iter(inputs.into_iter().map(|topic| node(NodeKind::Topic, topic)));
+
+    // A pipeline without input topics reads an external system.
     if let Some(pipeline) = spec.pipeline()
         && spec.topic.is_empty()
     {
@@ -129,7 +134,8 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
     let is_same_job = |other: &JobSpec| other.kind() == spec.kind() && other.name == spec.name;
     let others = Vec::from_iter(jobs.iter().filter(|job| !is_same_job(&job.settings.spec)));
 
-    // A capture's publication is named after the job, whatever the job's kind.
+    // A capture names its PostgreSQL publication after the job. Jobs of different kinds may share a
+    // name, but a CDC job and a pipeline that both read a database must not.
     let is_capture_with_name =
         |other: &JobSpec| other.capture().is_some() && other.name == spec.name;
     if spec.capture().is_some()

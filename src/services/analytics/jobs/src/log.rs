@@ -1,8 +1,9 @@
-//! Reading and writing the jobs topic, with the service's own credentials.
+//! Reads and writes the *jobs topic*, with the analytics service's own credentials.
 //!
-//! The shared state changes only when records are read from the topic. [`JobLog::append`] therefore
-//! writes its records and then reads to the end, so the caller sees its own changes in their order
-//! among those of other instances.
+//! That compacted topic has one partition, and stores the definitions, assignments and statuses of
+//! all jobs. Each *instance*, or process of the service, builds its in-memory state only from the
+//! records that it reads there. [`JobLog::append`] therefore writes its records and then reads to
+//! the end, so the caller sees its own changes in their order among those of other instances.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,8 +86,9 @@ impl JobLog {
         let called_at = Instant::now();
         let mut slot = self.clients.lock().await;
 
-        // Skip the read if another has begun since this call did. Waiting calls thus share one
-        // read, or any user could delay the heartbeats with concurrent requests.
+        // Skip the read if another call began one while this call waited for the lock. All waiting
+        // calls thus share one read. Otherwise any user could delay this instance's heartbeats,
+        // which need the same lock, by sending many requests.
         let is_current = slot
             .as_ref()
             .is_some_and(|clients| clients.read_at > called_at);
@@ -132,6 +134,7 @@ impl JobLog {
         clients.read_at = Instant::now();
         let topic = match TopicSnapshot::load(clients.producer.client(), JOBS_TOPIC).await {
             Err(SourceError::UnknownTopic(_)) => {
+                // The topic does not exist, so there are no jobs.
                 clients.reader = None;
                 lock(&self.jobs.state).reset(Uuid::nil());
                 return Ok(());
@@ -168,6 +171,9 @@ impl JobLog {
     /// Connects a reader, and checks that the topic is compacted.
     async fn open_reader(&self, topic: &TopicSnapshot) -> Result<TopicReader, JobError> {
         let mut client = connect(&self.config()).await?;
+
+        // Remember the current brokers as further bootstrap addresses. The empty list requests no
+        // topics.
         let brokers = client.describe(Some(&[])).await?.brokers;
         self.known_brokers
             .update(brokers.into_values().map(|broker| broker.addr));

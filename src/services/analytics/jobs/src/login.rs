@@ -1,7 +1,9 @@
-//! The credentials with which a job acts as its owner.
+//! Logs a background job, such as a sink, in to Kafka as the user who created it, its *owner*.
 //!
-//! The service never learns the owner's password. It requests a delegation token on the owner's
-//! behalf (KIP-373), unless the job names a secret with credentials of its own.
+//! The analytics service never learns the owner's password. [`OwnerLogin::open`] requests a
+//! delegation token on the owner's behalf (KIP-373), unless the job names a *secret*, a file of the
+//! operator's, with other credentials. The caller must log in again at [`OwnerLogin::renew_at_ms`],
+//! before the token expires.
 
 use std::time::Duration;
 
@@ -33,7 +35,8 @@ pub(crate) struct OwnerLogin {
     pub(crate) renew_at_ms: i64,
 }
 
-/// Returns whether the runtime must keep checking that a job's user has `Alter` on the cluster.
+/// Returns whether the runtime must keep checking that a job's user has `Alter` on the cluster. A
+/// *privileged* job needs that permission, because it uses the service's files, network or secrets.
 ///
 /// A job with a `credentials_secret` is not checked. The user in the secret does not need the
 /// permission, and the service has no login of that job's owner.
@@ -67,7 +70,8 @@ impl OwnerLogin {
         } else {
             let mechanism = token_mechanism(runtime)?;
             let token = token(runtime, owner).await?;
-            // A token with less than twice the margin left is replaced after half of that time.
+            // Renew the login one margin before the token expires. If the token has less than two
+            // margins left, renew it after half of the remaining time.
             let (expiry_ms, _) = token.ends_ms;
             renew_at_ms = expiry_ms - RENEWAL_MARGIN_MS.min((expiry_ms - now_ms()) / 2);
             Some(SaslCredentials::Scram {

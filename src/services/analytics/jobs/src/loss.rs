@@ -2,11 +2,15 @@
 //!
 //! A certain loss is added with [`report_loss`], and stays in the status.
 //!
-//! A *missing record* is the last record that the job read from a partition, after retention or
-//! compaction has removed it. Without that record, the job cannot verify that the log is still the
-//! same. The removal is harmless if the job was running and observed it, so the status remembers it
-//! as *known*, and a restart causes no warning. Otherwise the partition is *unverified* until a
-//! user dismisses the warning.
+//! A possible loss is added with [`report_missing`]. A job notices a log that was truncated and has
+//! grown again by comparing the last record that it read with a stored checksum, its *fingerprint*.
+//! Once retention or compaction has removed that record, it is a *missing record*, and the
+//! comparison is impossible.
+//!
+//! The removal is harmless if the job was running and observed it. Otherwise the partition is
+//! *unverified*, and the status has a warning until a user *accepts* the loss by resuming the job
+//! with `--skip-deleted`. In both cases the status remembers the record as *known*, so that a
+//! restart causes no new warning.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +45,8 @@ pub(crate) fn report_missing(
     let MissingRecords {
         known, unverified, ..
     } = &mut **status.missing_records.get_or_insert_default();
+
+    // Estimate how many more partitions fit in `known`.
     let topic_bytes = known
         .iter()
         .map(|(name, offsets)| name.len() + (1 + offsets.len()) * KNOWN_ENTRY_BYTES);
@@ -167,7 +173,8 @@ pub(crate) fn show_loss(status: &mut JobStatus) {
     status.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
 }
 
-/// Returns the first of the `current` warnings, followed by the `latest`.
+/// Returns the first of the `current` warnings, followed by the `latest`. Any warnings between the
+/// two are dropped, so that the text cannot keep growing.
 pub(crate) fn add_warning(current: Option<&str>, latest: String) -> String {
     const SEPARATOR: &str = ". Also: ";
     match current.and_then(|warnings| warnings.split(SEPARATOR).next()) {

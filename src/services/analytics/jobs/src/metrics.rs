@@ -1,4 +1,8 @@
-//! The metrics of the jobs that are assigned to this instance.
+//! The Prometheus metrics of the jobs that run in this process, labelled by kind and name.
+//!
+//! The scheduler copies each job's status to the metrics with [`JobMetrics::update`] about once a
+//! second, and removes them when the job leaves the process. A *capture* is a job that copies a
+//! database's changes to topics.
 
 use std::sync::atomic::Ordering;
 
@@ -100,6 +104,8 @@ impl JobMetrics {
     /// capture.
     pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus, source: Option<&SourceStatus>) {
         let labels = labels(spec);
+
+        // A CDC job reads no topic, so it has no lag in offsets.
         if spec.kind() != JobKind::Cdc {
             self.lag.get_or_create(&labels).set(status.lag());
         }
@@ -140,6 +146,10 @@ impl JobMetrics {
                 .inner()
                 .store(total, Ordering::Relaxed);
         };
+
+        // A pipeline can reject a record in two places: in its source and steps, which write to a
+        // buffer topic, or in the output that reads this topic. The status counts the two
+        // separately.
         let rejected_before_buffer = status
             .before_buffer
             .as_ref()

@@ -1,5 +1,6 @@
-//! The proof that each key stays in one partition of its topic. A key's records have no order
-//! otherwise.
+//! Checks that each key stays in one partition of its topic. A job that keeps the latest record of
+//! each key passes every record to [`Partitioners::admit`], because records in different partitions
+//! have no order.
 //!
 //! No keys are stored. [`Partitioners`] begins with every combination of a well-known hash function
 //! and a partition count, and drops the combinations that would have put a record into another
@@ -9,7 +10,8 @@ use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 use tailwater_client::partition_of_key;
 
-/// All partition counts up to this one are tried, even if the topic has fewer partitions.
+/// All partition counts up to this one are tried, even if the topic has fewer partitions. If the
+/// topic has more, all counts up to the topic's are tried.
 const COUNTS_MIN: usize = 1024;
 
 /// A hash function, with the partition count.
@@ -24,6 +26,7 @@ enum Partitioner {
 }
 
 impl Partitioner {
+    /// Returns the partition of `key`, or `None` if the partition count is not positive.
     fn partition(self, key: &[u8]) -> Option<i32> {
         match self {
             Self::Murmur2(count @ 1..) => Some(partition_of_key(key, count)),
@@ -55,7 +58,7 @@ fn fnv1a(bytes: &[u8]) -> u32 {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Partitioners {
     candidates: Vec<Partitioner>,
-    /// The checksum of the first key's framing.
+    /// The checksum of the first key's framing, such as its schema ID. See [`Self::admit`].
     framing: Option<u64>,
 }
 

@@ -1,4 +1,8 @@
-//! Clients of the other instances, for the requests that only a job's own instance can answer.
+//! Forwards a user's request to the process that runs a job.
+//!
+//! A cluster can have several *instances* of the analytics service, and a job's local data, such as
+//! a search index, is on only one of them. An instance that gets a request for another's job calls
+//! [`Peers::client`] for an HTTP client with that instance's URL and the user's credentials.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

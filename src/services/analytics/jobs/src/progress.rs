@@ -1,13 +1,17 @@
-//! Updates of the offsets and counts in a job's status.
+//! Updates the offsets and record counts in the status that users see for a job.
 //!
-//! A status lists the partitions of all the job's topics. The entries name their topic only if the
-//! job can have several.
+//! A running job calls [`set_end_offsets`] when it refreshes a topic's metadata, and
+//! [`set_committed_offsets`] after each commit. The difference is the job's lag. A status has one
+//! list for the partitions of all the job's topics. The entries name their topic only if the job
+//! can have several.
 
 use tailwater_analytics_api::{JobOutput, JobSpec, JobStatus, PartitionProgress};
 use tailwater_source::{Offsets, TopicSnapshot};
 
 use crate::loss::{forget_missing, report_loss};
 
+/// Returns whether an entry is for a partition of `topic`. An entry without a name is for the job's
+/// only topic.
 fn belongs_to(progress: &PartitionProgress, topic: &str) -> bool {
     progress.topic.as_ref().is_none_or(|name| name == topic)
 }

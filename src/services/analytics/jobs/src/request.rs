@@ -1,8 +1,16 @@
-//! The checks and changes of a request about jobs, for the HTTP API and for connectors.
+//! Carries out a user's request to create, change, show or delete a job, for the HTTP API and for
+//! the Kafka Connect API.
 //!
-//! A [`JobRequest`] first reads the jobs topic to its end. It then authorizes the caller, checks
-//! the settings, and appends one record with the change. The scheduler of whichever instance has
-//! the job acts on that record.
+//! All jobs are stored in one compacted topic, the *jobs topic*, which every *instance* (process)
+//! of the analytics service reads. A [`JobRequest`] first reads that topic to its end. It then
+//! authorizes the caller, checks the settings, and appends one record with the change. The instance
+//! to which the job is assigned acts on that record.
+//!
+//! - A *processor* is a job that writes to topics: a view, a transform, a pipeline or a CDC job.
+//!   Its *own topics*, such as the topic for its state, are created and deleted with it.
+//! - A *capture* is a job that reads a database's changes.
+//! - A *fingerprint* summarizes a partition up to an offset, with a checksum of the last record. It
+//!   lets a job notice later that the log has been replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -196,6 +204,9 @@ impl JobRequest {
         } = self;
 
         let prepared = self.check("create", &mut spec, None).await?;
+
+        // A job with a credentials secret logs in with that secret, so its owner need not be able
+        // to create delegation tokens.
         let owner = match spec.credentials_secret {
             Some(_) => caller.name().to_owned(),
             None => access::principal(runtime, caller).await?,
@@ -215,7 +226,7 @@ impl JobRequest {
         let start = offsets_to_store(&spec, &topics, spec.start);
         check_start_size(&(&start.of_only_topic, &start.by_topic, &start_fingerprints))?;
 
-        // A processor's topics and first state must exist before any instance sees the job.
+        // A processor's topics and initial state must exist before any instance sees the job.
         let mut own_topics = BTreeMap::new();
         if kind.is_processor() {
             own_topics = Box::pin(provision::create_own_topics(
@@ -411,6 +422,7 @@ impl JobRequest {
         }
         // Look for conflicts before a capture is prepared, because that changes its database.
         if spec.capture().is_some() && old.is_none() {
+            // Pass `false` to skip the limit for each owner, which `create` checks later.
             self.check_room(&spec.name, self.caller.name(), false)?;
             lineage::check_flows(&self.runtime.state().jobs(), spec)?;
         }
@@ -444,8 +456,9 @@ impl JobRequest {
 
     /// Parses the settings of a job of this request's kind.
     pub(crate) fn parse_spec(&self, body: &[u8]) -> Result<JobSpec> {
-        // Only a body with a WebAssembly module may be large. The module's Base64 has none of the
-        // characters that begin a JSON value, so counting those bounds the memory for parsing.
+        // Only a body with a WebAssembly module may be large. Many small JSON values would take
+        // much memory to parse, so limit their number: each array element and object field follows
+        // one of `,[{`. The module is in Base64, which has none of these characters.
         let has_module = matches!(self.kind, JobKind::Transform | JobKind::Pipeline)
             && body.iter().filter(|byte| b",[{".contains(byte)).count() < BODY_BYTES_MAX;
         let spec: JobSpec = if has_module {
@@ -525,6 +538,8 @@ impl JobRequest {
                 .runtime
                 .processor_type(self.kind)
                 .refresh(stored.id, &mut job);
+
+            // After a timeout, the response has the stored status.
             let _ = timeout_at(deadline, refreshing).await;
         }
 

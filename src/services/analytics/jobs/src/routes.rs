@@ -1,4 +1,9 @@
-//! The HTTP API of jobs, such as `/v1/sinks`, and of their lineage.
+//! The HTTP handlers that manage jobs, and that show a topic's lineage.
+//!
+//! Each kind of job has the same routes under its own prefix, such as `/v1/sinks` or `/v1/views`
+//! (docs/jobs.md). A handler extracts a [`JobRequest`], which has the caller and the kind, and does
+//! the authorization and the change. Most handlers respond with the job's settings and current
+//! status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,7 +92,8 @@ async fn alter(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Re
     let old = &job.settings.spec;
     spec.connector.clone_from(&old.connector);
 
-    // A connector's job accepts only a request for a snapshot, which changes no setting.
+    // A job that was created through the Kafka Connect API must be changed there. The exception is
+    // a request for a new snapshot of a database table, which changes no setting.
     if let Some(connector) = &old.connector
         && old.settings() != spec.settings()
     {

@@ -1,5 +1,9 @@
-//! The task of one job, which opens sessions for each of its topics until the job fails or is
-//! stopped.
+//! The task that runs one job, and retries after errors until the job fails or is stopped.
+//!
+//! A *session* is one attempt to copy one topic to the job's output. A *processor*, which is a job
+//! that writes to topics, runs in a child process instead, its *worker*. A pipeline with an
+//! external output has both: its worker fills a *buffer* topic, and a session drains that topic. A
+//! *capture* is a job that reads a database's changes.
 //!
 //! The scheduler holds a [`RunningJob`], which shares a [`Runner`] with the job's task. The task is
 //! a stack of loops:
@@ -57,7 +61,7 @@ static SOURCE_REFRESHES: Semaphore = Semaphore::const_new(8);
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The scheduler's handle of one revision of a job. Dropping it cancels the job.
+/// The scheduler's handle of a job with one revision of its settings. Dropping it cancels the job.
 pub(crate) struct RunningJob {
     runner: Arc<Runner>,
     /// Empty if the job is paused, or its task has ended.
@@ -206,8 +210,10 @@ pub(crate) struct Runner {
     pub(crate) runtime: Arc<JobRuntime>,
     pub(crate) job: StoredJob,
     pub(crate) status: Mutex<JobStatus>,
-    /// Locked before `status`.
+    /// The record counts of the commits whose outcome is not known yet. Locked before `status`.
     pending: Mutex<PendingCommits>,
+    /// Whether the latest session has found its topic deleted. The scheduler then deletes the job's
+    /// local data.
     pub(crate) is_topic_deleted: AtomicBool,
     /// The state of the work on each topic. The job's state is the worst of them.
     states: Mutex<BTreeMap<String, TopicState>>,
@@ -237,8 +243,9 @@ impl Runner {
             .await;
     }
 
-    /// Waits until the scheduler has stored the counts of a commit in the jobs topic. If the job
-    /// has moved to another instance, this waits until the scheduler cancels the job.
+    /// Waits until the scheduler has stored the counts of a commit in the jobs topic, so that they
+    /// survive a crash right after the commit. If the job has moved to another process, this waits
+    /// until the scheduler cancels the job.
     pub(crate) async fn prepare_commit(&self, id: CommitId, counts: RecordCounts) {
         loop {
             // Subscribe before checking, so that no round of the scheduler is missed.
@@ -334,8 +341,9 @@ impl Runner {
         self.runtime.changed.notify_one();
     }
 
-    /// Runs the job, but suspends it while its owner lacks a necessary `Alter` on the cluster. No
-    /// Kafka request of the job needs that permission, so the broker would not stop the job.
+    /// Runs the job. A *privileged* job, which uses the service's files, network or secrets, is
+    /// suspended while its owner lacks `Alter` on the cluster. No Kafka request of the job needs
+    /// that permission, so the broker would not stop the job.
     async fn run_while_authorized(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
         let mut login = None;
@@ -347,6 +355,7 @@ impl Runner {
             let error = match self.authorize(&mut login).await {
                 Err(error) => error,
                 Ok(()) => {
+                    // Forget the error of an earlier suspension.
                     lock(&self.states).clear();
                     tokio::select! {
                         () = self.run_topics() => return,
@@ -411,7 +420,7 @@ impl Runner {
         }
     }
 
-    /// Keeps looking for the topics that the job selects, and should_run a task for each.
+    /// Keeps looking for the topics that the job selects, and runs a task for each.
     async fn run_several_topics(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
         let mut tasks = JoinSet::new();
@@ -546,6 +555,7 @@ impl Runner {
                 Err(error) => self.report_error(topic, &error),
             }
 
+            // A session that has lasted a while was healthy, so retry soon.
             if started.elapsed() > BACKOFF_MAX {
                 backoff.reset();
             }

@@ -1,4 +1,9 @@
-//! The configuration and shared state of one instance.
+//! The entry point of the crate, which runs this process's share of a cluster's jobs.
+//!
+//! Each *instance*, or process of the analytics service, creates one [`JobRuntime`]. It serves
+//! [`JobRuntime::router`] and awaits [`JobRuntime::run`]. The HTTP handlers, the scheduler and the
+//! running jobs share the runtime, which holds their configuration and the state of all jobs. A
+//! *processor* is a job that writes to topics and runs in a child process, such as a view.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
@@ -60,7 +65,7 @@ pub struct JobRuntime {
     pub(crate) metrics: JobMetrics,
     /// Wakes the scheduler before its next tick.
     pub(crate) changed: Notify,
-    /// Notified after each round of the scheduler, which stores the jobs' reports.
+    /// Notified after each pass of the scheduler's loop, which stores the jobs' statuses.
     pub(crate) reported: Notify,
     /// Held while a request checks the state and writes a change that depends on it.
     pub(crate) changing: Mutex<()>,

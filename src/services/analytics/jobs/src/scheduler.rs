@@ -1,9 +1,10 @@
-//! The loop that makes the jobs running in this process match the jobs topic.
+//! The loop that decides which jobs run in this process, and starts and stops them.
 //!
-//! There is no leader. In each [round](Scheduler::round), every instance reads the topic, sends its
-//! heartbeat, and claims the jobs that it should take over. It then starts, restarts and cancels
-//! its own jobs, and stores their statuses. If two instances claim the same job, the later claim
-//! wins.
+//! The *instances*, or processes of the analytics service, have no leader. They coordinate through
+//! the compacted *jobs topic*. In each [round](Scheduler::round), an instance reads the topic,
+//! writes its heartbeat, and writes a *claim*, a record that assigns a job to itself, for each job
+//! that it should take over. It then starts, restarts and cancels its own jobs, and stores their
+//! statuses. If two instances claim the same job, the later claim wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,6 +77,8 @@ impl Scheduler {
     async fn round(&mut self) -> Result<(), JobError> {
         let runtime = Arc::clone(&self.runtime);
         runtime.log.sync().await?;
+
+        // After a long gap between rounds, give the other instances a full timeout again.
         if self.last_sync.elapsed() > SESSION_TIMEOUT / 2 {
             self.watching_since = Instant::now();
         }
@@ -130,7 +133,8 @@ impl Scheduler {
             }
         }
 
-        // The first heartbeat is always due, because the stored one is from before a restart.
+        // The first heartbeat is always due, because a stored one would be from before a restart.
+        // `retained` is `None` until the end of the first round with a heartbeat.
         let is_first = self.retained.is_none();
         let last = state.instances.get(&instance);
         if is_first || last.is_none_or(|last| last.value.seen.elapsed() >= HEARTBEAT_INTERVAL) {
@@ -169,7 +173,8 @@ impl Scheduler {
             start(job.status(), pending.unwrap_or_default())
         });
 
-        // The old revision makes its last commit first, which can take several rounds.
+        // The settings have a new revision. The job makes its last commit with the old settings
+        // first, so `stop` can return false for several rounds.
         if running.job().revision != job.revision && running.stop() {
             let last = running.report();
             *running = start(last.status, last.pending);
@@ -181,6 +186,9 @@ impl Scheduler {
             &report.status,
             running.source().as_ref(),
         );
+
+        // Write the status even if it is unchanged when the job's former instance has written a
+        // stale status after it. Compaction would otherwise keep the stale one.
         let is_stored = !job.has_fenced_report && job.report.as_deref() == Some(&report);
         (!is_stored).then(|| report.record(job.id))
     }

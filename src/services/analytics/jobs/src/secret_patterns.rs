@@ -1,4 +1,5 @@
-//! The recognition of secrets in settings.
+//! Recognizes passwords and other secrets in the settings of jobs and connectors, so that callers
+//! can mask them or refuse to store them.
 //!
 //! These are heuristics. [`is_secret_key`] judges a property by its name, and [`embedded_secrets`]
 //! finds passwords and tokens inside values such as URLs.
@@ -47,8 +48,10 @@ static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     regex(&format!("(?i){}", forms.join("|")))
 });
 
-/// The most that a secret can span if its delimiters are not escaped. Matches overlap, and can be
-/// harmless text.
+/// Greedy patterns for secrets that contain unescaped delimiters, such as the password `p@ss/word`
+/// in `postgres://user:p@ss/word@host`. Their matches can overlap, and can be harmless text. In
+/// order, they find a password in a URL, a token in place of a URL's user, the rest of a header's
+/// line, and the value of a query parameter or a property.
 static AMBIGUOUS: LazyLock<[Regex; 4]> = LazyLock::new(|| {
     [
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(.+)@",

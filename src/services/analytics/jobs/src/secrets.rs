@@ -1,4 +1,8 @@
-//! Secrets that jobs refer to by name.
+//! Controls which of the service's files a job can read.
+//!
+//! A job's settings contain no passwords. They name a *secret*, a file in
+//! `--analytics-secrets-dir`, which the job reads with [`Secrets::read`]. A pipeline that copies
+//! files to a topic asks [`Secrets::allows_source`] first, so that it cannot publish a secret.
 
 use std::path::PathBuf;
 

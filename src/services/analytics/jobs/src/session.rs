@@ -1,4 +1,5 @@
-//! One attempt to run a job on one of its topics, from opening its output until an error or a stop.
+//! A *session*: one attempt to copy a topic to a job's output, such as a table or a search index.
+//! It lasts from opening the output until an error or a stop.
 //!
 //! [`Session::open`] asks the output where it has left off, and checks that the topic is still the
 //! log that was read up to there. [`Session::run`] then repeats three steps:
@@ -9,6 +10,10 @@
 //! 3. Commit the output together with the cursor's positions and fingerprints, if a commit is due.
 //!
 //! After an error the runner opens a new session, which continues from the output's last commit.
+//!
+//! The *cursor* holds the position and the *fingerprint* of each partition. A fingerprint includes
+//! a checksum of the last record read, which reveals a log that was truncated and has grown again.
+//! A pipeline's *buffer* is a topic in which its results wait for an external output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +71,8 @@ pub(crate) struct Session<'a> {
     dead_letters: Option<DeadLetters>,
     /// The offsets of the output's last commit, or those at which the job starts.
     committed: Offsets,
-    /// The records after the cursor that wait for the rest of their change, by partition.
+    /// The records after the cursor that must be committed together with a record that has not
+    /// arrived yet, by partition. See [`JobWriter::incomplete_records`].
     held: BTreeMap<i32, Vec<Record>>,
     /// The counts since the last commit.
     counts: RecordCounts,
@@ -100,6 +106,8 @@ impl<'a> Session<'a> {
             JobOutput::Sink(_) => TopicHistory::load(&mut login.client, name).await?,
             _ => None,
         };
+
+        // Of the topics that were created for a job, a session reads only a pipeline's buffer.
         let is_buffer = job.definition.own_topics.contains_key(name);
         let registry = runtime.config.registry.as_ref();
         let context = JobContext {
@@ -128,9 +136,10 @@ impl<'a> Session<'a> {
             status.caught_up_ms = policy.needs_tombstones().then(now_ms);
         }
 
-        // The fingerprints of the job's start apply until its first commit. They do not apply to an
-        // output that can be rebuilt, which is also empty after it has been discarded because of a
-        // divergence.
+        // Until the job's first commit, use the fingerprints that were taken when the job was
+        // created. Do not use them for an output that can be rebuilt. Such an output is also empty
+        // after it was discarded because the log had changed, and the old fingerprints would not
+        // match that log.
         let fingerprints = if committed.is_empty() && !policy.can_rebuild() {
             job.definition.start_fingerprints_in(topic.id)
         } else {
@@ -208,8 +217,9 @@ impl<'a> Session<'a> {
                 // A record that was produced after the job was paused must not be written.
                 Ok(_) if self.runner.is_stopping() => {}
                 Ok(round) => self.write_round(round).await?,
-                // Another instance may have delivered these records, which the next session finds
-                // out.
+                // Records were deleted from a pipeline's buffer. Another process that ran this job
+                // may have delivered and deleted them, so end without an error. The next session
+                // compares the buffer with the output again.
                 Err(SourceError::Deleted { log_start, .. })
                     if self.policy.drains_below(&self.context.topic, log_start) =>
                 {
@@ -236,6 +246,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
+    /// Returns whether the job is stopping, the owner's token must be renewed, or the session has
+    /// had its time while other topics wait for a session.
     fn must_end(&self, began: Instant) -> bool {
         let is_turn_over =
             self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
@@ -326,8 +338,8 @@ impl<'a> Session<'a> {
     }
 
     async fn write_round(&mut self, round: Vec<RecordChunk>) -> Result<(), JobError> {
-        // Committing a part of a round with records of several partitions would break the time
-        // order.
+        // A record that stops the job may commit the part of the round before it only if all
+        // records are from one partition. Otherwise that commit would break the time order.
         let is_divisible = round
             .iter()
             .filter(|chunk| !chunk.records.is_empty())
@@ -341,7 +353,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Moves the ends of a chunk so that no commit divides a change that takes several records.
+    /// Moves the ends of a chunk so that no commit separates records that the writer needs
+    /// together.
     fn whole_changes(&mut self, mut chunk: RecordChunk) -> RecordChunk {
         // Begin with the records that were held back from the partition's previous chunk.
         let held = self.held.entry(chunk.partition).or_default();
@@ -515,6 +528,8 @@ impl<'a> Session<'a> {
             name,
             self.cursor.fingerprints(),
         );
+
+        // The step of 0 reports any advance, because the status is about to be written anyway.
         self.report_caught_up(0);
         lock(&self.runner.status).bytes_rewritten += report.rewritten_bytes;
         self.report_warnings(report.warnings);
@@ -523,8 +538,9 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Ends the session after a failover, because later records must be committed under the topic's
-    /// new history.
+    /// Ends the session if a cluster link has failed the topic over since the session began. A
+    /// failover gives the topic a new history ID, and later offsets must be committed under that
+    /// ID.
     async fn check_history(&mut self) -> Result<(), JobError> {
         let Some(opened) = &self.context.history else {
             return Ok(());
@@ -576,8 +592,9 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Updates `caught_up_ms` in the status if it advances by more than `step_ms` and everything
-    /// that was read is committed.
+    /// Updates `caught_up_ms` in the status, the time before which the job has read all records.
+    /// Does so only if the time advances by more than `step_ms` and everything that was read is
+    /// committed.
     fn report_caught_up(&self, step_ms: i64) {
         let Some(latest_ms) = self
             .tombstones

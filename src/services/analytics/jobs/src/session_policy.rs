@@ -1,7 +1,10 @@
-//! What differs between the sessions of sinks, indexes and pipelines.
+//! Decides how a job reacts to deleted records, tombstones and a recreated topic, depending on its
+//! kind of output.
 //!
+//! One loop, the *session*, copies a topic to the output of a sink, a search index or a pipeline.
 //! Each [`JobType`](crate::JobType) names a [`SessionPolicy`], and the session asks the policy
-//! wherever the kinds of output differ.
+//! wherever the outputs differ. A pipeline's *buffer* is the topic in which its results wait for an
+//! external output.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +52,8 @@ impl SessionPolicy {
         self == Self::DrainBuffer && offset > topic.partitions[&0].start
     }
 
-    /// Removes the missing records that are no reason for a warning.
+    /// Keeps only the entries of `missing` that deserve a warning. Each entry is the last record
+    /// that the job read from a partition, and that the log no longer has.
     pub(crate) fn retain_unexpected(
         self,
         missing: &mut BTreeMap<i32, MissingRecord>,

@@ -1,6 +1,9 @@
-//! The records of the jobs topic, and the state that they add up to.
+//! The records of the *jobs topic*, the compacted topic that stores all jobs, and the state that
+//! they add up to.
 //!
-//! A key is `TYPE/ID` and a value is JSON:
+//! Each *instance*, or process of the analytics service, passes the topic's records to
+//! [`ClusterState::apply`], so all instances get the same jobs and assignments. A key is `TYPE/ID`
+//! and a value is JSON:
 //!
 //! | Key | Value | Written by |
 //! |---|---|---|
@@ -68,10 +71,12 @@ pub(crate) struct Definition {
     /// topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
-    /// The fingerprints at those offsets, by topic ID. They apply until the job's first commit.
+    /// The checksums of the records before those offsets, by topic ID, which reveal a replaced log.
+    /// They apply until the job's first commit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_fingerprints: BTreeMap<Uuid, Fingerprints>,
-    /// The topics that were created for a processor and are deleted with it, with their IDs.
+    /// The topics that were created for the job and are deleted with it, such as its state topic,
+    /// with their IDs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) own_topics: BTreeMap<String, Uuid>,
     /// See [`Prepared::plan`](crate::Prepared::plan).
@@ -116,7 +121,8 @@ pub(crate) struct Settings {
     /// The same for a job with several topics, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) skip_to_by_topic: BTreeMap<Uuid, Offsets>,
-    /// What a user has accepted of other losses, by topic ID.
+    /// When a user last accepted other losses with `--skip-deleted`, and the end offsets at that
+    /// time, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) accepted_losses: BTreeMap<Uuid, AcceptedLoss>,
 }
@@ -341,8 +347,9 @@ impl ClusterState {
         }
     }
 
-    /// Stores a report, unless the job was claimed again after the claim under which the report was
-    /// written. An instance that was suspended can write such a report at any time.
+    /// Stores a report, unless it is fenced: the job has a newer claim than the one under which the
+    /// report was written. For example, an instance is suspended, another claims its job, and the
+    /// first then wakes up and writes a status.
     fn store_report(&mut self, id: Uuid, record: &Record) -> serde_json::Result<()> {
         let previous = self.reports.remove(&id);
         self.fenced_reports.remove(&id);
@@ -460,8 +467,8 @@ impl ClusterState {
         let instance = job.instance.and_then(|id| self.instances.get(&id));
         let mut status = job.status();
 
-        // Add what a pipeline's worker has reported to the status of the session that drains the
-        // buffer.
+        // A pipeline with an external output has two halves, with a buffer topic between them. The
+        // status is that of the second half, so add the rejections and the warning of the first.
         let (rejected, warning) = status.before_buffer.take().unwrap_or_default();
         status.records_rejected += rejected;
         status.warning = warning

@@ -1,8 +1,10 @@
-//! Reading several partitions in the order of their timestamps.
+//! Reads a topic's partitions in the order of their timestamps, for a sink that keeps the latest
+//! row of each key.
 //!
-//! A key moves to another partition when partitions are added. A table keeps nothing of a deleted
-//! row, so a sink that commits a delete before it has read the key's older records must later
-//! search the topic for that delete. Reading in time order avoids this.
+//! A key moves to another partition when partitions are added, so its insert can be in partition 0
+//! and its delete in partition 3. If the sink commits the delete first, the table keeps no trace of
+//! it. When the insert arrives, the sink must search the topic to learn that the row was deleted.
+//! Reading in time order avoids that search.
 //!
 //! [`TimeOrder`] buffers records of every partition, and releases them in *rounds*. A round ends at
 //! the *horizon*: the earliest time up to which some partition is buffered while it has more
@@ -21,10 +23,11 @@ use tailwater_source::{Offsets, Record, RecordChunk, SourceError, TopicReader};
 
 use crate::Outputs;
 
-/// The most bytes of buffered records, besides one record of each partition. Records beyond a
-/// partition's share are fetched again later.
+/// The most bytes of buffered records, besides one record of each partition. The partitions get
+/// equal shares, and the records beyond a share are fetched again later.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
-/// The records of one round, unless a partition's share would be below the minimum.
+/// The most records in a round. The partitions get equal shares, but at least `SHARE_RECORDS_MIN`
+/// records each.
 const ROUND_RECORDS_MAX: usize = 8192;
 const SHARE_RECORDS_MIN: usize = 32;
 
@@ -39,8 +42,8 @@ struct Buffer {
 /// than a record that is left.
 #[derive(Default)]
 pub(crate) struct TimeOrder {
-    /// The last stable offsets at one time. Nothing beyond them is read, so a partition that has
-    /// reached its end holds up no other.
+    /// The partitions' last stable offsets at the latest refresh. Nothing beyond them is read, so a
+    /// partition that has reached its end holds up no other.
     ends: Offsets,
     buffers: BTreeMap<i32, Buffer>,
 }
@@ -113,6 +116,7 @@ impl TimeOrder {
         Ok(())
     }
 
+    /// Returns whether a partition has not reached its end, and has nothing buffered.
     fn needs_fetch(&self, partition: i32, position: i64) -> bool {
         self.ends.get(&partition) != Some(&position) && !self.buffers.contains_key(&partition)
     }

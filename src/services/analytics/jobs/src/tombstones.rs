@@ -1,9 +1,10 @@
-//! The check that compaction has removed no tombstone before a job has read it.
+//! Checks that compaction has removed no tombstone before a job has read it. A job that missed a
+//! tombstone would keep the deleted row in its output for ever.
 //!
-//! A tombstone stays for `delete.retention.ms`, and leaves a gap in the offsets. So a job has
-//! missed none unless it finds a gap while it is behind by more than that time.
-//! [`TombstoneWatch::observe`] tracks how far behind the job is, and [`TombstoneWatch::check`]
-//! looks at the gaps.
+//! A tombstone stays for `delete.retention.ms`, and its removal leaves a gap in the offsets. So a
+//! job has missed no tombstone unless it finds a gap while it is behind by more than that time. The
+//! job calls [`TombstoneWatch::observe`] to track how far behind it is, and passes each fetch to
+//! [`TombstoneWatch::check`], which looks at the gaps.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -110,7 +111,8 @@ impl TombstoneWatch {
         };
         let is_recent = match self.caught_up_ms {
             Some(caught_up_ms) => caught_up_ms >= horizon_ms,
-            // Without that time, a record from after the horizon must precede the gap.
+            // It is unknown how far behind the job is. The gap is recent if the first record with a
+            // timestamp of `horizon_ms` or later is at or before the job's position.
             None => {
                 let query = [(Arc::clone(topic), partition, OffsetQuery::At(horizon_ms))];
                 Box::pin(client.offsets_or_end(&query)).await?[0] <= position

@@ -1,4 +1,8 @@
-//! The topics of a job, which for a sink can be a list with patterns.
+//! Works out which topics a job reads.
+//!
+//! A job's `topic` setting is a comma-separated list of *selectors*. A selector is a topic's name
+//! or, for a sink, a pattern such as `orders.*`. [`resolve`] asks the brokers for the matching
+//! topics, while [`known`] needs no request and uses the job's status.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +64,8 @@ pub(crate) fn is_named(spec: &JobSpec, topic: &str) -> bool {
     selectors(spec).any(|selector| selector == topic)
 }
 
-/// Returns the topics that a job names, and those for which it has reported progress, except its
-/// buffer.
+/// Returns the topics that a job names, and those for which it has reported progress. The internal
+/// topic that buffers a pipeline's results is left out.
 pub(crate) fn known<'a>(spec: &'a JobSpec, status: &'a JobStatus) -> Vec<&'a str> {
     let named = selectors(spec).filter(|selector| !selector.contains('*'));
     let matched = status

@@ -1,4 +1,11 @@
-//! The checks of a new or changed job, so that its creator sees mistakes at once.
+//! Checks a new or changed job before it is stored, so that the user sees mistakes in the response.
+//!
+//! [`check_spec`] applies the rules that need only the settings. [`prepare`] then logs in as the
+//! job would, checks its ACLs, and creates the missing output and dead-letter topics.
+//!
+//! A *processor* is a job that writes to topics, and runs in a child process, its *worker*. Any
+//! other job runs in the service, with a *session* for each topic. A pipeline with an external
+//! output has both, and a *buffer* topic between them.
 
 use std::collections::BTreeSet;
 
@@ -285,6 +292,8 @@ pub(crate) async fn create_topic_for(
         replicas: None,
         configs,
     };
+
+    // With `false`, the topic is really created, and the request is not a dry run.
     match client.create_topic(&topic, false).await {
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
             Err(ServiceError::from(error).into())

@@ -1,4 +1,9 @@
-//! The way in which the worker process of a query or a job logs in as its user.
+//! Passes a user's Kafka login to a *worker*, the child process that runs a SQL query or a job for
+//! that user.
+//!
+//! The analytics service builds a [`WorkerLogin`] and sends it over the worker's socket. The worker
+//! loads its client settings with a [`SettingsLoader`], and calls [`WorkerLogin::apply`] to add the
+//! brokers and the user's credentials.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,7 +16,7 @@ use tailwater_source::RegistryClient;
 /// How to start a worker.
 #[derive(Clone)]
 pub struct WorkerCommand {
-    /// The service to which it belongs.
+    /// The name of the service that starts the worker.
     pub service: &'static str,
     /// The input of the [`SettingsLoader`]. It is sent over a socket, so it may contain secrets.
     pub settings: String,

@@ -1,9 +1,10 @@
-//! The topic in which a pipeline's results wait for an external output
-//! (docs/decisions/pipelines.md).
+//! Limits the size of a pipeline's *buffer*, the topic in which its results wait for an external
+//! output (docs/decisions/pipelines.md).
 //!
-//! The worker limits the buffer's size by not reading the source. It cannot ask the broker for the
-//! size of the undelivered records, so [`BufferUsage`] counts the bytes that were written, in
-//! *parts* of consecutive offsets. A part stops counting when the log start has passed its end.
+//! The pipeline's worker process stops reading its source while [`BufferUsage::is_full`]. It cannot
+//! ask the broker for the size of the undelivered records, so it counts the bytes that it writes,
+//! in *parts* of consecutive offsets. Delivered records are deleted, and a part stops counting when
+//! the log start offset has passed its end.
 //!
 //! **Invariant:** only a commit to the output deletes records from the buffer.
 

@@ -1,9 +1,14 @@
-//! The loop of a processor's worker.
+//! The main loop of a *worker*, the child process that runs a job which writes to topics.
 //!
 //! [`run_processor`] is the worker's entry point. Its main thread answers the service's messages,
 //! while a second thread runs the [`Driver`]. The driver fences earlier workers, restores the
 //! processor from the state topic, and then repeats: poll the inputs, give their records to the
 //! processor, and commit the outputs in one transaction with a [`Checkpoint`].
+//!
+//! The *state topic* is a compacted topic with the processor's state and the checkpoint. A
+//! pipeline's *buffer* is the topic in which its results wait for an external output. A
+//! *fingerprint* includes a checksum of the last record read from a partition, which reveals a log
+//! that was truncated and has grown again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +51,8 @@ const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
 const CHECKPOINT_AGE_MIN_MS: i64 = 1000;
 const CHECKPOINT_KEY: &str = "checkpoint";
 
-/// The last record of each transaction.
+/// The job's input offsets and status, written to the state topic as the last record of each
+/// transaction.
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
@@ -262,6 +268,8 @@ impl<'a> Driver<'a> {
                     last_checkpoint = Some(record);
                 }
             }
+
+            // Show progress, so that the service does not take a long restore for an endless loop.
             self.send(&FromWorker::Restoring)?;
         }
 
@@ -582,6 +590,8 @@ impl<'a> Driver<'a> {
             partition: *partition,
         };
         let letter = origin.dead_letter(record, reason);
+
+        // `true` keeps the record's content if it fits the topic.
         self.outputs
             .push_dead_letter(dead_letter_topic, *partition, letter, true);
     }

@@ -1,7 +1,9 @@
-//! Reading all partitions of several topics.
+//! Reads all partitions of several topics for a continuous computation, such as a view or a
+//! transform.
 //!
-//! Each topic has a reader and an [`InputCursor`]. [`Inputs::poll`] always fetches from the
-//! cursors, so records that the caller has not advanced past are returned again.
+//! Each topic has a reader and an [`InputCursor`], which holds the position in each partition. The
+//! caller repeats [`Inputs::poll`], processes records, and calls [`Inputs::advance`]. A poll always
+//! fetches from the cursors, so records that the caller has not advanced past are returned again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -166,7 +168,8 @@ impl Inputs {
         self.topic_mut(topic).cursor.seek(*partition, offset);
     }
 
-    /// Does the same as [`Self::advance`], and adds the processed `records` to the fingerprint.
+    /// Does the same as [`Self::advance`], and adds the processed `records` to the cursor's
+    /// fingerprint, which lets a restarted job check that the log still has the same records.
     pub(super) fn advance_past(
         &mut self,
         (topic, partition): &InputPartition,

@@ -1,8 +1,11 @@
-//! Processors: the jobs that write to topics (docs/decisions/processing.md).
+//! Runs *processors*, the jobs that write to topics: transforms, views, pipelines and CDC jobs
+//! (docs/decisions/processing.md).
 //!
-//! `provision` creates a processor's topics. The `supervisor` starts a worker process with the
-//! owner's credentials. There the `driver` passes `inputs` to a [`Processor`], and commits its
-//! `outputs`.
+//! `provision` creates a processor's topics, including the compacted *state topic* that holds its
+//! state and offsets. The `supervisor` starts a child process, the *worker*, with the credentials
+//! of the job's owner. There the `driver`, the worker's main loop, passes `inputs` to a
+//! [`Processor`] and commits its `outputs`. Each transaction ends with a *checkpoint*, the state
+//! record that has the input offsets.
 //!
 //! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction
 //! under one transactional ID. A worker fences that ID before it reads the state topic.
@@ -60,7 +63,7 @@ pub trait ProcessorType: Send + Sync {
 /// What a processor needs besides its settings.
 #[derive(Default)]
 pub struct Prepared {
-    /// Text that is stored with a new job, and never changes.
+    /// Text that is stored with a new job and never changes, such as the plan of a view's query.
     pub plan: String,
     /// Records for its state topic.
     pub records: Vec<Record>,
@@ -96,7 +99,7 @@ pub enum Processed {
     Records(usize),
     /// The first record cannot be processed for this reason, and has had no effect.
     Rejected(String),
-    /// The first record is behind the watermark, and has had no effect.
+    /// The first record is older than a view's event-time watermark, and has had no effect.
     Late,
 }
 

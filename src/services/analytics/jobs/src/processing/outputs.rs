@@ -1,9 +1,12 @@
-//! The records of a processor's next transaction.
+//! Collects the records of the next transaction of a *processor*, a job that writes to topics.
 //!
-//! A processor pushes results, dead letters and changes of its state to [`Outputs`], which keeps
-//! them in memory until the driver commits. One record that the broker rejects would fail the whole
-//! transaction. So `Outputs` also knows the limits of each topic, and a processor can
-//! [`check`](Outputs::check) a result first.
+//! A processor pushes results, dead letters and records for its compacted *state topic* to
+//! [`Outputs`], which keeps them in memory until the job's main loop commits. One record that the
+//! broker rejects would fail the whole transaction. So `Outputs` also knows the limits of each
+//! topic, and a processor can [`check`](Outputs::check) a result first.
+//!
+//! A pipeline runs other processors inside itself. They get [`detached`](Outputs::detached)
+//! outputs, and the pipeline takes their results from there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +39,8 @@ struct OutputTopic {
     /// The size of the largest record that may be sent.
     bytes_max: usize,
     cleanup_policy: String,
-    /// Whether the topic has the retention settings of a buffer.
+    /// Whether retention is disabled, as it must be for the topic that buffers a pipeline's
+    /// results.
     keeps_records: bool,
     /// How far a timestamp may be before the present.
     timestamp_before_max_ms: i64,
@@ -51,8 +55,8 @@ struct PendingRecord {
     record: Record,
 }
 
-/// Checks that a topic can hold a TRUNCATE, which has no key and is in one partition. `is_spread`
-/// says that the rows are in several.
+/// Checks that a topic can hold the change event for a SQL TRUNCATE. That record has no key, and is
+/// written to one partition. `is_spread` says that the table's rows are in several partitions.
 pub(super) fn check_truncate(
     name: &str,
     is_spread: bool,
@@ -79,7 +83,7 @@ pub struct Outputs {
     records: Vec<PendingRecord>,
     /// The size of `records`.
     bytes: usize,
-    /// The results since the driver last counted them.
+    /// The number of results that the job's status does not count yet.
     pub(super) written: u64,
 }
 
@@ -226,6 +230,8 @@ impl Outputs {
     pub(super) fn check_own(&self, name: &str, id: Uuid) -> Result<(), JobError> {
         let topic = &self.topics[name];
         let is_state = *name == *self.state_topic;
+
+        // The name of a pipeline's buffer is the state topic's name with a suffix.
         let is_buffer = !is_state && name.starts_with(&*self.state_topic);
 
         if topic.id != id {
@@ -246,7 +252,7 @@ impl Outputs {
         }
     }
 
-    /// Returns a size of batches that all topics accept.
+    /// Returns a batch size that all topics accept: half of the smallest limit.
     pub(super) fn batch_bytes_max(&self) -> usize {
         self.topics
             .values()

@@ -1,4 +1,8 @@
-//! The messages between the service and a processor's worker. The first is a [`ProcessorSetup`].
+//! The messages between the analytics service and a *worker*, the child process that runs a
+//! *processor* (a job that writes to topics).
+//!
+//! The service first sends a [`ProcessorSetup`], and then [`ToWorker`] messages. The worker sends
+//! [`FromWorker`] messages, and the last one is `Done`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -52,11 +56,12 @@ impl ProcessorSetup {
     }
 }
 
-/// One input topic. The start applies until the job's first commit.
+/// One input topic. `start` and `start_fingerprints` apply until the job's first commit.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct InputSetup {
     pub(super) id: Uuid,
     pub(super) start: Offsets,
+    /// The checksums of the records before `start`, which reveal a replaced log.
     pub(super) start_fingerprints: Fingerprints,
     /// The offsets below which the loss of deleted records is accepted.
     pub(super) skip_to: Offsets,

@@ -1,8 +1,10 @@
-//! Creation and deletion of a processor's topics.
+//! Checks, creates and deletes the topics of a *processor*, a job that writes to topics. The
+//! requests that create, change or delete a job call these functions.
 //!
-//! A processor's *own* topics are its state topic, a pipeline's buffer and a view's topic. They are
-//! created with the job and deleted with it. Its other outputs are created if they are missing, and
-//! outlive the job.
+//! A processor's *own* topics are created with the job and deleted with it. They are the compacted
+//! *state topic* with its state and offsets, the *buffer* in which a pipeline's results wait for an
+//! external output, and the topic with a view's rows. Its other outputs are created if they are
+//! missing, and outlive the job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -159,9 +161,9 @@ pub(crate) async fn create_outputs(
     Ok(())
 }
 
-/// Checks that the topics which a capture gains have no records, because those may be rows that no
-/// longer exist. The exception is a table for which a snapshot is requested, since the snapshot
-/// deletes the earlier rows.
+/// Checks the topics that a new or changed CDC job begins to write. They must have no records,
+/// which could be rows that the database no longer has. The exception is a table for which a new
+/// snapshot is requested, since the snapshot first deletes the earlier rows.
 pub(crate) async fn check_unused(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -172,6 +174,7 @@ pub(crate) async fn check_unused(
         && let Some(JobOutput::Cdc(old_capture)) = old.map(|old| &old.output)
     {
         for table in &capture.tables {
+            // A request for a snapshot raises the table's number in `snapshots`.
             if capture.snapshots.get(table) > old_capture.snapshots.get(table) {
                 let name = CdcSpec::topic(&spec.name, table);
                 check_replaceable(client, &name, table).await?;

@@ -1,4 +1,5 @@
-//! One attempt to run a processor, as the service's process sees it.
+//! Starts and watches a *worker*, the child process that runs a job which writes to topics, such as
+//! a view. The job's task calls [`run`] once for each attempt.
 //!
 //! [`run`] starts a worker process and sends it the job. Three futures then run until one of them
 //! ends. The first receives the worker's statuses and responses, the second sends it requests and
@@ -77,7 +78,7 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
     ended.unwrap_or_else(|error| Err(explain_exit(&spec.name, exit, &error)))
 }
 
-/// Checks against the latest state that this instance may run the job.
+/// Checks against the latest state that the job is still assigned to this instance of the service.
 async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
     // A new worker fences all others. Without this check, an instance that has lost the job would
     // fence its successor.
@@ -93,7 +94,8 @@ async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
         ));
     };
 
-    // Two instances can each accept half of a cycle. The younger job then fails here.
+    // Two concurrent requests to different instances can create one job from topic A to B and
+    // another from B to A. Neither request sees the cycle, so the younger job fails here.
     let older_jobs = &jobs[..index];
     lineage::check_flows(older_jobs, &own.settings.spec)
 }
@@ -222,7 +224,8 @@ impl Supervisor<'_> {
         std::future::pending().await
     }
 
-    /// Publishes a status of the worker. If the status has an error, the worker still reads on.
+    /// Copies a status from the worker to the job's status. An error in it does not mean that the
+    /// worker has stopped.
     fn report(&self, mut new: JobStatus) {
         let spec = &self.runner.job.settings.spec;
 
@@ -235,8 +238,9 @@ impl Supervisor<'_> {
         new.warning = new.error.take().or(new.warning);
 
         let mut status = lock(&self.runner.status);
-        // The status of a pipeline with a buffer belongs to the session that drains the buffer. Add
-        // only the worker's parts to it.
+        // A pipeline with an external output has two halves: the worker fills a buffer topic, and a
+        // task in the service drains it. That task owns the status, so add only the worker's parts
+        // to it.
         if let buffer @ Some(_) = spec.buffer_topic(self.runner.job.id) {
             new.partitions.extend(
                 status
@@ -307,6 +311,7 @@ impl Supervisor<'_> {
                         "the services are at their memory limit (--services-memory)".to_owned(),
                     );
                 }
+                // The worker has reported progress, so its allowance of CPU time starts again.
                 Some(used) if self.has_progressed.swap(false, Ordering::Relaxed) => {
                     used_at_progress = used
                 }
