@@ -1,10 +1,11 @@
-//! Checks what a pipeline's steps do to changes, for an output that merges or upserts, and to
-//! decimals, for a lake table.
+//! Checks that a pipeline's *steps*, its jq programs or WebAssembly modules, do not corrupt its
+//! output. They must not lose a database's changes or the schema of a decimal.
 //!
-//! Such an output keeps one row for each key. Suppose that a step drops the records with `status =
-//! "closed"`. When an order is closed, the output never gets the update, and keeps the open order
-//! for ever. A step that computes a new key from the value has the same effect. [`CheckedSteps`]
-//! wraps the steps, and rejects a record whose results would leave such an outdated row.
+//! An output that upserts keeps one row for each key. Suppose that a step drops the records with
+//! `status = "closed"`. When an order is closed, the output never gets the update, and keeps the
+//! open order for ever. A step that computes a new key from the value has the same effect.
+//! [`CheckedSteps`] wraps the steps, and rejects a record whose results would leave such an
+//! outdated row.
 //!
 //! **Invariant:** each change of a source's key reaches the rows that earlier records with that key
 //! have written.
@@ -49,7 +50,8 @@ const MOVED_REMEDY: &str = "use a sink with --order-by-timestamp; if no key has 
 const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and \
                          partitions, and would delete the rows of all";
 
-/// The key of a state record, which says that the source has gained a partition.
+/// The key of a record in the job's state topic. Its presence says that the source has gained a
+/// partition.
 const SEVERAL_INPUTS_KEY: &[u8] = b"several-inputs";
 
 /// The times between a record and its trial tombstone. The first delay changes every field of a
@@ -64,6 +66,7 @@ type Outcome = Result<Vec<Record>, String>;
 /// decimal.
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct CheckedSteps {
+    /// The steps that are checked.
     chain: Box<dyn Processor>,
     topic: String,
     /// The results that have not been checked yet.
@@ -168,8 +171,9 @@ impl CheckedSteps {
         Ok(row_or_empty(&mut self.rows, record)?.operation)
     }
 
-    /// Returns a reason to reject a record if a result has one of the record's encoded decimals
-    /// without its schema.
+    /// Returns a reason to reject a record if the steps have separated a decimal from its schema.
+    /// Kafka Connect's JSON has a decimal as Base64 text, which a lake table can decode only with
+    /// the schema.
     fn check_decimals(&mut self, record: &Record, results: &[Record]) -> Result<Option<String>> {
         let Some(result_rows) = &mut self.result_rows else {
             return Ok(None);
@@ -226,8 +230,8 @@ impl CheckedSteps {
         let keeps_key = results.iter().all(|result| result.key == record.key);
         let has_kept_key = keeps_key && record.key.is_some();
 
-        // Steps that rebuild the key from the value seem to keep it. One trial tombstone exposes
-        // them.
+        // Steps that rebuild the key from the value seem to keep the key, but fail on a tombstone,
+        // which has no value. One trial tombstone exposes them.
         if has_kept_key && !self.is_key_verified && !results.is_empty() {
             let deletes = self.run_tombstone(input, record, outputs)?;
             if deletes.iter().any(|delete| delete.key != record.key) {
@@ -265,8 +269,8 @@ impl CheckedSteps {
                 unless(is_deleted, NOT_REMOVED)
             }
             Some("d") if keeps_key && self.are_all(results, "d")? => None,
-            // In a topic, no tombstone need follow a delete. So use the results of one in place of
-            // the delete's.
+            // A delete in a topic need not be followed by a tombstone. So run the steps on a
+            // tombstone with the delete's key, and use those results in place of the delete's.
             Some("d") if !self.is_database => {
                 let tombstone = Record {
                     value: None,

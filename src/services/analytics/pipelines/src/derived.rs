@@ -1,8 +1,9 @@
-//! The settings of the captures, transforms and sinks that do parts of a pipeline's work.
+//! Derives, from a pipeline's settings, the settings of the other kinds of job that it runs inside
+//! itself.
 //!
-//! A pipeline reuses the other kinds of job: a capture reads its database, a transform runs each
-//! step, and a sink writes its lake table. The functions here derive their settings from the
-//! pipeline's.
+//! A *capture* (CDC job) reads the pipeline's database, a *transform* runs each of its jq or
+//! WebAssembly steps, and a *sink* writes its lake table. The sink reads the *buffer*, the internal
+//! topic to which the steps write.
 
 use tailwater_analytics_api::{
     ChangeEncoding, ErrorPolicy, JobOutput, JobSpec, PipelineOutput, PipelineSpec, PipelineStep,
@@ -30,10 +31,12 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
     })
 }
 
-/// Returns whether a table may be read again without a user's request. Any other output would
+/// Returns whether the pipeline may take a new snapshot of a database table without a user's
+/// request. That is safe only if the output can tell that a row is repeated. Any other output would
 /// insert or deliver each row twice.
 ///
-/// In a topic, only the key and the envelope mark a row as repeated, and steps can remove both.
+/// In a topic, only the key and the change event's envelope mark a row as repeated, and steps can
+/// remove both.
 pub(crate) fn tolerates_repeated_rows(pipeline: &PipelineSpec) -> bool {
     match &pipeline.output {
         PipelineOutput::Topic(_) | PipelineOutput::Kafka(_) => pipeline.steps.is_empty(),

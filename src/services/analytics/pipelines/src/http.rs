@@ -1,5 +1,9 @@
-//! The client of HTTP sources and webhooks. No error quotes a path, a query, a header or a
-//! response, which can all hold secrets.
+//! The blocking HTTP client with which a pipeline polls a URL or calls a webhook.
+//!
+//! [`HttpClient::new`] checks the settings and reads the *secrets* that they name, which are files
+//! of the operator's. Callers build a request with the client's agent, and pass it through
+//! [`HttpClient::complete`]. No error quotes a path, a query, a header or a response, because all
+//! of these can hold credentials.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -104,6 +108,9 @@ impl HttpClient {
             Some(name) => Some(Keystore::Text(secrets.read(name)?)),
             None => None,
         };
+
+        // With `false`, the agent returns a status of 400 or above as a response and not as an
+        // error.
         let timeout = Duration::from_millis(timeout_ms);
         let agent =
             tailwater_security::http::agent(timeout, false, trust.as_ref()).or_else(invalid)?;

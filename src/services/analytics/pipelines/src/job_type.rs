@@ -1,8 +1,13 @@
-//! The part of pipelines that runs in the service.
+//! The part of pipelines that runs in the analytics service's own process.
 //!
-//! As a [`ProcessorType`], [`Pipelines`] checks a new pipeline by trying its source, its steps and
-//! its output. As a [`JobType`], it opens the external output to which a session delivers the
-//! buffer.
+//! A pipeline has two halves. In a child process, its source and its *steps* (jq programs or
+//! WebAssembly modules) write to a topic. If the output is an external system, that topic is an
+//! internal *buffer*, and the service delivers the records from there.
+//!
+//! [`Pipelines`] implements a trait for each half. As a [`ProcessorType`], it checks a new pipeline
+//! by trying its source, its steps and its output. As a [`JobType`], it opens the external output.
+//! It delegates to the job types of *captures*, which read a database's changes, of transforms and
+//! of sinks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,7 +121,8 @@ fn check(spec: &JobSpec) -> Result<()> {
 }
 
 impl Pipelines {
-    /// Compiles the steps, and moves their modules to records of the state topic.
+    /// Compiles the steps, and moves their WebAssembly modules from the settings to records for the
+    /// job's state topic.
     async fn prepare_steps(
         &self,
         spec: &mut JobSpec,
@@ -135,8 +141,8 @@ impl Pipelines {
                 return invalid(format!("step {number} needs either `jq` or `wasm`"));
             }
 
-            // Prepare the step as a transform. An old step with the same module stands for the
-            // transform's old settings.
+            // Check the step as if it were a transform job. If the pipeline already has a step with
+            // the same module, pass that step as the transform's old settings.
             let old_step =
                 old.and_then(|old| old.steps.iter().find(|old_step| old_step.wasm == step.wasm));
             let stored = old_step.cloned().map(as_job);
@@ -174,7 +180,8 @@ impl Pipelines {
         Ok(prepared)
     }
 
-    /// Checks that the source can be opened.
+    /// Checks that the source can be opened, with a placeholder for the job's ID and no stored
+    /// position.
     async fn check_source(&self, spec: &JobSpec) -> Result<()> {
         let source = settings(spec).source.clone();
         let secrets = self.secrets.clone();

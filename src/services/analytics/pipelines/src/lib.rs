@@ -1,9 +1,10 @@
 //! Pipelines: jobs with a source, steps and an output (docs/pipelines.md,
 //! docs/decisions/pipelines.md).
 //!
-//! In a worker process, the `processor` passes the records of one of the `sources` through the
-//! steps to a topic, exactly once. For the external `outputs` that topic is the pipeline's buffer,
-//! which the service reads as it does for a sink.
+//! In a child process, the `processor` passes the records of one of the `sources` through the
+//! *steps*, which are jq programs or WebAssembly modules, to a topic, exactly once. For the
+//! external `outputs` that topic is an internal one, the pipeline's *buffer*. The analytics service
+//! reads the buffer and delivers its records.
 //!
 //! A new source implements [`Source`], and a new output [`Output`]. Its settings are a variant of
 //! `PipelineSource` or `PipelineOutput`, for which `sources::open` or `outputs::open` creates it.

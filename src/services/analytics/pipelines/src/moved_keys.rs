@@ -1,4 +1,9 @@
-//! The [`Partitioners`] of a pipeline's topics, in its state topic.
+//! Detects keys that may have moved between the partitions of a pipeline's input topics.
+//!
+//! An output that keeps one row for each key needs each key's records in order, and so from one
+//! partition. [`MovedKeys::admit`] passes each record to its topic's [`Partitioners`], the hash
+//! functions that are consistent with all records so far. They are stored in the job's compacted
+//! *state topic*, so that the check continues after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +25,7 @@ pub(crate) struct MovedKeys {
     registry: Option<RegistryClient>,
     decodes_keys: bool,
     partitioners: BTreeMap<Arc<str>, Partitioners>,
-    /// The decoders that find the framing of a key, by topic.
+    /// The decoders that find a key's *framing*, such as its schema ID, by topic.
     decoders: BTreeMap<Arc<str>, ChangeDecoder>,
 }
 
@@ -72,6 +77,7 @@ impl MovedKeys {
             .entry(Arc::clone(topic))
             .or_insert_with(|| Partitioners::new(self.initial_partitions));
 
+        // `None` means that no partitioner explains the record.
         let has_changed = state.admit(*partition, key, &framing);
         if has_changed == Some(true) {
             outputs.push_state(

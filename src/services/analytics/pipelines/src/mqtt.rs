@@ -1,5 +1,5 @@
-//! The blocking MQTT 5 client of the MQTT source and output. Sections are those of the MQTT 5.0
-//! specification.
+//! The blocking MQTT 5 client with which a pipeline subscribes or publishes to a server. Section
+//! numbers refer to the MQTT 5.0 specification.
 //!
 //! [`MqttServer`] has the checked settings, and opens an [`MqttConnection`]. A codec library parses
 //! the packets, but [`PacketDecoder`] frames them itself. That way one oversized or malformed
@@ -21,16 +21,16 @@ use url::Url;
 
 use crate::{Result, invalid};
 
-/// The headers for the properties Content Type, Correlation Data and Response Topic, as in the
-/// gateways.
+/// The record headers for the properties Content Type, Correlation Data and Response Topic.
+/// Tailwater's protocol gateways use the same names.
 pub(crate) const CONTENT_TYPE: &str = "content-type";
 pub(crate) const CORRELATION_ID: &str = "correlation-id";
 pub(crate) const REPLY_TO: &str = "reply-to";
 
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_S: u16 = 60;
-/// The size of the largest packet that is read. It is not sent as Maximum Packet Size, with which
-/// the server would discard larger messages silently.
+/// The size of the largest packet that is read. The client does not announce it as its Maximum
+/// Packet Size, because the server would then discard larger messages silently.
 const PACKET_BYTES_MAX: usize = 8 << 20;
 /// The Receive Maximum, which limits the messages of one commit.
 const UNACKNOWLEDGED_MAX: u16 = 8192;
@@ -334,8 +334,8 @@ impl PacketDecoder {
         self.bytes_to_skip = size - frame.len();
         let header = PublishHeader::parse(&frame);
 
-        // Raise a Message Expiry Interval of 0. The codec rejects this valid value, which a message
-        // has in its last second.
+        // Change a Message Expiry Interval of 0, which a message has in its last second, to a
+        // positive value. The codec rejects 0, although it is valid.
         if let Some(index) = header.as_ref().and_then(|header| header.zero_expiry_index) {
             frame[index] = 1;
         }

@@ -1,10 +1,13 @@
-//! The worker of a pipeline, which commits the position of its source together with the results of
-//! its steps.
+//! Reads a pipeline's source and runs its *steps*, which are jq programs or WebAssembly modules.
+//! The pipeline's child process calls [`open`], and commits the source's position together with the
+//! steps' results.
 //!
-//! If the source is topics, the steps alone are the [`Processor`], and the driver gives them
-//! records. Any other source is read by an [`ExternalPipeline`]. That is either a [`Source`], whose
-//! items go through the steps as they are read, or a nested capture, whose changes are collected
-//! and go through the steps just before each commit.
+//! If the source is topics, the steps alone are the [`Processor`], and the job runtime gives them
+//! records. Any other source is read by an [`ExternalPipeline`], in one of two ways:
+//!
+//! - The items of a [`Source`], such as a file, go through the steps as they are read.
+//! - A database is read by a *capture*, the processor of a CDC job. Its changes are collected, and
+//!   go through the steps just before each commit.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -33,6 +36,9 @@ const STATE_KEY: &[u8] = b"pipeline";
 pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     let setup = &context.setup;
     let spec = &context.setup.spec;
+
+    // The steps write to the pipeline's buffer topic if the output is external, and otherwise to
+    // the output topic.
     let topic = spec
         .buffer_topic(setup.id)
         .unwrap_or_else(|| spec.written_topics().remove(0));
@@ -49,8 +55,8 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
 
     let reader = match derived::capture(spec) {
         Some(mut capture) => {
-            // Unless the user has chosen, do not read tables again by default if the output would
-            // repeat their rows.
+            // Turn automatic snapshots off if the output would repeat their rows, unless the user
+            // has set `auto_snapshot`.
             if let Some(cdc) = capture.capture_mut()
                 && !derived::tolerates_repeated_rows(settings(spec))
             {
@@ -102,7 +108,8 @@ struct State {
 enum Reader {
     /// A capture, and what it has written since the last commit.
     Capture(Box<dyn Processor>, Outputs),
-    /// A source whose position is not known yet.
+    /// A source that is not open yet, because its position is still being restored from the state
+    /// topic.
     Restoring(Secrets),
     Source(Box<dyn Source>),
 }
@@ -180,7 +187,8 @@ impl Steps {
         }
 
         if let Some(topic) = &self.spec.dead_letter_topic {
-            // No topic has such a name, so a replay cannot reach an unrelated topic.
+            // Topic names cannot contain a colon, so a replay of the dead letter cannot send it to
+            // an unrelated topic.
             let source = format!("pipeline:{origin}");
             let origin = DeadLetterOrigin {
                 job: &self.spec.name,
@@ -248,6 +256,7 @@ impl Processor for ExternalPipeline {
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
         let source = match &mut self.reader {
             Reader::Capture(capture, changes) => {
+                // Tell the capture about the partitions of the topic in which its changes end up.
                 changes.mirror(outputs, &self.topic);
                 return capture.poll(changes, deadline).map_err(reword_error);
             }

@@ -1,8 +1,9 @@
-//! JSON values as literals for the columns of a PostgreSQL table.
+//! Converts the JSON fields of a record to SQL literals, for a pipeline that writes to a PostgreSQL
+//! table.
 //!
-//! A value is converted to the text that the column's type parses, and sent as an untyped literal.
-//! The type is recognized by the name of its output function, such as `int4out`, which a domain
-//! shares with its base type.
+//! [`Column::cell`] converts a value to the text that the column's type parses, and quotes it as an
+//! untyped literal. The type is recognized by the name of its output function, such as `int4out`,
+//! because a domain shares that function with its base type.
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::Deserialize;
@@ -38,8 +39,8 @@ pub(super) struct Column {
 
 impl Column {
     /// Converts JSON to the text form of the column's type, or to `None` for NULL. `depth` is the
-    /// number of arrays around the value. For `is_typed`, see
-    /// [`tailwater_table::RowFields::is_typed`].
+    /// number of arrays around the value. `is_typed` says that the record has a schema or is a
+    /// change event, where the value of a JSON column is a string that contains the JSON.
     fn text(&self, json: &str, is_typed: bool, depth: usize) -> Result<Option<String>> {
         if json == "null" {
             return Ok(None);
@@ -127,8 +128,8 @@ impl Column {
             Some(text) if text.contains('\0') => {
                 return self.unfit("has a NUL character, which PostgreSQL cannot store");
             }
-            // This type's parser ignores an offset, whereas the cast converts to the session's
-            // zone, which is UTC.
+            // The parser of `timestamp` would ignore the offset in `12:00+02`. Casting through
+            // `timestamptz` converts the time to the session's zone, which is UTC.
             Some(text) if self.output_function == "timestamp_out" => format!(
                 "{}::timestamptz{1}::timestamp{1}",
                 escape_literal(&text),

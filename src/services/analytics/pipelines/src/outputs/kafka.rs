@@ -1,8 +1,8 @@
-//! The output that writes to a topic of another cluster.
+//! The pipeline output that writes to a topic of another Kafka cluster.
 //!
 //! Each batch is one transaction. The transactions do not store offsets, so delivery is at least
-//! once. They fence an instance that was suspended, whose old records would otherwise replace newer
-//! ones.
+//! once. Their purpose is to fence an earlier process that ran the pipeline and was suspended. When
+//! it wakes up, its old records would otherwise follow and replace newer ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +52,7 @@ impl SchemaIds {
             Self::Keep => Ok(record),
             Self::Translate(translator) => translator.translate(topic, record),
             Self::Reject(registry) => {
+                // The last argument selects the key.
                 let value_id = registered_schema_id(registry, &record, false)?;
                 let key_id = registered_schema_id(registry, &record, true)?;
                 match value_id.or(key_id) {

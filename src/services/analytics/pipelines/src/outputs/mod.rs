@@ -1,9 +1,10 @@
-//! The outputs other than local topics and lake tables.
+//! Delivers a pipeline's records to external systems: PostgreSQL, another Kafka cluster, an MQTT
+//! server or a webhook.
 //!
-//! Each external system implements the blocking trait [`Output`]. [`OutputWriter`] makes an output
-//! the writer of the session that drains the pipeline's buffer. It runs each call on a thread,
-//! where a [`Batcher`] divides the records into batches and isolates the ones that the system
-//! rejects.
+//! The records wait in the pipeline's *buffer*, an internal topic with one partition. The job
+//! runtime reads that topic, and passes the records to an [`OutputWriter`]. The writer runs each
+//! call on a thread, because each system implements the blocking trait [`Output`]. There a
+//! [`Batcher`] divides the records into batches, and isolates the records that the system rejects.
 
 mod column;
 mod kafka;
@@ -73,7 +74,8 @@ pub trait Output: Send {
     /// Commits the written records together with the offset after them.
     ///
     /// # Errors
-    /// The system is unavailable, or another instance has moved the stored offset.
+    /// The system is unavailable, or another process that runs the pipeline has moved the stored
+    /// offset.
     fn commit(&mut self, _offset: i64) -> Result<()> {
         Ok(())
     }
@@ -138,8 +140,8 @@ impl Batcher {
                     }
                     index += 1;
                 }
-                // Such an output makes records durable only in a commit, so the earlier ones are
-                // gone too.
+                // An output that stores offsets makes records durable only in a commit, so the
+                // earlier batches are gone too.
                 Err(error) if self.stores_offset => return Err(error),
                 // The earlier records are durable, so the runtime commits them before it fails.
                 Err(error) => {

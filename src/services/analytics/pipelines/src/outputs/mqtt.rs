@@ -1,8 +1,10 @@
-//! The output that publishes one MQTT message with QoS 1 for each record, in order.
+//! The pipeline output that publishes one MQTT message with QoS 1 for each record, in order.
 //!
-//! A batch of messages is in flight at once, and the server accepts or rejects each.
-//! [`Output::write`] can report only one outcome for a prefix of its records, so the outcomes of a
-//! batch are kept, and later calls are answered from them.
+//! A batch of messages is in flight at once, and the server accepts or rejects each. But a call of
+//! [`Output::write`] can only report either that the first records are done or that one is
+//! rejected. So the outcomes of a batch are kept. If the third of five messages is rejected, the
+//! first call reports two records, the second call the rejection, and a later call the last two,
+//! and nothing is published twice.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -90,6 +92,8 @@ impl MqttPublisher {
 
     fn connect(&self) -> Result<MqttConnection> {
         let mut connection = self.server.open()?;
+
+        // With a session expiry of 0, the server keeps no session.
         connection.connect(
             self.client_id.as_deref().expect("the output has started"),
             0,
@@ -238,7 +242,8 @@ fn as_string(bytes: &[u8]) -> Option<&str> {
         .filter(|text| is_valid_string(text))
 }
 
-/// Converts the headers that MQTT can represent, except the gateway's own.
+/// Converts the headers that MQTT can represent. Headers that start with `mqtt.` belong to
+/// Tailwater's own MQTT gateway, and are left out.
 fn properties_of(record: &Record) -> PublishProperties {
     let mut properties = PublishProperties::default();
     for header in &record.headers {

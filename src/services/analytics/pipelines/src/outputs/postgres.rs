@@ -1,4 +1,8 @@
-//! The output that applies records to a PostgreSQL table, exactly once.
+//! The pipeline output that applies records to a PostgreSQL table, exactly once.
+//!
+//! The pipeline's offset is stored in the same database, in the table `tailwater_offsets`, and is
+//! committed with the rows. That also fences any other *instance*, or process of the analytics
+//! service, that still runs the pipeline.
 //!
 //! A batch runs as one PL/pgSQL block with an exception handler. If a record is at fault, the
 //! handler undoes only that block and reports the reason, so the transaction keeps the earlier
@@ -57,7 +61,8 @@ impl PostgresTable {
             ));
         };
 
-        // Connect with the code of captures, which takes a capture's settings.
+        // Reuse the PostgreSQL client of CDC jobs, which takes its login in the form of a CDC job's
+        // settings.
         let login = json!({"postgres": spec.url, "password_secret": spec.password_secret, "ca_secret": spec.ca_secret, "tables": []});
         let login =
             serde_json::from_value(login).expect("a capture's other settings have defaults");
@@ -229,7 +234,9 @@ impl Output for PostgresTable {
         };
 
         // A block cannot return a value, so its handler leaves the reason for a rejection in a
-        // setting. It raises again the errors that are not a record's fault.
+        // setting. The handler raises again the errors that are not a record's fault. A missing
+        // object can be a record's fault only if a column has a type such as `regclass`, whose
+        // values name objects.
         let names_objects = self
             .statements
             .columns

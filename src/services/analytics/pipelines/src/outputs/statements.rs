@@ -1,5 +1,9 @@
-//! Records as PL/pgSQL statements. Names come from the catalog, and values are escaped literals
-//! that the server parses.
+//! Translates records to PL/pgSQL statements, for a pipeline that writes to a PostgreSQL table.
+//!
+//! [`StatementBuilder::build`] converts a batch, and combines consecutive inserts into one
+//! statement. Names come from the catalog, and values are escaped literals that the server parses.
+//! A record is either *plain* JSON or a Debezium change event, whose operation is `r` (snapshot),
+//! `c` (insert), `u` (update), `d` (delete) or `t` (TRUNCATE).
 //!
 //! In the mode `upsert`, a record becomes one of these:
 //!
@@ -119,9 +123,9 @@ impl StatementBuilder {
 
         match (row.operation.as_deref(), self.mode) {
             (None | Some("r" | "c"), _) | (Some("u"), PostgresMode::Upsert) => {
-                // Compare the record's key with the primary key, unless it is a plain record
-                // without one. Only a source with the same key deletes the old row when that key
-                // changes.
+                // An upsert checks that the record's key is the table's primary key. The source
+                // sends a delete when its own key changes, so with different keys the old row would
+                // stay. A plain record without a key needs no check.
                 let needs_key =
                     record.key.is_some() || row.operation.is_some() || self.capture.is_some();
                 let key = if needs_key && self.mode == PostgresMode::Upsert {
@@ -317,6 +321,8 @@ impl StatementBuilder {
         let key_names = join(keys(), ",", |cell| cell.name.clone());
         insert.tail = format!(" ON CONFLICT ({key_names}) DO {action}");
         let condition = insert.key.insert(join(keys(), " AND ", equation));
+
+        // A row with all columns needs only the upsert.
         if cells.len()
             >= self
                 .columns
@@ -327,8 +333,8 @@ impl StatementBuilder {
             return Ok(insert);
         }
 
-        // Try an update first for a partial row. An insert would check the constraints on it before
-        // it finds the conflict.
+        // For a partial row, try an update first. An insert would fail on a missing NOT NULL column
+        // before it finds the conflict.
         let update = match updated().next() {
             None => format!("PERFORM FROM {table}"),
             Some(_) => format!("UPDATE {table} SET {}", join(updated(), ",", equation)),

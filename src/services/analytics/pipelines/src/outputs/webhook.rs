@@ -1,4 +1,8 @@
-//! The output that sends one HTTP `POST` for each record, in order.
+//! The pipeline output that sends one HTTP `POST` for each record, in order and at least once.
+//!
+//! The body is the record's decoded value, and its key is in a header. [`Output::write`] reports a
+//! record as rejected if the status blames the record, such as 422. After any other failure, the
+//! same record is sent again.
 
 use std::time::Duration;
 

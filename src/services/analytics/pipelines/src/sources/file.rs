@@ -1,8 +1,10 @@
-//! The source that reads the lines of files.
+//! The pipeline source that follows log files, like `tail -F`, and makes a record of each line.
 //!
-//! It works in rounds. Each round scans the directory, which finds the known files again even if
-//! they have been rotated (see `rotation`), and then reads every file up to the size that the scan
-//! saw. The position is the list of files with their offsets.
+//! It works in *rounds*. Each round begins with a *scan*, a listing of the directory that finds the
+//! known files again even if they have been rotated (see `rotation`). It then reads every file up
+//! to the size that the scan saw. The stored position is the list of files, each with its offset
+//! and its *context*: a hash of the bytes before the offset, which shows whether the file still has
+//! the same content.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -19,7 +21,8 @@ use super::{VALUE_BYTES_MAX, fingerprint};
 use crate::{Item, Result, Source, invalid};
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-/// The age up to which a scan shows that a file had been read to its end when it disappeared.
+/// If the previous scan is younger than this, a file that has since disappeared is trusted to have
+/// had no further lines.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(10);
 /// The time without changes after which a rotated file's last line needs no line break.
 const SETTLED_SECONDS: i64 = 60;
@@ -142,7 +145,8 @@ impl FileTail {
             return Ok(Some(line));
         }
 
-        // Read a new chunk. If the file no longer is as the scan saw it, the round is interrupted.
+        // Read a new chunk. If the file has changed since the scan, fail with `Interrupted`, which
+        // ends the round.
         self.drop_chunk();
         let file = &self.files[self.current];
         let unread_bytes = file.entry.bytes.saturating_sub(file.offset);
@@ -177,8 +181,8 @@ impl FileTail {
         }))
     }
 
-    /// Moves past the NULs with which a truncated file starts if its writer lacks `O_APPEND`.
-    /// Returns whether there were any.
+    /// Moves past the NULs at the start of a file, and returns whether there were any. They appear
+    /// when a file is truncated while its writer, without `O_APPEND`, continues at its old offset.
     fn skip_hole(&mut self) -> bool {
         let (before, after) = self.chunk.split_at(self.consumed);
         if before.last().is_some_and(|byte| *byte != 0) {

@@ -1,5 +1,5 @@
-//! The source that renders records from templates at a fixed rate. Its position is the number of
-//! records so far.
+//! The pipeline source that renders test records from templates at a fixed rate. Its position is
+//! the number of records so far.
 
 use std::time::{Duration, Instant};
 
@@ -58,7 +58,8 @@ impl Source for Generator {
 
     fn advance(&mut self) {
         self.next += 1;
-        // Give up the part of any delay that exceeds a burst.
+        // Schedule the next record. A generator that is behind catches up by at most `BURST`, and
+        // skips the rest of its delay.
         self.due += self.interval + self.due.elapsed().saturating_sub(BURST);
     }
 

@@ -1,4 +1,8 @@
-//! The sources other than topics and databases.
+//! The pipeline sources that read files, poll a URL, subscribe to MQTT or generate records.
+//!
+//! Each implements [`Source`]. The pipeline's process creates one with [`open`], and then repeats
+//! [`Source::read`] and [`Source::advance`]. It stores the source's *position*, a JSON value, with
+//! each commit, and passes it to `open` after a restart.
 
 mod file;
 mod generator;
@@ -48,7 +52,8 @@ pub trait Source {
     /// Returns the position, of at most 1 MiB.
     fn position(&mut self) -> Value;
 
-    /// Returns what helps to notice a loss after a restart. It is stored with the position.
+    /// Returns data that helps to notice a loss after a restart, such as the modification time of a
+    /// directory. It is stored with the position.
     fn observation(&self) -> Value {
         Value::Null
     }

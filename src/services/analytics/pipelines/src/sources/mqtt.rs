@@ -1,4 +1,4 @@
-//! The source that reads the messages of a persistent session on an MQTT server.
+//! The pipeline source that reads the messages of a persistent session on an MQTT server.
 //!
 //! The server queues the messages while the pipeline is away, and sends them again until they are
 //! acknowledged. The source acknowledges a message only after its commit, so delivery is at least
@@ -47,8 +47,9 @@ enum SessionState {
 #[serde(deny_unknown_fields)]
 pub(super) struct Position {
     session: SessionState,
-    /// The number of CONNECTs whose CONNACK may have been missed. CONNECT replaces a lost session,
-    /// so only one CONNACK reports the loss.
+    /// The number of CONNECTs whose CONNACK may have been missed. If the server has lost the
+    /// session, a CONNECT creates a new one, and only its CONNACK says so. After a crash between
+    /// the two, the next CONNACK reports a session as present.
     unconfirmed_connects: u32,
     /// Whether a session was resumed after such a CONNECT.
     is_uncertain: bool,
@@ -57,8 +58,8 @@ pub(super) struct Position {
 /// The progress of a connection.
 #[derive(Clone, Copy, PartialEq)]
 enum Phase {
-    /// `unconfirmed_connects` must be committed before CONNECT is sent. That also keeps a fenced
-    /// instance from taking the session over.
+    /// `unconfirmed_connects` must be committed before CONNECT is sent. A process that has lost the
+    /// job cannot commit, so it cannot take the session over either.
     AwaitingCommit,
     ReadyToConnect,
     AwaitingSuback,
@@ -131,6 +132,8 @@ impl MqttSubscriber {
     /// Makes the server discard the session and its queue.
     pub(super) fn end_session(&self) -> Result<()> {
         let mut connection = self.server.open()?;
+
+        // Connecting with a session expiry of 0 discards the session.
         connection.connect(&self.client_id, 0)?;
         connection.send([Disconnect::default().into()])
     }

@@ -1,4 +1,4 @@
-//! The source that requests a URL at intervals. Each response becomes a record.
+//! The pipeline source that requests a URL at intervals. Each response becomes a record.
 //!
 //! With a *cursor*, the source follows pages: it takes a value from each response and puts it in
 //! place of `{cursor}` in the next URL. The last page has no new cursor, so it is requested again,
@@ -29,7 +29,7 @@ pub(super) struct Position {
     /// The time of the last response in Unix milliseconds, so that a restart causes no extra
     /// request.
     polled_ms: u64,
-    /// The fingerprint of that response, if the source has a cursor.
+    /// A hash of that response, if the source has a cursor.
     page: String,
 }
 

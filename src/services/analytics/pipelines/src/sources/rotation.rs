@@ -1,6 +1,7 @@
-//! The identity of files across renames, copies and truncation.
+//! Finds a log file again after it has been rotated, for the pipeline source that follows files.
 //!
-//! Logs are rotated in two ways, and the unread lines must be found after either:
+//! Logs are rotated in two ways, and the unread lines must be found after either. Here `|` is the
+//! offset up to which the source has read:
 //!
 //! ```text
 //!   before                  after a rename            after a copy and a truncation
@@ -12,10 +13,10 @@
 //! offset. The inode alone would miss a truncated file that has grown again, and a new file that
 //! reuses the inode.
 //!
-//! [`Directory::scan`] compares the stored positions with a listing. It finds the file that
-//! continues each position, adds new files and the rotations that were missed, and reports lines
-//! that are lost. A file is *selected* if its name matches the source's pattern. Rotated files are
-//! usually not selected, but are still read to their end.
+//! A *scan* ([`Directory::scan`]) compares the stored positions with a listing. It finds the file
+//! that continues each position, adds new files and the rotations that were missed, and reports
+//! lines that are lost. A file is *selected* if its name matches the source's pattern. Rotated
+//! files are usually not selected, but are still read to their end.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
@@ -30,6 +31,7 @@ use super::fingerprint;
 
 /// The bytes before an offset that identify a file's content.
 pub(super) const CONTEXT_BYTES: usize = 1024;
+/// The most files that are read, and the most entries of their directory.
 const FILES_MAX: usize = 1000;
 const ENTRIES_MAX: usize = 10_000;
 const UNOBSERVED: &str = "while the pipeline was not reading, so lines may be missing";
@@ -153,8 +155,8 @@ impl Change<'_> {
     }
 }
 
-/// A directory as it was last listed. If only its time changes, an entry has been created and
-/// removed again.
+/// A directory as it was last listed. If only its modification time differs later, an entry has
+/// been created and removed again in between.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct DirectoryVersion {
     /// Unix seconds and nanoseconds.
@@ -198,9 +200,9 @@ fn read_at(mut file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Returns the entries that can be copies of a position's file, oldest first: those with its name
-/// or a rotation of its name that are not known files. A position without a context cannot be
-/// recognized in a copy.
+/// Returns the entries that can be copies of a position's file, oldest first. A copy has the file's
+/// name or a rotation of that name, and is not a known file. There are none at offset 0, because
+/// there is no context to recognize a copy by.
 fn possible_copies<'a>(
     position: &FilePosition,
     entries: &'a [Entry],
@@ -375,8 +377,8 @@ impl Directory {
         Ok(None)
     }
 
-    /// Returns whether a file was both created and rotated after the last change of the `known`
-    /// ones.
+    /// Returns whether `entry` is the rotation of a file that the source never saw, because the
+    /// file was both created and rotated after the last change of the `known` files.
     fn is_rotation_of_unknown(&self, entry: &Entry, known: &[FilePosition]) -> bool {
         let known = || known.iter().map(|position| &position.entry);
         let last_change = known().map(|old| old.modified).max();
@@ -496,9 +498,9 @@ impl Directory {
             files: fingerprint(&serde_json::to_vec(&(files, names))?),
         };
 
-        // If the directory's time has changed but its contents have not, something was created and
-        // removed. That cannot have been a selected file if the pattern is the name of an existing
-        // one.
+        // If the directory's modification time has changed but its contents have not, something was
+        // created and removed. That cannot have been a selected file if the pattern has no `*` and
+        // its one file is still there.
         let mut warning = None;
         let has_free_name = entries.iter().all(|entry| entry.name != self.pattern);
         if let Some(old) = unobserved_since
