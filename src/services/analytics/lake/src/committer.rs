@@ -1,4 +1,13 @@
-//! The interface of a table format.
+//! The trait through which a sink commits Parquet files to an Iceberg, Delta Lake or plain Parquet
+//! table.
+//!
+//! The sink's writer sets a schema, calls [`Committer::upload`] for each file, and then calls
+//! [`Committer::commit`] with the files and the topic's next offsets. A sink that replaces files
+//! first lists them with [`Committer::files`]. One such sink is a *merge*, which keeps the latest
+//! row of each key.
+//!
+//! A commit also stores *fingerprints*, which include a checksum of the last record of each
+//! partition. They reveal a log that was truncated and has grown again.
 
 use std::sync::Arc;
 
@@ -20,7 +29,8 @@ pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
 /// Maximum number of data files in a table from which a sink removes files.
 pub(crate) const STORED_FILES_MAX: usize = 200_000;
 
-/// The table property with what a merge knows about its topic's keys, as JSON.
+/// The table property in which a merge stores, as JSON, its evidence that no key has moved between
+/// the topic's partitions.
 pub(crate) const KEY_STATE_PROPERTY: &str = "tailwater.keys";
 
 pub(crate) fn too_many_files() -> JobError {
@@ -165,8 +175,9 @@ pub(crate) trait Committer: Send + Sync {
 /// The settings that all committers need.
 #[derive(Debug, Clone)]
 pub(crate) struct TableOptions {
-    /// The key of the offsets in the table, `TOPIC.HISTORY_ID`. It does not name the job, so a new
-    /// job continues them.
+    /// The key of the offsets in the table, `TOPIC.HISTORY_ID`. The history ID changes when the
+    /// topic is recreated or fails over to another cluster. The key does not name the job, so a new
+    /// job continues from the same offsets.
     pub source: String,
     pub partitioning: Vec<PartitionField>,
     /// Whether [`Committer::files`] may be called.

@@ -1,5 +1,8 @@
-//! Size-tiered compaction: small files are combined only with files of a similar size, so each row
-//! is copied a few times.
+//! Combines a lake table's small Parquet files into larger ones. A sink calls [`compact`] after
+//! some of its commits.
+//!
+//! The compaction is size-tiered: files are combined only with files of a similar size, so that
+//! each row is copied only a few times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

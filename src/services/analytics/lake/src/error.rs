@@ -1,4 +1,7 @@
-//! Conversions to [`JobError`], whose variant decides whether a sink retries.
+//! Helpers for errors and blocking work in sinks.
+//!
+//! The variant of a [`JobError`] decides what the job runtime does. After `Fatal` the sink stops.
+//! After `Conflict` or `Unavailable` it opens the table again and retries.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};

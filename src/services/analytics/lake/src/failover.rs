@@ -1,8 +1,9 @@
-//! The handover of a table from one history of a topic to the next.
+//! Hands a table over from one cluster's sink to another's when its topic fails over.
 //!
-//! A *history* is the topic's log in one cluster, and each failover starts a new one. The table
-//! stores separate offsets for each history. After a failover, two clusters have the records up to
-//! the handover, and the sinks of both could write them.
+//! A cluster link copies a topic with the same offsets. A *history* is an ID for the records behind
+//! those offsets, and each failover starts a new history, with the earlier ones as its *ancestors*.
+//! The table stores separate offsets for each history. After a failover, both clusters have the
+//! records up to the failover, and the sinks of both could write them.
 //!
 //! So before a sink writes, [`TableOpener::open`] *seals* the offsets of all earlier histories. A
 //! seal is an ordinary commit of those offsets with one more entry. It therefore conflicts with any
@@ -18,12 +19,12 @@ use crate::Sinks;
 use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, TableOptions};
 use crate::error::{Result, conflict};
 
-/// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next
-/// history's ID, which any JSON parser keeps.
+/// The made-up partition whose entry seals the offsets. Its value is the lowest 53 bits of the next
+/// history's ID, because any JSON parser keeps a number of that size exact.
 const SEAL: i32 = -1;
 const SEAL_BITS: u32 = 53;
 
-/// Returns the stored offsets without the entries that belong to no partition.
+/// Returns the stored offsets without the seal, whose partition number is negative.
 pub(crate) fn of_partitions(mut stored: Offsets) -> Offsets {
     stored.split_off(&0)
 }
@@ -139,7 +140,7 @@ impl TableOpener {
                 removed: Vec::new(),
             };
             match committer.commit(changes, &offsets).await {
-                // The next round finds out what the table has kept.
+                // The next iteration reads the table again, and finds out whose seal it has.
                 Ok(()) | Err(JobError::Conflict(_)) => {}
                 Err(error) => return Err(error),
             }

@@ -1,4 +1,4 @@
-//! The Parquet writer.
+//! Encodes a sink's rows as Parquet files in memory, for the caller to upload.
 //!
 //! [`FileSet::push`] takes rows that are grouped by the table's partitions, and [`FileSet::pop`]
 //! returns one finished file for each partition, with the statistics that the table's metadata

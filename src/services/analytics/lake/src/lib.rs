@@ -1,9 +1,10 @@
 //! Sinks that write topics to Iceberg, Delta Lake and Parquet tables exactly once.
 //!
-//! One writer turns records into Parquet files, and a committer for each format adds them to the
-//! table. The topic's next offsets are part of every commit, and a commit succeeds only if the
-//! table still has the offsets at which its rows began. The table is thus the only record of
-//! progress, and neither a crash nor a second writer can repeat a row.
+//! One writer turns records into Parquet files, and a *committer*, which implements the commit
+//! protocol of one table format, adds them to the table. The topic's next offsets are part of every
+//! commit, and a commit succeeds only if the table still has the offsets at which its rows began.
+//! The table is thus the only record of progress, and neither a crash nor a second writer can
+//! repeat a row.
 //!
 //! ```no_run
 //! use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The directory or bucket prefix that holds a table.
+//! Reads and writes the files of a lake table, in a local directory or under a bucket prefix.
 //!
 //! [`Location`] wraps an object store. It gives each request a timeout that grows with its size,
 //! limits what is read into memory, and reports a failed request as an error that the sink retries.
@@ -250,7 +250,8 @@ impl Location {
         Path::parse(format!("{}/{name}", self.root)).or_fatal("use a file name")
     }
 
-    /// Runs a request that transfers `bytes`. Returns `None` if the file does not exist.
+    /// Runs a request, with a timeout that allows for a transfer of `bytes`. Returns `None` if the
+    /// file does not exist.
     async fn request<T>(
         &self,
         bytes: usize,
@@ -267,6 +268,8 @@ impl Location {
                 Err(error) => Err(self.unavailable(&error.detail)),
             }
         };
+
+        // Tests inject failures here.
         #[cfg(test)]
         let response = crate::tests::with_faults(response);
         response.await

@@ -1,7 +1,9 @@
-//! The files of a table's next commit.
+//! Collects a sink's rows as the data files of a table's next commit.
 //!
 //! [`TableOutput`] encodes rows into Parquet files in memory, and uploads them when they grow
-//! large. Readers see none of them before [`TableOutput::commit`].
+//! large. Readers see none of them before [`TableOutput::commit`], which hands them to the
+//! [`Committer`] of the table's format. A *partition* here is one of the table's, not of the
+//! topic's.
 
 use std::sync::Arc;
 
@@ -24,8 +26,9 @@ use crate::rows::RowOptions;
 
 /// The size at which unfinished files are uploaded.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
-/// The size at which the writer asks for a commit. The margin lets the commit come before an
-/// upload, which would leave a small file with the rest of the chunk.
+/// The size at which the writer asks for a commit. It is below `BUFFER_BYTES_MAX`, so that the
+/// commit usually comes first. An upload in the middle of a chunk of records would leave the rest
+/// of the chunk in a small file.
 const COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 4 * 3;
 /// The size at which the writer asks for a commit while memory is short.
 const LOW_MEMORY_COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 16;

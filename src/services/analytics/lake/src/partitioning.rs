@@ -1,4 +1,5 @@
-//! The assignment of rows to a table's partitions.
+//! Decides to which partition of a lake table each row of a sink belongs, and names the partitions'
+//! directories.
 //!
 //! The setting `partition_by` is a list of [`PartitionField`]s. A field is either a column's own
 //! value, or *derived* from a time column as its hour, day or month. These partitions are those of
@@ -18,8 +19,8 @@ use tailwater_jobs::JobError;
 
 use crate::error::Result;
 
-/// The limits on a column's name and on its value, with which `COLUMN=VALUE` fits into a file name
-/// of 255 bytes.
+/// The limits on a column's name and on its value. They make `COLUMN=VALUE` fit into a file name of
+/// 255 bytes.
 const COLUMN_BYTES_MAX: usize = 54;
 const VALUE_BYTES_MAX: usize = 200;
 /// The maximum number of partition fields. With more, a file's name could exceed the 1,024 bytes

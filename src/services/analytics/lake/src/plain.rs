@@ -1,4 +1,7 @@
-//! Commits of plain Parquet files, whose readers see every file that ends in `.parquet`.
+//! Writes a directory of plain Parquet files exactly once, for a sink without a table format.
+//!
+//! Readers see every file that ends in `.parquet`, and there is no log to commit to. So the sink
+//! keeps its own numbered JSON files, its *commits*, below `_tailwater/`:
 //!
 //! 1. Files are uploaded to a staging directory, under names with the number of the commit that
 //!    they are meant for.
@@ -31,6 +34,7 @@ use crate::location::{CONCURRENT_REQUESTS, Location};
 const ABANDONED_FILES_MAX: usize = 10_000;
 const SCHEMAS: &str = "_tailwater/schemas";
 
+/// The content of one commit file.
 #[derive(Serialize, Deserialize)]
 struct PlainCommit {
     offsets: Offsets,
@@ -116,8 +120,9 @@ impl PlainCommitter {
 
     /// Finishes the last commit, and deletes staged files that can no longer be committed.
     async fn recover(&self, mut committed: BTreeMap<String, String>) -> Result<()> {
-        // Sort the staged files. A file for this or an earlier commit that the commit does not name
-        // has lost to another writer, or was left by a crash.
+        // Classify the staged files. Those that the last commit names still need their rename. Any
+        // other file for this or an earlier commit has lost to another writer, or was left by a
+        // crash.
         let mut unpublished = BTreeMap::new();
         let mut abandoned = Vec::new();
         let classify = |name: &str, _: &_| {

@@ -1,9 +1,11 @@
-//! The conversion of records to partitioned rows, and the choice of the table's columns.
+//! Converts a sink's records to Arrow rows, groups them by the table's partitions, and chooses the
+//! table's columns.
 //!
 //! [`RowDecoder::decode`] appends records to a batch until one needs a new table or a new column.
 //! It then returns the rows so far with the proposed schema. The writer stores that schema, calls
 //! [`RowDecoder::set_schema`], and continues from the same record. A value that no column can hold
-//! goes to `_overflow`, or rejects its record.
+//! goes to the catch-all column `_overflow`, or rejects its record. A *merge* is a sink that keeps
+//! the latest row of each key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +32,8 @@ pub(crate) struct RowOptions {
     pub registry: Option<RegistryClient>,
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
-    /// The topic's end when the sink started. Before it, the table may have columns that only later
-    /// records have.
+    /// The topic's end offsets when the sink started. The table's first columns come from a sample
+    /// up to there, so it may have columns that only records ahead of the sink have.
     pub sampled_ends: Offsets,
     pub partitioning: Vec<PartitionField>,
     /// Whether files leave out the columns that they are partitioned by, as in Hive-style layouts.
@@ -233,7 +235,8 @@ impl RowDecoder {
 
         // Try to add or widen columns. The following records help to choose the types.
         if index >= *examined && !matches!(misfit, AppendError::Rejected(_)) {
-            // If a later record has a name that no table can hold, consider this record alone.
+            // Use all following records if possible. If one of them has a field name that the table
+            // cannot hold, use only this record.
             for records in [following, &following[..1]] {
                 let extended = schema.extended(options.registry.as_ref(), records)?;
                 if extended.arrow() == schema.arrow() {
@@ -255,7 +258,7 @@ impl RowDecoder {
         }
 
         if schema.arrow().column_with_name(OVERFLOW).is_none() {
-            // An existing table gets the column only for a record that it can then hold.
+            // Add `_overflow` to an existing table only if a trial shows that the record then fits.
             let extended = schema.with_overflow_column();
             let mut trial =
                 BatchBuilder::new(&extended, None, &options.topic, options.registry.clone());

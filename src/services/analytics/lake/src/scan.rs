@@ -1,4 +1,5 @@
-//! The reader of a table's data files, which any engine may have written with any earlier schema.
+//! Reads a lake table's Parquet files, so that a sink can rewrite them when it merges or compacts.
+//! Any engine may have written a file, with any earlier schema of the table.
 //!
 //! [`FileReader::open`] reads a file's footer, and [`FileScan::next`] fetches the byte ranges that
 //! the Parquet decoder asks for. [`conform`] then converts each batch to the table's current
@@ -206,8 +207,8 @@ fn position(stored: &Fields, wanted: &Field) -> Result<Option<usize>, ArrowError
     }
 }
 
-/// Converts rows to a later schema. `constants` has the names and values of columns that are not
-/// stored.
+/// Converts rows to a later schema. `constants` has the names and values of the partition columns,
+/// which a Delta table does not store in its files.
 pub(crate) fn conform(
     batch: &RecordBatch,
     schema: &SchemaRef,
@@ -280,6 +281,7 @@ fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
                 *is_sorted,
             )?)
         }
+        // With `safe: false`, a value that does not fit is an error and not a null.
         (_, wanted) => cast_with_options(
             array,
             wanted,

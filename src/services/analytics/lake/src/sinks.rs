@@ -1,4 +1,10 @@
-//! The job type: checks a sink's settings and opens its table.
+//! The entry point of *sinks*, the jobs that copy a topic to an Iceberg, Delta Lake or Parquet
+//! table.
+//!
+//! [`Sinks`] implements [`JobType`]. The job runtime calls `validate` when a user creates or
+//! changes a sink, and `open` each time that the sink starts or retries. `open` connects to the
+//! table, reads the offsets stored in it, and returns a [`SinkWriter`]. A *merge* is a sink that
+//! keeps the latest row of each key.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -143,8 +149,8 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
     Ok((spec, RowOptions::new(spec, &job.topic)?))
 }
 
-/// Checks a table that has nothing from the topic yet. Returns a warning if it may not get all
-/// rows.
+/// Checks the table of a merge that has nothing from the topic yet. Returns a warning if the table
+/// may not get all rows.
 async fn check_first_merge(
     committer: &mut dyn Committer,
     context: &JobContext,
@@ -194,8 +200,9 @@ impl JobType for Sinks {
     async fn open(&self, context: JobContext) -> Result<OpenedWriter> {
         let (spec, mut rows) = settings(&context.spec)?;
 
-        // Open the table, and seal the topic's earlier histories in it. If there is no table yet,
-        // the writer does that when it has the first schema.
+        // Open the table. If the topic has failed over from another cluster, this also *seals* the
+        // offsets of that cluster's sink, which fences it. If there is no table yet, the writer
+        // seals them when it has the first schema.
         let opener = TableOpener {
             sinks: self.clone(),
             spec: spec.clone(),

@@ -1,9 +1,14 @@
-//! A running sink.
+//! Writes one topic's records to a lake table, for a running sink.
 //!
 //! The job runtime calls [`SinkWriter`] with chunks of records, and commits at intervals. The
 //! [`RowDecoder`] turns records into rows. An appending sink passes them straight to the
 //! [`TableOutput`], which encodes and uploads Parquet files. A merging sink collects them in a
-//! [`Merger`] until the commit. After a commit, the sink may compact small files.
+//! [`Merger`] until the commit, and keeps the latest row of each key. After a commit, the sink may
+//! compact small files.
+//!
+//! The table stores its offsets under the topic's *history*, an ID that changes when the topic
+//! fails over to another cluster. The offsets of earlier histories are *sealed*, so that the other
+//! cluster's sink can no longer commit (see `failover`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,8 +28,9 @@ use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
 
-/// The number of times that a commit is verified. The first verification may be too soon to see a
-/// simultaneous commit.
+/// The number of times that the sink checks that the table has kept a commit. An Iceberg catalog
+/// can acknowledge a commit and then overwrite it with a simultaneous one, and the first check may
+/// come too soon to see that.
 const VERIFICATIONS: u8 = 2;
 
 /// The writer of one sink.
@@ -34,7 +40,8 @@ pub(crate) struct SinkWriter {
     output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
     merger: Option<Arc<Mutex<Merger>>>,
-    /// Present if a merge orders partitions by timestamp.
+    /// The search of the topic for earlier deletes. Present if a merge orders partitions by
+    /// timestamp.
     history: Option<DeleteHistory>,
     /// Present if the topic has earlier histories, and there is no table yet in which to seal them.
     pub(crate) unsealed: Option<TableOpener>,

@@ -1,4 +1,5 @@
-//! Classic checkpoints: a table's state as one Parquet file with an action in each row.
+//! Reads and writes Delta Lake's classic checkpoints, which spare readers a replay of the whole
+//! log. A checkpoint is a table's state as one Parquet file, with one log *action* in each row.
 //!
 //! [`read`] converts the rows to JSON lines, so that they are replayed like a commit. [`write()`]
 //! goes through the commits from the newest to the oldest and then through the previous checkpoint,
@@ -154,6 +155,8 @@ pub(crate) async fn write(
     // `SCHEMA` lacks.
     for version in (segment.commits.start..=version).rev() {
         let bytes = location.get(&commit_name(version)).await?;
+
+        // `true` says that the actions are from a commit, and so replace older ones.
         writer = blocking(move || writer.add(&bytes, true).map(|()| writer)).await?;
     }
     for name in segment.checkpoint {
@@ -204,7 +207,7 @@ impl CheckpointWriter {
                 self.seen.insert(key);
             }
 
-            // Drop expired tombstones.
+            // Drop expired `remove` actions, which Delta Lake calls tombstones.
             if action["remove"]["deletionTimestamp"]
                 .as_i64()
                 .is_none_or(|time| time >= self.tombstones_from_ms)

@@ -1,9 +1,13 @@
-//! The files in `_delta_log`, and the state that results from replaying them.
+//! Reads a Delta Lake table's `_delta_log`, to learn its schema, its files and a sink's offsets.
 //!
 //! Each version of a table is a commit: a numbered file with one JSON *action* on each line. A
 //! checkpoint holds the result of all commits up to its version. [`LogState::load`] replays the
 //! last checkpoint and the commits after it, and [`LogState::catch_up`] adds those that other
 //! writers have made since.
+//!
+//! A sink stores each offset in a `txn` action, whose `appId` names the sink's *source* (its topic)
+//! and the partition. A *rollback* is a `RESTORE` of an earlier version. It removes the sink's rows
+//! but not its offsets, so the sink must warn of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -199,7 +203,8 @@ pub(super) struct LogState {
     pub metadata: Value,
     pub offsets: Offsets,
     pub sink: SinkState,
-    /// The `appId` that marks the table as overwritten, until the log has it.
+    /// The `appId` of the `txn` action with which a sink in overwrite mode records that it has
+    /// replaced the table's rows. It is `None` once the log has that action, and in other modes.
     pub missing_marker: Option<String>,
     /// The data files by name, unless the sink only appends or they are too many.
     pub files: Option<Arc<BTreeMap<String, Arc<StoredFile>>>>,

@@ -1,8 +1,13 @@
-//! Commits to a Delta Lake table (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at
-//! writer version 2.
+//! Commits a sink's files to a Delta Lake table
+//! (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at writer version 2.
 //!
-//! A commit is a create-only put of the log's next file. It has a `txn` action with the next offset
-//! of each partition.
+//! A commit is a create-only put of the next numbered file in `_delta_log`, so only one of two
+//! writers succeeds. The file is a list of JSON *actions*. `add` and `remove` actions name data
+//! files, and a `txn` action for each partition of the topic holds the next offset.
+//!
+//! A *derived* column is the hour, day or month of a time, by which the table is partitioned. The
+//! *marker* is a `txn` action that says that a sink in overwrite mode has replaced the table's
+//! rows.
 
 pub(crate) mod checkpoint;
 pub(crate) mod log;
@@ -189,7 +194,8 @@ impl DeltaCommitter {
             return Ok(());
         }
 
-        // Advance the mark first, so that a failed checkpoint is not retried at every commit.
+        // Advance `checkpoint_end` first, so that a failed checkpoint is not retried at every
+        // commit.
         self.state.checkpoint_end = self.state.next_version;
         let tombstones_from_ms = match setting("delta.deletedFileRetentionDuration") {
             Some(_) => i64::MIN,
@@ -326,7 +332,8 @@ impl Committer for DeltaCommitter {
                 break;
             }
 
-            // Add the sink's state, which depends on the commits of other writers.
+            // Add the fingerprints of the last records and the counts of `RESTORE` commits. The
+            // counts depend on the commits of other writers.
             let changes = latest.sink.changes(&self.fingerprints).into_iter();
             let state = to_lines(changes.map(|(id, version)| txn_action(&id, version)));
             let bytes = Bytes::from([lines.as_str(), &state].concat());

@@ -1,4 +1,8 @@
-//! Delta Lake's JSON form of a schema ("Schema Serialization Format" in its protocol).
+//! Converts between Arrow schemas and Delta Lake's JSON form of a schema ("Schema Serialization
+//! Format" in its protocol).
+//!
+//! A sink calls [`parse`] when it opens a table, and [`format()`] when it creates the table or
+//! changes its columns.
 
 use arrow::datatypes::{DataType, Field, Fields, Schema, TimeUnit};
 use serde_json::{Value, json};

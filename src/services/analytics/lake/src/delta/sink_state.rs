@@ -1,14 +1,20 @@
-//! What sinks keep in `txn` actions besides offsets.
+//! Stores a sink's state, other than its offsets, in a Delta Lake table's `txn` actions. Each such
+//! action maps an `appId` to one number, its `version`.
 //!
 //! | `appId`, after `tailwater-state.` | `version` |
 //! |---|---|
 //! | `restores` | The number of `RESTORE` commits that any sink has seen |
-//! | `gaps` | How often a sink could not search all commits for those |
-//! | `SOURCE.restores`, `SOURCE.gaps` | The same at the last commit for `SOURCE` |
+//! | `gaps` | How often a sink could not search all commits for a `RESTORE` |
+//! | `SOURCE.restores`, `SOURCE.gaps` | Both counts at the last commit for `SOURCE` |
 //! | `SOURCE.PARTITION.INDEX` | One number of a partition's fingerprint |
 //!
-//! A `RESTORE` undoes no `txn` action, and a checkpoint omits the `commitInfo` that names it. With
-//! these counts, a sink only has to search the commits since the last one of any sink.
+//! A *source* is a topic that a sink copies. A *fingerprint* is six numbers that summarize what was
+//! read from a partition, and reveal a log that has been replaced.
+//!
+//! A `RESTORE` removes a sink's rows but not its offsets, so the sink must warn of it. It does so
+//! if the table's count exceeds its source's. The counts are needed because a checkpoint omits the
+//! `commitInfo` action that shows a `RESTORE`. With them, a sink only has to search the commits
+//! since the last commit of any sink.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
-//! AWS Signature Version 4 for catalog requests, and the S3 credentials that a catalog vends.
+//! AWS authentication for sinks that write Iceberg tables.
+//!
+//! [`RequestSigner`] signs the requests to a catalog such as Glue with Signature Version 4.
+//! [`vended_variables`] handles a catalog that *vends*, or issues, temporary S3 credentials with a
+//! table. It converts them to the `AWS_*` variables that configure the bucket's client.
 
 use std::collections::HashMap;
 
@@ -90,8 +94,8 @@ impl RequestSigner {
     }
 }
 
-/// Returns the variables for a table's bucket, with the credentials that have the longest prefix of
-/// its location.
+/// Returns the variables for a table's bucket. If the catalog has vended credentials for several
+/// prefixes of the table's location, the longest prefix wins. `own` has the sink's own variables.
 pub(super) fn vended_variables(
     table: &LoadTableResult,
     own: &StorageVariables,

@@ -1,8 +1,9 @@
-//! The requests to an Iceberg REST catalog for one table.
+//! The client with which a sink talks to an Iceberg REST catalog about one table.
 //!
 //! [`RestCatalog`] loads, creates and updates the table. It authenticates with a fixed token, with
 //! OAuth 2 client credentials, or with AWS SigV4. If the catalog secret asks for it, each load also
-//! brings temporary (*vended*) credentials for the table's bucket.
+//! brings temporary (*vended*) credentials for the table's bucket. The *catalog secret* is the
+//! operator's file of `KEY=VALUE` lines with these settings.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -357,6 +358,8 @@ impl RestCatalog {
                 body,
             })
         };
+
+        // Tests inject failures here.
         #[cfg(test)]
         let response = crate::tests::with_faults(response);
         Box::pin(response).await

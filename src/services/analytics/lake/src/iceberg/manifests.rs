@@ -1,4 +1,6 @@
-//! Reads the data files in a table's manifests, and deletes the files of expired snapshots.
+//! Reads an Iceberg table's manifests for a sink. [`live_files`] lists the data files before a
+//! merge or a compaction, and [`delete_expired`] deletes the files of expired snapshots after a
+//! commit.
 //!
 //! A snapshot has a *manifest list*, which names *manifests*. Each manifest has entries for data
 //! files, which mark a file as added, existing or deleted.
@@ -112,12 +114,12 @@ fn key_bounds(file: &DataFile, id: i32) -> Option<(String, String)> {
     Some((lower, upper))
 }
 
-/// Returns the sequence number above which no remaining snapshot can have a file that `removal` has
-/// removed.
+/// Returns a sequence number that decides which of the files removed by the snapshot `removal` can
+/// be deleted. A file with a higher sequence number is in no remaining snapshot.
 ///
 /// Only the snapshots that sinks have made directly after `removal` on the main branch are known to
-/// lack the file. Any other snapshot may have all files up to its own sequence number, because of a
-/// rollback, a branch or a file that was added again.
+/// lack the removed files. Any other snapshot may have all files up to its own sequence number,
+/// because of a rollback, a branch or a file that was added again.
 fn shared_until(table: &TableMetadata, removal: &Snapshot, expired: &[SnapshotRef]) -> i64 {
     let parent = |snapshot: &&SnapshotRef| table.snapshot_by_id(snapshot.parent_snapshot_id()?);
     let ancestors =
@@ -147,8 +149,8 @@ fn shared_until(table: &TableMetadata, removal: &Snapshot, expired: &[SnapshotRe
 }
 
 /// Deletes the manifest lists of expired snapshots, and the data files that they removed and no
-/// other snapshot has. `table` is the version from before they expired. Only files with a sink's
-/// names are deleted, because the names come from the catalog.
+/// other snapshot has. `table` is the version from before they expired. The names come from the
+/// catalog and are not trusted, so a file is deleted only if a sink could have given it its name.
 pub(super) async fn delete_expired(
     location: &Location,
     table: &TableMetadata,

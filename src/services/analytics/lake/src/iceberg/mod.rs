@@ -1,9 +1,10 @@
-//! Commits to an Iceberg table of format version 2 (<https://iceberg.apache.org/spec/>).
+//! Commits a sink's files to an Iceberg table of format version 2
+//! (<https://iceberg.apache.org/spec/>), through a REST catalog.
 //!
-//! The offsets are a table property, because snapshots expire. A catalog cannot make a commit
-//! depend on a property, so the committer loads the table, compares the offsets, and requires that
-//! the main branch has not moved since. For that to be enough, every commit adds a snapshot, even
-//! one without rows.
+//! The topic's offsets are a table property, because snapshots expire. A catalog cannot make a
+//! commit depend on a property, so the committer loads the table, compares the offsets, and
+//! requires that the main branch has not moved since. For that to be enough, every commit adds a
+//! snapshot, even one without rows.
 
 mod aws;
 mod catalog;
@@ -103,16 +104,17 @@ impl IcebergCommitter {
         format!("tailwater.fingerprints.{}", self.options.source)
     }
 
-    /// Notes a rollback if the snapshot that stored the offsets is no ancestor of the current one.
-    /// Ancestors that have expired cannot be checked.
+    /// Notes whether another engine has rolled the table back past the sink's last commit, which
+    /// removes rows but leaves the offsets. The snapshot of that commit is then no ancestor of the
+    /// current one. Ancestors that have expired cannot be checked.
     fn note_rollback(&mut self, table: &TableMetadata) {
         let stored = table.properties().get(&self.sequence_property());
         let Some(own) = stored.and_then(|text| text.parse::<i64>().ok()) else {
             return;
         };
 
-        // Walk back from the current snapshot. After a rollback, the ancestors' sequence numbers
-        // skip the sink's own. The limit guards against a cycle.
+        // Walk back from the current snapshot. If the sink's snapshot was number 7, the ancestors
+        // 9, 6, 5 show a rollback. The limit guards against a cycle.
         let ancestors = std::iter::successors(table.current_snapshot(), |snapshot| {
             table.snapshot_by_id(snapshot.parent_snapshot_id()?)
         });
@@ -131,7 +133,8 @@ impl IcebergCommitter {
         format!("tailwater.sequence-number.{}", self.options.source)
     }
 
-    /// Returns whether this job must overwrite the table and has not done so yet.
+    /// Returns whether this job must overwrite the table and has not done so yet. Its first commit
+    /// sets a property, the *marker*, to record that.
     fn lacks_marker(&self, metadata: &TableMetadata) -> bool {
         self.options
             .overwrite_marker()
@@ -201,7 +204,8 @@ impl IcebergCommitter {
         self.reload().await
     }
 
-    /// Reopens the table's location if the catalog has vended new credentials.
+    /// Reopens the table's location if the catalog has issued (*vended*) new temporary credentials
+    /// for it.
     async fn use_vended_credentials(&mut self) -> Result<()> {
         let variables = &self.catalog.variables;
         if let Some(table) = self

@@ -1,4 +1,6 @@
-//! The manifests and the manifest list of a commit, and the choice of snapshots to expire.
+//! Writes the Iceberg snapshot for a sink's commit, and chooses the old snapshots to expire.
+//!
+//! A snapshot has one *manifest list*, which names *manifests*, which in turn list the data files.
 //!
 //! [`SnapshotWriter::write`] writes manifests for the added files, and rewrites the manifests that
 //! list a removed file. The new manifest list names these together with the unchanged manifests.
