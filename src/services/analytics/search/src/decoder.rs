@@ -1,4 +1,8 @@
-//! Decoding of keys and values, for documents and for hits.
+//! Decodes the keys and values of records with the schema registry, so that search sees them as
+//! JSON.
+//!
+//! The indexer uses a [`RecordDecoder`] before it indexes a record, and a search uses one to show
+//! the records that it has found. Data without a schema ID passes unchanged.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -36,8 +40,8 @@ impl RecordDecoder {
         Ok(self.values.value(record)?.map(|value| value.bytes))
     }
 
-    /// Decodes the key only if the topic has a key subject, because a big-endian integer looks like
-    /// a schema ID.
+    /// Decodes the key, but only if the registry has the subject `TOPIC-key`. Otherwise a
+    /// big-endian integer, which also starts with a zero byte, would be mistaken for a schema ID.
     pub(crate) fn key<'a>(
         &mut self,
         record: &'a Record,

@@ -1,4 +1,4 @@
-//! Conversion of a record to a Tantivy document.
+//! Converts a record to a document of the search library Tantivy, for the indexer.
 //!
 //! [`RecordDocument::new`] visits each scalar of the value, the key and the headers together with
 //! its *path*, the dotted name of its field. A scalar is indexed as words with and without the
@@ -68,6 +68,7 @@ impl RecordDocument {
             builder.add_string(&String::from_utf8_lossy(value));
         }
 
+        // The index's choice of fields applies only to the value.
         builder.spec = None;
         if let Some(key) = key {
             builder.add_key(key);

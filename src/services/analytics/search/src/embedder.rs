@@ -1,4 +1,8 @@
-//! The embedding models of indexes.
+//! Loads the model that turns text into vectors for an index with semantic search.
+//!
+//! [`EmbedderLoader::load`] returns an [`Embedder`]: either a model that runs in this process,
+//! downloaded from Hugging Face if necessary, or the client of an OpenAI-compatible endpoint. The
+//! indexer embeds records with it, and a search embeds its query.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -26,6 +30,7 @@ pub(crate) enum Embedder {
 }
 
 impl Embedder {
+    /// Returns the hash of a local model's files. An index is rebuilt when the hash changes.
     pub(crate) fn digest(&self) -> Option<String> {
         match self {
             Self::Local(model) => Some(model.digest().to_owned()),

@@ -1,4 +1,5 @@
-//! Errors of indexing and searching.
+//! The errors of indexing and searching, and their conversions to a job's error and to an HTTP
+//! response.
 
 use std::io;
 
@@ -37,6 +38,7 @@ pub(crate) enum SearchError {
     Job(#[from] JobError),
     #[error(transparent)]
     Service(#[from] ServiceError),
+    /// The failure of a search that was forwarded to the process that has the index.
     #[error(transparent)]
     Forwarded(#[from] AnalyticsError),
 }

@@ -1,4 +1,4 @@
-//! Fetching of the records that a search has found.
+//! Fetches the records for the *hits*, or results, of a search.
 //!
 //! The index has only partitions and offsets. [`fetch_records`] reads the records from the broker
 //! with the caller's login, and [`render_hits`] decodes them for the response.
@@ -58,7 +58,7 @@ pub(crate) async fn fetch_records(
     let mut records: BTreeMap<Position, Record> =
         try_join_all(fetches).await?.into_iter().flatten().collect();
 
-    // The fetches named the topic, so check that it has not been recreated meanwhile.
+    // The fetches identified the topic by name, so check that it has not been recreated meanwhile.
     let current = Box::pin(caller.client().await?.describe(Some(&[&topic.name]))).await?;
     if current
         .topics

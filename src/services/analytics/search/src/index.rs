@@ -1,4 +1,5 @@
-//! One Tantivy index on disk.
+//! Creates, opens, commits and verifies the on-disk search index of one topic. The index is one of
+//! the search library Tantivy, which keeps documents in immutable *segment* files.
 //!
 //! Each commit of a [`TopicIndex`] stores a [`CommitPayload`] with the offsets that it covers, so
 //! indexing resumes exactly there after a crash. Searches see a segment file only after
@@ -57,7 +58,8 @@ pub(crate) struct CommitPayload {
     pub(crate) identity: IndexIdentity,
     /// The first offsets that are not indexed.
     pub(crate) offsets: Offsets,
-    /// The fingerprints of the records just before `offsets`, or of earlier records.
+    /// Checksums of the records just before `offsets`, or of earlier records. They reveal a log
+    /// that was truncated and has grown again.
     #[serde(default, rename = "read")]
     pub(crate) fingerprints: Fingerprints,
     /// The offsets below which all documents are deleted.
@@ -121,6 +123,7 @@ impl TopicIndex {
         });
         let commit = commit.ok_or_else(|| SearchError::Corrupt("unknown format".to_owned()))?;
 
+        // `true` reads every file.
         let verified = verify_files(&path, &index, &VerifiedFiles::new(), true)?;
         Self::new(path, directory, index, commit, verified)
     }

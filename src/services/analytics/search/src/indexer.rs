@@ -1,4 +1,4 @@
-//! Writing of records to an index.
+//! Adds a topic's records to its search index, which is one of the search library Tantivy.
 //!
 //! The job calls [`Indexer::write_batch`] until a chunk of records is done. Each call takes one
 //! bounded batch through three steps: convert the records to documents, embed their texts, and add
@@ -84,9 +84,9 @@ impl Indexer {
         if progress.next_record == 0 {
             self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
         } else if progress.rejections.is_empty() && Instant::now() >= self.checkpoint_due {
-            // Commit a checkpoint within a slow chunk. That is not allowed after a rejection,
-            // because the rejected record reaches the dead-letter topic only when the chunk is
-            // done.
+            // Commit the progress within a slow chunk. The offsets so far are already in `payload`.
+            // Do not commit after a rejection, because the rejected record reaches the dead-letter
+            // topic only when the chunk is done.
             self.commit(&Offsets::new())?;
         }
 

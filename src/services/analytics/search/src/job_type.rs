@@ -1,8 +1,9 @@
-//! Indexes as jobs.
+//! Keeps each search index up to date, as a background job that reads the index's topic.
 //!
 //! [`SearchService`] implements [`JobType`]: it validates an index's settings, and opens or
 //! rebuilds the local index. The job runtime then feeds records to an [`IndexJob`], which runs each
-//! call of its [`Indexer`] on a blocking thread.
+//! call of its [`Indexer`] on a blocking thread. An index is on the disk of one *instance*, or
+//! process of the analytics service.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,8 +126,8 @@ impl JobType for SearchService {
     }
 }
 
-/// Returns the end offset of each partition, except for partitions whose log has diverged from the
-/// records in the job's index.
+/// Returns the end offset of each partition. A partition is left out if its log no longer has the
+/// records that the job's index was built from, which makes the caller rebuild the index.
 async fn shared_ends(
     service: &SearchService,
     client: &mut Client<Tokio>,

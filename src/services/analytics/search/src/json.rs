@@ -1,4 +1,8 @@
-//! The traversal of JSON, which gives the values of records and of queries the same paths.
+//! Walks a JSON value, and reports each scalar with its *path*, the dotted name of its field.
+//!
+//! For example, `{"user":{"tags":["a","b"]}}` has two strings at `user.tags`. The indexer
+//! implements [`JsonVisitor`] for records, and [`JsonQuery`] implements it for a search whose query
+//! is JSON. Both therefore get the same paths.
 
 use jiter::{Jiter, Peek};
 use tailwater_analytics_api::IndexSpec;
@@ -19,6 +23,7 @@ pub(crate) trait JsonVisitor {
     /// array.
     fn path(&mut self) -> &mut String;
 
+    /// Returns whether the current field is the one that holds a record's own embedding vector.
     fn is_at_vector(&self) -> bool;
 
     fn add_vector(&mut self, _json: &[u8]) {}

@@ -1,9 +1,10 @@
 //! Full-text, semantic and hybrid search over topics (docs/search.md).
 //!
-//! An index is a job (`job_type`). Its `indexer` turns each record into a `document` and commits
-//! the documents to a Tantivy `index`, together with their offsets. A search (`service`) compiles
-//! the `query` and finds the best offsets (`ranking`). The index stores no records, so the search
-//! then has to `fetch` them from the broker with the caller's login.
+//! An index is a background job (`job_type`). Its `indexer` turns each record into a `document`,
+//! and commits the documents together with their offsets to an `index` of the search library
+//! Tantivy. A search (`service`) compiles the `query` and finds the best offsets (`ranking`). The
+//! index stores no records, so the search then has to `fetch` them from the broker with the
+//! caller's login.
 //!
 //! ```no_run
 //! use tailwater_search::{SearchConfig, SearchService};

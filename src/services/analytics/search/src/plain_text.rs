@@ -1,4 +1,7 @@
-//! Telling text that was pasted from a record apart from a query with syntax.
+//! Decides whether a search query is plain text or query syntax.
+//!
+//! Users often paste text from a record, and its punctuation must not be taken for operators. The
+//! query compiler calls [`has_syntax`], and otherwise searches for all words of the text.
 
 /// Returns whether a query has anything that can only be meant as syntax. Other punctuation, as in
 /// `it's 10:30 & late` or a URL, occurs in ordinary text.

@@ -1,9 +1,12 @@
-//! Compilation of a user's query to a Tantivy query.
+//! Compiles a user's search query to a query of the search library Tantivy.
 //!
 //! [`compile`] accepts three forms. JSON finds the records with the same values in the same fields.
 //! Plain text finds the records with all of its words. Anything else is query syntax, which Tantivy
-//! parses and [`Compiler`] maps to the terms of `schema`. Queries are untrusted, so their depth,
-//! words and scans are limited.
+//! parses and [`Compiler`] maps to the terms of `schema`. A *path* is the dotted name of a record's
+//! field, and is empty in a search of all fields.
+//!
+//! Queries are untrusted, so there are limits on their depth, their words and their *scans*. A scan
+//! is a range or a prefix, which can read all values of a field.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
@@ -29,7 +32,7 @@ use crate::schema::{
 use crate::tokenizer::{PATH_END, stems, tokenize};
 
 pub(crate) const QUERY_BYTES_MAX: usize = 4096;
-/// The limit on `(` and `NOT`, at each of which the parser recurses. All occurrences count, so that
+/// The limit on `(` and `NOT`, because the parser recurses at each. All occurrences count, so that
 /// the limit does not depend on quoting rules.
 const GROUPS_MAX: usize = 32;
 const TERMS_MAX: usize = 256;
@@ -74,7 +77,8 @@ pub(crate) fn compile_or_quote(
         return query;
     }
 
-    // Read the text as a literal phrase too. If no record has that phrase, the text is syntax.
+    // Read the text as a literal phrase too. Words lose their punctuation, so also require the `+`
+    // or `-` before a word, as in `-jar`. If no record has that phrase, the text is syntax.
     let signs =
         Vec::from_iter(signed_word_terms(text).map(|term| term_query(FIELDS.values, &term)));
     let quoted = filtered(phrase_query(FIELDS.text, &words, 0), &signs);
@@ -85,7 +89,8 @@ pub(crate) fn compile_or_quote(
     match query {
         // Other records may have the JSON in a string.
         Ok(query) if JsonQuery::parse(text, spec).is_some() => Ok(any_of(vec![query, quoted])),
-        // As syntax, `404 NOT FOUND` and `java -jar` exclude the very records that they are from.
+        // As syntax, `404 NOT FOUND` and `java -jar` would exclude the records that they were
+        // copied from, so accept both readings.
         Ok(query) if text.contains("NOT ") || !signs.is_empty() => Ok(any_of(vec![query, quoted])),
         // Otherwise the phrase is the fallback for syntax that is invalid or finds nothing.
         Ok(query) if has_matches(&*query)? => Ok(query),
@@ -103,6 +108,7 @@ fn compile_json(json: JsonQuery<'_>, indexed_fields: &[String]) -> Result<BoxQue
     };
     let mut conditions = Vec::new();
     for (path, text) in json.values {
+        // Check only that the field is indexed. `literal` counts the words.
         compiler.admit(&path, 0, 0)?;
 
         // Look for the value in all fields if its own field cannot be searched by name.

@@ -1,4 +1,4 @@
-//! Execution of a search in one index.
+//! Finds the best records for a search request in one local index of the search library Tantivy.
 //!
 //! [`Ranker::search`] ranks documents by their words with Tantivy, by comparing the query's vector
 //! with every stored vector, or by fusing both rankings. It then reads the partition, offset and

@@ -1,4 +1,8 @@
-//! A query for the records that retention or `DeleteRecords` has removed from the topic.
+//! A Tantivy query that matches the documents whose records retention or `DeleteRecords` has
+//! removed from the topic.
+//!
+//! The indexer uses the query to delete these documents, and a search uses it to hide them until
+//! then. It compares the partition and offset of every document with the log start offsets.
 
 use tailwater_source::Offsets;
 use tantivy::query::{

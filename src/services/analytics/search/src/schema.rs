@@ -1,7 +1,9 @@
-//! The Tantivy fields of every index, and the encoding of their terms.
+//! The Tantivy fields of every search index, and the encoding of their *terms*, the byte strings
+//! that can be looked up. The indexer and the query compiler must agree on both.
 //!
-//! A record's own field names are prefixes of terms, so their number and types do not affect the
-//! schema.
+//! All indexes have the same few Tantivy fields, whatever their records look like. The *path* of a
+//! record's own field, such as `user.name`, becomes a prefix of its terms:
+//! `{"user":{"name":"Ann"}}` is indexed as `user.name\0ann`.
 
 use std::sync::LazyLock;
 
@@ -45,7 +47,7 @@ pub(crate) struct Fields {
     pub(crate) values: Field,
     /// The term from [`compaction_term`], in a compacted topic.
     pub(crate) compaction_key: Field,
-    /// A vector of length 1, as little-endian `f32`.
+    /// The embedding, normalized to length 1, as little-endian `f32`s.
     pub(crate) vector: Field,
 }
 
@@ -77,8 +79,8 @@ pub(crate) static FIELDS: LazyLock<Fields> = LazyLock::new(|| {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ValueKind {
     Number,
-    /// A number in a string, as Protobuf's JSON has 64-bit integers. Only ranges use it: "1.10" is
-    /// not "1.1".
+    /// A number in a string, which is how Protobuf's JSON writes 64-bit integers. Only ranges use
+    /// it, because a search for the text "1.10" must not find "1.1".
     QuotedNumber,
     Date,
     Key,
@@ -112,7 +114,8 @@ pub(crate) fn key_term(key: &[u8]) -> Vec<u8> {
     term
 }
 
-/// Returns the term that the records which replace each other in a compacted topic have in common.
+/// Returns a term that identifies a key within a partition. In a compacted topic, a new record
+/// deletes the document that has the same term.
 pub(crate) fn compaction_term(partition: i32, key: &[u8]) -> Vec<u8> {
     [&partition.to_be_bytes()[..], &key_term(key)].concat()
 }

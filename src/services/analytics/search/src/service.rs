@@ -1,8 +1,9 @@
-//! The handling of a search request.
+//! Answers search requests, from `POST /v1/search` and from SQL.
 //!
 //! [`Search::run`] checks that the caller may read the topic, and chooses one of the topic's
-//! indexes. If another instance has that index, the request is forwarded there and returns only
-//! positions. The instance that received the request then fetches the records.
+//! indexes. Each index is on the disk of one *instance*, or process of the analytics service. If
+//! another instance has the index, the request is forwarded there and returns only partitions and
+//! offsets. The instance that received the request then fetches the records from the broker.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -406,6 +407,8 @@ impl Search<'_> {
         ))
     }
 
+    /// Returns whether the caller owns an index. Without authentication, every index counts as the
+    /// caller's.
     fn is_own(&self, job: &Job) -> bool {
         self.caller.authorization().is_none()
             || job.owner.strip_prefix("User:") == Some(&self.caller.principal())

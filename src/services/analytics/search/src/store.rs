@@ -1,7 +1,9 @@
-//! The indexes on this instance's disk.
+//! Opens, replaces and deletes the search indexes on this process's disk, for the jobs that write
+//! them and the searches that read them.
 //!
-//! Each is in `JOB_ID/BUILD`. A rebuild gets a new directory, because a merge of the old index may
-//! still be writing.
+//! Each index is in the directory `JOB_ID/BUILD`, where `BUILD` is its creation time. A rebuild
+//! gets a new directory, because a segment merge of the old index may still be writing. A corrupt
+//! index is deleted, so that its job builds it again from the topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -48,8 +50,8 @@ impl IndexStore {
         Ok(slot.clone())
     }
 
-    /// Returns a job's index if it is intact, has this identity and is not ahead of the log.
-    /// Otherwise replaces it with an empty one.
+    /// Returns a job's index if it is intact, was built with the topic and settings in `identity`,
+    /// and is not ahead of `log_end`. Otherwise replaces it with an empty one.
     pub(crate) fn get_or_create(
         &self,
         job: Uuid,

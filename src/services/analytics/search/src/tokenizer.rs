@@ -1,4 +1,7 @@
-//! Splitting of text into normalized words.
+//! Splits text into normalized words, in the same way for indexed records and for search queries.
+//!
+//! Each word becomes a *term* of the index, prefixed with its *path*: the dotted name of the
+//! record's field, which is empty for a search of all fields.
 //!
 //! A word is a run of grapheme clusters (UAX #29) that begin with a letter or digit. The standard's
 //! own words are not used, because they keep `example.com` and `order_id` in one piece.
