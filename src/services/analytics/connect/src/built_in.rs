@@ -1,7 +1,9 @@
-//! A job, presented as a connector with one task.
+//! Presents a background job of the analytics service as a Kafka Connect connector with one task.
 //!
-//! The job's spec stores the connector's name and properties. The methods of [`BuiltIn`] build the
-//! bodies of Kafka Connect's responses from that spec and from the job's status.
+//! A *built-in* connector, such as one of the class `tailwater.IcebergSink`, runs as such a job and
+//! needs no Connect cluster. The job's settings (its *spec*) store the connector's name and
+//! properties. The methods of [`BuiltIn`] build the bodies of Kafka Connect's responses from that
+//! spec and from the job's status.
 
 use std::collections::BTreeSet;
 
@@ -75,8 +77,8 @@ impl BuiltIn {
         )
     }
 
-    /// Returns the status of the connector or its task. The worker is the instance that runs the
-    /// job.
+    /// Returns the status of the connector or its task. Its `worker_id` is the address of the
+    /// process that runs the job.
     fn instance_status(&self, state: Value, trace: Option<String>) -> Value {
         let worker = self
             .job
@@ -170,7 +172,8 @@ impl BuiltIn {
                     |lsn| json!({"partition": {"server": spec.name}, "offset": {"lsn": lsn}});
                 Value::from_iter(position.map(offset))
             }
-            // Pipelines are left out, because they commit their input before delivering results.
+            // Pipelines are left out. They commit their input offsets when the results are in an
+            // internal topic, which is before the results are delivered.
             JobOutput::Sink(_) if status.omitted_partitions == 0 => {
                 let mut offsets = Vec::new();
                 for partition in &status.partitions {

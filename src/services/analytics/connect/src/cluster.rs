@@ -1,4 +1,5 @@
-//! The client of a stock Kafka Connect cluster, with limits on time, size and concurrency.
+//! The HTTP client of the Apache Kafka Connect cluster that runs the connectors whose class is not
+//! built in. It limits the time, the size and the concurrency of requests.
 //!
 //! One request to this service can need several requests to the cluster. [`ConnectCluster::run`]
 //! gives them a [`Session`] on a blocking thread, with one deadline for all.
@@ -19,7 +20,7 @@ use crate::messages::{ConnectError, Reply, Result};
 /// requests wait for up to [`QUEUE_TIMEOUT`].
 const SESSIONS_MAX: usize = 8;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for one `GET` with its retries. It is below the console's limit.
+/// The time for one `GET` with its retries. It is below the web console's own timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for all requests of a session. A change is slow if its validation contacts a database.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(50);

@@ -1,8 +1,10 @@
-//! The requests about connectors that the Connect cluster runs.
+//! Proxies the requests about a connector that runs on an Apache Kafka Connect cluster, without
+//! revealing its passwords.
 //!
 //! [`Forwarded::load`] first reads the connector's stored properties, from which a [`Masker`]
-//! learns its secrets. Every response is then masked. In a submitted configuration, masks are
-//! replaced with the stored secrets, and new inline secrets are rejected.
+//! learns its secrets. Every response is then *masked*: its secrets are replaced with asterisks. In
+//! a submitted configuration, masks are replaced with the stored secrets. New *inline* secrets,
+//! which are written in a property instead of coming from a config provider, are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,8 +128,8 @@ impl<'a> Forwarded<'a> {
         })
     }
 
-    /// Restores masked secrets, and returns the properties that the class declares as passwords,
-    /// unless it fails to.
+    /// Restores the masked secrets in `config`. Returns the properties that the class declares as
+    /// passwords, or `None` if the cluster fails to list them.
     fn unmask(
         &mut self,
         class: &str,

@@ -38,8 +38,8 @@ pub(crate) fn has_reference(value: &str) -> bool {
     value.contains("${")
 }
 
-/// Returns whether a value is the URL of a database or a broker. The path of a web URL can be a
-/// secret by itself.
+/// Returns whether a value is the URL of a database or a broker. Web URLs do not count, because
+/// their path can be a secret, as a webhook's is.
 fn is_connection_url(text: &str) -> bool {
     let is_other_scheme = |scheme: &str| {
         scheme

@@ -1,9 +1,10 @@
-//! Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
+//! Serves Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
 //!
 //! `routes` authorizes a request and finds its connector. A connector of one of the built-in
-//! `classes` is a job (`built_in`). Any other connector is checked for `inline_secrets` and
-//! `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate
-//! stores nothing itself.
+//! `classes` runs as a background job of the analytics service (`built_in`). Any other connector is
+//! checked for passwords in its properties (`inline_secrets`), and `forwarded` to an Apache Kafka
+//! Connect `cluster`. `masking` hides the secrets in that cluster's responses. This crate stores
+//! nothing itself.
 //!
 //! ```
 //! let router: axum::Router = tailwater_connect::router(tailwater_jobs::JobDirectory::default(), None);

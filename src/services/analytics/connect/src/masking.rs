@@ -111,8 +111,9 @@ impl Masker {
         }
     }
 
-    /// Masks the value of a property. The value is not searched for the connector's other secrets,
-    /// because a mask inside known text, such as a class's name, would reveal the secret.
+    /// Masks the value of a property. The value is not searched for the connector's other secrets.
+    /// If the password were `jdbc`, showing the class as
+    /// `io.confluent.connect.********.JdbcSinkConnector` would reveal it.
     pub(crate) fn property(&self, key: &str, value: &str) -> String {
         hide(value, self.ranges(key, value))
     }

@@ -1,4 +1,9 @@
-//! The requests, responses and errors that built-in and forwarded connectors share.
+//! The types and helpers for parsing requests to the Kafka Connect API, and for its responses and
+//! errors.
+//!
+//! They serve both kinds of connector: a *built-in* one runs as a job of the analytics service, and
+//! a *forwarded* one runs on an Apache Kafka Connect cluster. A request about a connector is either
+//! a [`Submission`] of a whole configuration or another [`Endpoint`].
 
 use std::collections::BTreeMap;
 
@@ -50,7 +55,8 @@ impl ConnectError {
     }
 }
 
-/// Replaces the flags that a job's message recommends with a connector's properties.
+/// Rewrites a job's message for a user of connectors, by replacing the command-line flags that it
+/// recommends with the matching properties.
 pub(crate) fn reword(message: &str) -> String {
     const PROPERTIES: [(&str, &str); 15] = [
         ("--start-over", "start.over=true"),
@@ -138,6 +144,7 @@ impl IntoResponse for Reply {
 pub(crate) enum Submission {
     Create(TargetState),
     Put,
+    /// Shows what `Put` would change. This is an extension of Kafka Connect's API.
     Diff,
 }
 

@@ -1,8 +1,10 @@
-//! The authorization of requests, and their dispatch to a job or to the Connect cluster.
+//! The HTTP handlers of the Kafka Connect API.
 //!
-//! The handlers for connectors and classes extract a [`Call`], which requires `Alter` on the
-//! cluster. A name is looked up among the built-in connectors first, and is otherwise forwarded.
-//! For a new connector, its class decides where it runs.
+//! A *built-in* connector runs as a job of the analytics service. The requests about any other
+//! connector are *forwarded* to an Apache Kafka Connect cluster. The handlers for connectors and
+//! classes extract a [`Call`], which requires the ACL `Alter` on the Kafka cluster. A name is
+//! looked up among the built-in connectors first. For a new connector, its class decides where it
+//! runs.
 
 use std::sync::Arc;
 
@@ -470,8 +472,8 @@ impl Call {
 
         match old {
             None => self.jobs.create(&self.caller, spec).await?,
-            // Leave an unchanged job alone. Tools repeat this request, which must not interrupt a
-            // snapshot.
+            // Leave an unchanged job alone. Tools repeat this request, and a restart would
+            // interrupt the snapshot of a database.
             Some(_) if changes.is_empty() => {}
             Some(old) => {
                 self.jobs

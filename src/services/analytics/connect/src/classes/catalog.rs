@@ -1,4 +1,10 @@
-//! The built-in classes. A property has Kafka Connect's or Debezium's name where it means the same.
+//! The table of the built-in connector classes and their properties. Such a connector runs as a
+//! background job, without a Kafka Connect cluster.
+//!
+//! Each row has a property's name, the dotted path of the job setting that it sets, its format and
+//! its help text. An empty path means that the value is only checked, or that one of the
+//! `complete_*` functions below uses it. A property has Kafka Connect's or Debezium's name where it
+//! means the same.
 
 use std::net::Ipv6Addr;
 
@@ -301,7 +307,8 @@ fn authority(config: &ConnectorConfig, errors: &mut Errors<'_>) -> String {
     format!("{}@{host}{port}", escape(config["database.user"].trim()))
 }
 
-/// Returns a capture's encoding, which the converters of keys and values must agree on.
+/// Returns the encoding of a database source's records. The converters of keys and values must
+/// agree on it.
 fn encoding(config: &ConnectorConfig, errors: &mut Errors<'_>) -> Value {
     let mut encoding_of = |converter: &str, schemas: &'static str| {
         let is_avro = get(config, converter) == Some(AVRO);

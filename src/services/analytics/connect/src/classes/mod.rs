@@ -1,4 +1,5 @@
-//! The translation of a built-in connector's properties to a job.
+//! Translates the properties of a *built-in* connector, which needs no Kafka Connect cluster, to
+//! the settings of the background job that runs it.
 //!
 //! Each [`Class`] in `catalog` lists its properties. [`Class::translate`] parses each value and
 //! stores it at the property's path in the JSON of a [`JobSpec`]. The class's `complete` function
@@ -133,8 +134,8 @@ impl Format {
     }
 }
 
-/// Returns a `ConfigKeyInfo` of Kafka Connect's API. The defaults are the job's, so only the
-/// documentation has them.
+/// Returns a `ConfigKeyInfo` of Kafka Connect's API. The default in it is only documentation: for a
+/// missing property, the job applies its own default.
 fn definition(name: &str, property: Option<&Property>) -> Value {
     let format = property.map_or(Format::Text, |property| property.format);
     let value_type = match format {
