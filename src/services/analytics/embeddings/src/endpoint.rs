@@ -1,4 +1,8 @@
 //! A client of OpenAI's embeddings API, which Ollama, vLLM and others also implement.
+//!
+//! A search index with a remote model calls [`EmbeddingEndpoint::embed`] to turn a batch of texts
+//! into vectors. The errors tell a rejected input apart from an outage, and never contain the API
+//! key.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! Downloads of models from Hugging Face.
+//! Downloads embedding models from the Hugging Face Hub, or a mirror of it, into a local cache.
+//!
+//! A search index that names a model by its ID calls [`ModelHub::download`] before it loads the
+//! model. The files are downloaded once, and are never updated.
 
 use std::fs::{self, File};
 use std::io;
@@ -72,6 +75,8 @@ impl ModelHub {
         tracing::info!(model = id, "downloading a model");
         let cannot_store =
             |error| EmbeddingError::Unavailable(format!("cannot store model {id}: {error}"));
+
+        // With `true`, the agent reports a status of 400 or above as an error.
         let agent = tailwater_security::http::agent(DOWNLOAD_TIMEOUT, true, None)
             .map_err(EmbeddingError::Unavailable)?;
 

@@ -1,4 +1,8 @@
-//! Sentence embeddings from a local BERT model or an OpenAI-compatible endpoint. All calls block.
+//! Turns text into *embeddings*, vectors that are close for texts with similar meanings, for
+//! semantic search.
+//!
+//! The vectors come from a BERT model that runs in this process ([`LocalModel`]) or from an
+//! OpenAI-compatible API ([`EmbeddingEndpoint`]). All calls block.
 //!
 //! ```no_run
 //! use tailwater_embeddings::{LocalModel, ModelHub};

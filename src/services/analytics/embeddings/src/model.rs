@@ -1,4 +1,5 @@
-//! Inference with a BERT model in the layout of sentence-transformers.
+//! Computes the embedding vectors of texts on the CPU, for semantic search. The model is BERT, with
+//! its files laid out as the library sentence-transformers saves them.
 //!
 //! [`LocalModel::embed`] splits each text into tokens, and runs the model on batches of texts. The
 //! model returns a vector for each token, and *pooling* combines these into one vector for the
@@ -190,7 +191,8 @@ impl LocalModel {
         let failed =
             |error: AnyError| EmbeddingError::InvalidModel(format!("the model failed: {error}"));
 
-        // Split the texts into tokens.
+        // Split the texts into tokens. `true` adds the model's special tokens, such as the class
+        // token.
         let encode = |text: &&str| {
             if self.lowercases {
                 self.tokenizer
@@ -247,6 +249,8 @@ impl LocalModel {
 
         let ids = Tensor::from_vec(ids, (batch.len(), width), &Device::Cpu)?;
         let mask = Tensor::from_vec(mask, ids.shape(), &Device::Cpu)?;
+
+        // The second argument has the token type IDs, which are all 0 for single texts.
         let output = self.bert.forward(&ids, &ids.zeros_like()?, Some(&mask))?;
 
         // Average the vectors of the real tokens, or take that of the class token, which comes
