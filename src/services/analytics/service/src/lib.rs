@@ -49,7 +49,7 @@ use tokio::task::JoinSet;
 
 pub use service::AnalyticsService;
 
-/// The limit on a request without a module.
+/// The limit on a request without a WebAssembly module. Only transforms and pipelines have modules.
 const BODY_BYTES_MAX: usize = 1 << 20;
 const SERVER_OPTIONS: ServerOptions = ServerOptions {
     connections_max: 1_024,
@@ -69,7 +69,8 @@ pub struct AnalyticsConfig {
     pub registry: Option<RegistryClient>,
     /// The cluster that runs the connectors whose class is not built in.
     pub connect: Option<ConnectCluster>,
-    /// The directory for indexes and downloaded models. Each instance needs its own.
+    /// The directory for indexes and downloaded models. Each instance, or process of this service,
+    /// needs its own.
     pub directory: PathBuf,
     /// The directory with the secrets that jobs can name.
     pub secrets_directory: Option<PathBuf>,
@@ -164,6 +165,7 @@ pub async fn serve(
     };
     let runtime = JobRuntime::new(jobs_config, &context);
 
+    // The layer limits only the routes above it.
     let router = Arc::clone(&sql)
         .router()
         .merge(search.router())
@@ -201,5 +203,7 @@ async fn unknown_path() -> Response {
     let message = "unknown path; the analytics service has /connectors, /connector-plugins, \
                    /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/pipelines, \
                    /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
+
+    // The `error_code` in the JSON body is the HTTP status, followed by two digits.
     error_response(StatusCode::NOT_FOUND, 40400, message)
 }

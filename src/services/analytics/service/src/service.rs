@@ -1,4 +1,8 @@
-//! The settings and startup of the analytics service in the `tailwater` binary.
+//! Plugs the analytics service into the `tailwater` binary.
+//!
+//! The binary calls the methods of [`Service`]. `validate` checks the settings and returns them as
+//! JSON, and `run` gets that JSON back and starts the service. `run_worker` is the entry point of
+//! the *workers*, the child processes in which the service runs SQL queries and jobs.
 
 use std::io;
 use std::path::{Path, PathBuf};
