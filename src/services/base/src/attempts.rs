@@ -1,11 +1,12 @@
-//! The rate limit on password guesses.
+//! The rate limit on password guesses, which a service applies before it tests a password.
 //!
 //! An address may be a proxy that many clients share, so failures never lock a user out. Instead,
-//! after a few failures for one user name, further attempts for that name from that address run one
-//! at a time, with a pause between them.
+//! after five failures for one user name, further attempts for that name from that address run one
+//! at a time, with a pause between them. An attempt's *turn* is its permission to run.
 //!
 //! A caller awaits [`SignInAttempts::wait_for_turn`], counts its attempt as a failure in advance,
-//! and withdraws it if the password proves right.
+//! and withdraws that failure if the password proves right. Addresses are grouped by [`limit_key`],
+//! which reduces an IPv6 address to its /64 prefix.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -31,7 +32,7 @@ const GUESS_INTERVAL: Duration = Duration::from_millis(250);
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 const OVERDUE_INTERVAL: Duration = Duration::from_micros(31_250);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum failures that are remembered of one address. At the limit, the oldest is forgotten.
+/// Maximum failures that are remembered for one address. At the limit, the oldest is forgotten.
 const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
 /// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is
 /// evicted.
@@ -80,7 +81,8 @@ struct AttemptKey {
 pub struct SignInAttempts {
     by_address: Mutex<BTreeMap<IpAddr, Vec<Attempt>>>,
     hasher: RandomState,
-    /// A lock for each key: every key's share is one unit.
+    /// A set of async mutexes, indexed by string. The budget has no real total limit, and each key
+    /// can hold one unit, so acquiring a unit locks the key.
     turns: Budget,
 }
 
@@ -115,6 +117,7 @@ impl SignInAttempts {
 
     /// Returns whether a source has had several failures, for any user names.
     pub(crate) fn is_failing(&self, source: SignInSource, now: Instant) -> bool {
+        // Only the hash of the forwarded client is needed, so the user name is left empty.
         let client = self.key(source, "").client;
         let all = lock(&self.by_address);
         let Some(attempts) = all.get(&limit_key(source.address)) else {
@@ -123,7 +126,8 @@ impl SignInAttempts {
         count_recent(attempts, now, |key| key.client == client) >= BURST_FAILURES
     }
 
-    /// Returns the time of the last guess, if guesses are being limited.
+    /// Returns the time of the last failure for `user` from the source's address. Returns `None` if
+    /// there have been too few recent failures for the limit to apply.
     pub(crate) fn last_guess(&self, source: SignInSource, user: &str) -> Option<Instant> {
         let user = self.key(source, user).user;
         let all = lock(&self.by_address);
@@ -134,7 +138,8 @@ impl SignInAttempts {
     }
 
     /// Waits until a password may be tested. Hold the returned guard until the password has proved
-    /// right, or the attempt has been [counted](Self::count).
+    /// right, or the attempt has been [counted](Self::count). Returns `None` at once if the limit
+    /// does not apply to this user name.
     pub async fn wait_for_turn(
         &self,
         source: SignInSource,

@@ -1,4 +1,8 @@
-//! Reading request bodies within limits on size, time and memory.
+//! Reads request bodies within limits on size and memory.
+//!
+//! The request pipeline calls [`read`] for each authenticated request, so that handlers get the
+//! whole body at once. The buffer is charged to the user's share of [`BUDGET`] as it grows. If a
+//! request is rejected before its body was read, the pipeline calls [`discard`].
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -9,8 +13,8 @@ use tokio::time::timeout;
 
 use crate::{Quota, QuotaPermit, ServiceError};
 
-/// The bytes of the bodies of all requests in this process, and of one user's. Further requests get
-/// status 503.
+/// The memory for request bodies in this process: 256 MiB in total, and 128 MiB for one user.
+/// Further requests get status 503.
 pub(crate) static BUDGET: LazyLock<Quota<String>> =
     LazyLock::new(|| Quota::new(256 << 20, 128 << 20));
 const FULL: ServiceError = ServiceError::Busy("memory for request bodies");
@@ -25,7 +29,8 @@ pub(crate) async fn read(
     budget: &Quota<String>,
     user: String,
 ) -> Result<(Bytes, QuotaPermit<String>), ServiceError> {
-    // Reject a declared length above the limit before reading anything.
+    // Reject a declared length above the limit before reading anything. A body without a declared
+    // length may grow up to the limit.
     let declared = body.size_hint().exact().map(usize::try_from);
     let capacity_max = declared.unwrap_or(Ok(bytes_max)).unwrap_or(usize::MAX);
     if capacity_max > bytes_max {
@@ -63,6 +68,7 @@ pub(crate) async fn discard(mut body: Body) {
     let _ = timeout(DISCARD_TIMEOUT, drained).await;
 }
 
+/// Returns the next bytes of `body`, or `None` at its end. Trailers count as an empty chunk.
 async fn next_chunk(body: &mut Body) -> Option<Result<Bytes, axum::Error>> {
     let frame = std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx)).await?;
     Some(frame.map(|frame| frame.into_data().unwrap_or_default()))

@@ -1,4 +1,8 @@
-//! Limits that last until a response has been sent, and limits at which a user waits.
+//! Two tools with which services limit what one user can hold.
+//!
+//! A [`Budget`] is a pair of semaphores, one for the total and one for the user's share. A caller
+//! waits when either is used up, whereas a `Quota` rejects at once. [`with_permit`] ties any permit
+//! to a response's bytes, so that the memory stays counted until the response has been sent.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};

@@ -1,4 +1,10 @@
-//! The authenticated sender of a request.
+//! The authenticated sender of a request, through which a service's handlers reach Kafka.
+//!
+//! A [`Caller`] is a client address and a *login*: credentials that the broker has accepted,
+//! together with the Kafka clients that use them. Each method that uses Kafka first calls
+//! `Login::check`, which fails if the credentials are known to be invalid. It then passes its
+//! result through `Login::observe`, which revokes the login if the broker has rejected the
+//! credentials.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -33,8 +39,9 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Returns the user name, a delegation token's ID, or `ANONYMOUS`. It is for logs, not for
-    /// authorization: the broker need not know a bearer token by its subject.
+    /// Returns the user name, a delegation token's ID, a bearer token's subject, or `ANONYMOUS`.
+    /// Use it for logs and not for authorization, because the broker may derive a bearer token's
+    /// principal from another claim.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.login.name
@@ -77,8 +84,8 @@ impl Caller {
         self.address
     }
 
-    /// Returns the addresses whose clients must not use this caller's login, because ACLs name
-    /// them. Each new connection to a broker updates them.
+    /// Returns the client addresses that must not share this caller's login. ACLs name those
+    /// addresses, so their permissions may differ. Each new connection to a broker updates them.
     #[must_use]
     pub fn excluded_hosts(&self) -> Arc<AclHosts> {
         self.login.kafka.excluded_hosts()
@@ -129,8 +136,8 @@ impl Caller {
         self.login.observe(Box::pin(self.login.producer()).await)
     }
 
-    /// Makes [`Caller::producer`] start a new producer after a fatal error of this one, unless it
-    /// has been replaced.
+    /// Discards the login's producer after a fatal error, so that [`Caller::producer`] starts a new
+    /// one. Does nothing if `failed` has already been replaced.
     pub async fn discard_producer(&self, failed: &Arc<BackgroundProducer>) {
         self.login.discard_producer(failed).await;
     }

@@ -1,4 +1,8 @@
-//! The connected clients of a gateway, for `GET /clients` and the console.
+//! The list of a gateway's connected clients, which `GET /clients` returns and the console shows.
+//!
+//! A *gateway* is a service that lets clients of another protocol, such as MQTT, read and write
+//! topics. It registers each authenticated client in its [`ClientTable`], and counts the client's
+//! records through the resulting [`ConnectedClient`]. Dropping that handle removes the entry.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

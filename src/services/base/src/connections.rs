@@ -1,8 +1,14 @@
 //! The limits on a listener's connections. At a limit, idle connections make room for new ones.
 //!
-//! [`ConnectionTable::admit`] gives each connection a [`ConnectionPermit`], and keeps a weak
-//! reference to it under the client's address. Closing a connection does not lock the table: the
-//! dead references are swept when the table seems full or has collected too many.
+//! The accept loop calls [`ConnectionTable::admit`], which gives each connection a
+//! [`ConnectionPermit`], and keeps a weak reference to it under the client's address. Closing a
+//! connection does not lock the table: the dead references are swept when the table seems full or
+//! has collected too many.
+//!
+//! A connection is *busy* while it serves a request or a stream, and otherwise *idle*. Only idle
+//! connections are evicted. Independently of that, the socket has an idle timeout for periods
+//! without traffic, which [`ConnectionPermit::mark_active`] and [`ConnectionPermit::keep_open`]
+//! override.
 
 use std::collections::HashMap;
 use std::io;
@@ -35,7 +41,8 @@ pub fn limit_key(client: IpAddr) -> IpAddr {
 pub struct ConnectionTable {
     addresses: Arc<Mutex<Addresses>>,
     open: Gauge,
-    /// The busy connections of each user.
+    /// The number of busy connections of each user. Only the limit per user applies, so the total
+    /// is unlimited.
     by_user: Arc<Quota<String>>,
 }
 
@@ -97,8 +104,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Adds a connection, which starts idle. At a limit it evicts an idle one, or returns `None` if
-    /// all are busy.
+    /// Adds a connection, which starts idle. At a limit it evicts an idle connection, or returns
+    /// `None` if all are busy.
     pub fn admit(&mut self, client: IpAddr) -> Option<ConnectionPermit> {
         let address = limit_key(client);
         self.open.inc();
@@ -171,9 +178,9 @@ impl Addresses {
         self.total = self.by_address.values().map(Vec::len).sum();
     }
 
-    /// Evicts the longest-idle connection of the address `only`. Without `only`, it chooses the
-    /// address with the most connections among those that have an idle one. Returns `None` if no
-    /// such connection is idle.
+    /// Evicts the longest-idle connection of the address `only`. Without `only`, it considers every
+    /// address that has an idle connection, and chooses the address with the most connections.
+    /// Returns `None` if there is no idle connection to evict.
     fn evict(&mut self, only: Option<IpAddr>) -> Option<()> {
         // Find each eligible address's longest-idle connection.
         let eligible = self
@@ -189,6 +196,8 @@ impl Addresses {
             Some((all, since, index))
         });
 
+        // Choose the address with the most connections. Among equals, take the longest-idle
+        // connection.
         let (all, _, index) =
             candidates.max_by_key(|(all, since, _)| (all.len(), std::cmp::Reverse(*since)))?;
         if let Some(connection) = all.remove(index).upgrade() {
@@ -268,8 +277,8 @@ impl ConnectionPermit {
         self.0.is_kept_open.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the idle timeout should be postponed, and clears the mark of
-    /// [`Self::mark_active`].
+    /// Returns whether the idle timeout should be postponed, and clears the flag that
+    /// [`Self::mark_active`] has set.
     pub(crate) fn take_active(&self) -> bool {
         self.0.is_active.swap(false, Ordering::Relaxed)
             || self.0.is_kept_open.load(Ordering::Relaxed)

@@ -1,11 +1,14 @@
-//! Creation of Kafka clients that reach the cluster even if the bootstrap servers are down.
+//! Creates the Kafka clients of a service, so that they reach the cluster even if the bootstrap
+//! servers are down.
 //!
 //! A [`Connector`] remembers a few brokers from the metadata, and tries them after the bootstrap
 //! servers.
 //!
-//! It also tells the broker for which client address it connects, so that ACLs with hosts apply to
-//! the client and not to the service. All addresses that no ACL names have the same permissions, so
-//! they share one connector, which reports [`UNNAMED_HOST`].
+//! It also tells the broker for which client address it connects (`Config::forwarded_for`), so that
+//! ACLs with hosts apply to the client and not to the service. The broker responds with the hosts
+//! that the user's ACLs name. For example, if the only ACL with a host denies 10.0.0.7, that client
+//! needs a connector of its own. All other addresses have the same permissions, so they share one
+//! connector, which reports [`UNNAMED_HOST`].
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, Once};
@@ -70,7 +73,8 @@ impl KnownBrokers {
 pub(crate) struct Connector {
     pub(crate) config: Config,
     pub(crate) known: KnownBrokers,
-    /// The hosts in the user's ACLs at the latest connection of any clone. `None` before the first.
+    /// The hosts that the user's ACLs name, as reported to the latest connection of any clone of
+    /// this connector. It is `None` before the first connection.
     pub(crate) acl_hosts: watch::Sender<Option<Arc<AclHosts>>>,
 }
 
@@ -142,9 +146,12 @@ impl Connector {
         self.known.append_to(self.config.clone()).bootstrap
     }
 
-    /// Connects to the first broker that responds, and stops if that broker rejects the
-    /// credentials. In contrast, [`Self::connect`] then asks the other brokers, in case the
-    /// credentials are new, and so waits for each broker's delay after a failed authentication.
+    /// Connects to the first broker that responds, and fails if that broker rejects the
+    /// credentials.
+    ///
+    /// After a rejection, [`Self::connect`] would also ask the other brokers, in case the
+    /// credentials are new. That is slow for wrong passwords, because each broker delays a failed
+    /// authentication.
     pub(crate) async fn connect_unless_rejected(&self) -> Result<Client<Tokio>, ServiceError> {
         let mut connected = Err(ServiceError::Internal);
         for address in self.brokers() {
@@ -152,6 +159,9 @@ impl Connector {
                 .connect_to(vec![address])
                 .await
                 .map_err(ServiceError::unverified);
+
+            // `Unverified` means that the broker gave no verdict on the credentials, so try the
+            // next broker.
             if !matches!(connected, Err(ServiceError::Unverified(_))) {
                 break;
             }
@@ -164,7 +174,8 @@ impl Connector {
     pub(crate) async fn connect(&self) -> Result<Client<Tokio>, Error> {
         let mut client = self.connect_to(self.brokers()).await?;
         if self.known.is_stale() {
-            // After a failure the client is still usable, and the next one tries again.
+            // An empty topic list requests only the brokers. After a failure the client is still
+            // usable, and the next connection tries again.
             let described = timeout(DISCOVERY_TIMEOUT, Box::pin(client.describe(Some(&[]))));
             if let Ok(Ok(cluster)) = described.await {
                 self.known

@@ -1,4 +1,10 @@
-//! The configuration of a service, and the state that its requests share.
+//! The entry point of a service: its configuration, and the state that its requests share.
+//!
+//! A service creates one [`ServiceContext`] at startup, and passes its router to
+//! [`ServiceContext::serve`]. That runs the accept loop, sends each request through the
+//! [`Pipeline`] of common checks, and periodically expires *logins*, which are cached credentials
+//! that the broker has accepted. A *gateway*, a service for a protocol other than HTTP, calls
+//! [`ServiceContext::serve_protocol`] and [`ServiceContext::authenticate`] instead.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -62,8 +68,10 @@ pub struct ServerOptions {
     /// Maximum size of a request body. Larger ones get status 413.
     pub body_bytes_max: usize,
     /// The exact paths that need no authentication. Their requests have no
-    /// [`Caller`](crate::Caller) and no body. `ws:/PATH` is public only for upgrades, after which
-    /// the service authenticates the client.
+    /// [`Caller`](crate::Caller) and no body.
+    ///
+    /// An entry with the prefix `ws:`, such as `ws:/graphql`, makes the path public only for
+    /// WebSocket upgrades. The service must then authenticate the client within the WebSocket.
     pub public_paths: &'static [&'static str],
 }
 
@@ -221,6 +229,9 @@ impl ServiceContext {
         let logins = Arc::clone(&self.logins);
         let mut kafka = self.logins.kafka.clone();
         kafka.config.sasl.clone_from(&identity.sasl);
+
+        // This login is not in the table of logins, so a fixed ID suffices. The anonymous login has
+        // all zeros.
         let id = LoginId([u8::MAX; 32]);
         let name = logins.service.to_owned();
         Caller {

@@ -1,4 +1,9 @@
-//! Credentials: reading them from a request, and turning them into SASL credentials.
+//! Reads a caller's credentials from an HTTP request, and turns them into SASL credentials.
+//!
+//! A service cannot check a password itself, so it authenticates to the broker with the caller's
+//! credentials. [`authorization`] finds the header, [`split`] separates its scheme, and
+//! [`Credentials::parse`] lists the SASL credentials to try. `Basic` becomes SCRAM or PLAIN, and
+//! `Bearer` becomes OAUTHBEARER.
 
 use std::borrow::Cow;
 

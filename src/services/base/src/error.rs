@@ -1,4 +1,9 @@
-//! Errors, and their HTTP responses.
+//! The errors that all services have in common, and their HTTP responses.
+//!
+//! A response has the body `{"error_code":..,"message":..}`. The error code has five digits: the
+//! HTTP status, and two digits that tell causes apart. For example, 50301 and 50302 both have
+//! status 503, but the first means that the service is busy, and the second that the brokers are
+//! unavailable. docs/http-api.md lists the codes.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

@@ -1,5 +1,7 @@
 //! The code that all services share: the HTTP server, authentication of callers, metrics and the
-//! audit log.
+//! audit log. A *service* is a Kafka client that ships in the `tailwater` binary and has a port of
+//! its own, such as the schema registry. A *login* is a set of credentials that the broker has
+//! accepted.
 //!
 //! A request passes `server` (connection limits, TLS) and then `pipeline`, which applies `origin`
 //! (Host and Origin checks, CORS), finds the caller's `login` in `logins`, reads the `body`, and

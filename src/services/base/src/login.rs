@@ -1,4 +1,5 @@
-//! A login: credentials that the broker has accepted, and the Kafka clients that use them.
+//! A *login*: credentials that the broker has accepted, and the Kafka clients that use them. All
+//! requests with the same credentials share one [`Login`], which they reach through `Caller`.
 //!
 //! A broker checks credentials only when a connection opens. [`Login::verify`] therefore opens a
 //! new connection about once a minute while the login is in use. Once the broker rejects the
@@ -23,8 +24,7 @@ use crate::{ServiceError, lock, now_ms};
 /// One permit for each Kafka client that the logins of this process are using.
 static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 
-/// The time for which a changed password keeps working. A broker checks credentials only for new
-/// connections.
+/// The interval between verifications, and so the time for which an old password keeps working.
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
 /// The time for which a failure to reach the broker is reported without a new attempt.
 const VERIFY_BACKOFF: Duration = Duration::from_secs(1);
@@ -49,10 +49,10 @@ struct SharedProducer {
 pub(crate) struct Login {
     pub(crate) id: LoginId,
     pub(crate) name: String,
-    /// The name under which the login is limited. For a delegation token it is not `name`, which is
-    /// the token's ID.
+    /// The name under which per-user limits count this login. For a delegation token it is the
+    /// token's owner, whereas `name` is the token's ID.
     pub(crate) principal: String,
-    /// `None` for the anonymous login.
+    /// The `Authorization` header with the credentials, or `None` for the anonymous login.
     pub(crate) authorization: Option<Secret>,
     /// The client configuration, with the credentials.
     pub(crate) kafka: Connector,
@@ -67,6 +67,7 @@ pub(crate) struct Login {
     verifying: tokio::sync::Mutex<Option<(Instant, ServiceError)>>,
     is_revoked: watch::Sender<bool>,
     producer: tokio::sync::Mutex<Option<SharedProducer>>,
+    /// The values that the service has attached to this login, at most one of each type.
     state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
@@ -149,6 +150,9 @@ impl Login {
         if !self.until_verification().is_zero() {
             return Ok(());
         }
+
+        // If the broker was unreachable a moment ago, repeat that error instead of connecting
+        // again.
         if let Some((at, error)) = &*failure
             && at.elapsed() < VERIFY_BACKOFF
         {
@@ -176,6 +180,9 @@ impl Login {
         while self.check().is_ok() {
             let verified = async {
                 sleep(self.until_verification()).await;
+
+                // `Unverified` means that the broker was unreachable. Pause, so that the loop does
+                // not spin.
                 if matches!(self.verify().await, Err(ServiceError::Unverified(_))) {
                     sleep(VERIFY_BACKOFF).await;
                 }

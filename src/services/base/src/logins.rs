@@ -1,11 +1,13 @@
-//! Authentication of requests: the table of logins, and the attempts to add one.
+//! Authenticates requests, with a cache of *logins*: credentials that the broker has accepted.
 //!
 //! [`Logins::authenticate`] hashes a request's credentials into a [`LoginId`] and looks for a
 //! cached [`Login`]. If there is none, it starts an *attempt*: a task that connects to the broker
 //! with those credentials. Concurrent requests with the same credentials share one attempt.
 //!
 //! Two limits slow down password guessing. [`SignInAttempts`] spaces the guesses at one name, and
-//! [`SignInQueues`] shares the broker's capacity among the addresses.
+//! [`SignInQueues`] shares the broker's capacity among the addresses. Each makes an attempt wait
+//! for its *turn*, a guard that permits it to proceed. A *guess* is a password that has not proved
+//! right. It is counted before the broker responds, and withdrawn if the broker accepts it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -78,8 +80,8 @@ impl Table {
         Some(Arc::clone(&cached.login))
     }
 
-    /// Returns whether this user has a valid login with another password. The cache miss has then
-    /// already tested `credentials` as a guess.
+    /// Returns whether this user has a valid login with another password. The cache miss alone then
+    /// shows that `credentials` are not that password, so the request has already tested a guess.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
         let mut logins = self.logins.values().map(|cached| &cached.login);
         credentials.scheme == Scheme::Basic
@@ -88,8 +90,8 @@ impl Table {
 
     /// Adds a login. Fails at a limit if all logins that could be evicted are in use.
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
-        // Make room by evicting the longest-idle unused login. A principal at its own limit loses
-        // one of its own.
+        // Make room by evicting the longest-idle login that only the table refers to. A principal
+        // at its own limit loses one of its own logins.
         let is_own = |cached: &CachedLogin| cached.login.principal == login.principal;
         let own_count = self.logins.values().filter(|cached| is_own(cached)).count();
         let is_at_name_limit = own_count >= LOGINS_PER_NAME_MAX;
@@ -120,8 +122,8 @@ impl Table {
 /// The authentication state of one HTTP connection.
 #[derive(Default)]
 pub struct ConnectionAuth {
-    /// The client and the login of its last authenticated request. A proxy's connection has many
-    /// clients.
+    /// The client and the login of the connection's last authenticated request. The client is
+    /// included because a proxy's connection carries the requests of many clients.
     last: Mutex<Option<(SignInSource, LoginId)>>,
 }
 
@@ -209,6 +211,8 @@ impl Logins {
                 .await;
         }
 
+        // Release the turn before waiting for the broker. A cached password is known to be right,
+        // and `join_attempt` has counted a new one.
         let login = match cached {
             Some(login) => {
                 drop(turn);
@@ -230,15 +234,15 @@ impl Logins {
         self.at_address(login, address)
     }
 
-    /// Returns `shared`, or a separate login for `address` if an ACL names that address. The other
-    /// addresses share one login, so that they can also share fetches.
+    /// Returns `shared`, or a separate login for `address` if an ACL names that address. All other
+    /// addresses have the same permissions, so they use one login and can share its fetches.
     fn at_address(&self, shared: Arc<Login>, address: IpAddr) -> Result<Arc<Login>, ServiceError> {
         if !shared.kafka.excluded_hosts().contains(address) {
             return Ok(shared);
         }
 
-        // The first byte is not that of any scheme, so this ID cannot equal the ID of any
-        // credentials.
+        // The hashed input of credentials begins with the scheme, 0 or 1. This input begins with
+        // 255, so the IDs cannot collide.
         let id = self.id_of(&[&[u8::MAX], &shared.id.0, address.to_string().as_bytes()]);
         let mut table = lock(&self.table);
         if let Some(login) = table.cached(id) {
@@ -289,8 +293,8 @@ impl Logins {
         let name = &credentials.name;
         let limited_name = limiter_name(scheme, name);
 
-        // If the cache has already tested this guess, count it now, even if the broker never sees
-        // it.
+        // If the cache miss has already tested this guess, count it now, even if the broker never
+        // sees it.
         let is_tested = !is_repeat && table.has_other_password(&credentials);
         if is_tested {
             self.limiter.count(source, &limited_name, now);
@@ -309,8 +313,9 @@ impl Logins {
             return Err(error);
         }
 
-        // Queue the attempt apart from those that are more or less likely to be guesses. Any other
-        // new guess counts once it has a place in the queue.
+        // Choose a queue by how likely the attempt is to be a guess, so that guesses do not delay
+        // real users. A new guess that was not counted above counts once it has a place in the
+        // queue.
         let kind = if self.limiter.last_guess(source, &limited_name).is_some() {
             QueueKind::GuessedName
         } else if table.known_names.contains(name) {
@@ -371,7 +376,8 @@ impl Logins {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let kafka = self.kafka.for_callers(Some(sasl));
 
-            // For a likely guess, one broker's rejection is enough.
+            // For a likely guess, one broker's rejection is enough. Otherwise the other brokers are
+            // asked too, because new credentials may not have reached every broker yet.
             let connected = if queued.is_likely_guess() {
                 kafka.connect_unless_rejected().await
             } else {
@@ -479,8 +485,8 @@ fn scheme_name(scheme: Scheme) -> &'static str {
     }
 }
 
-/// Returns the name under which failures are counted. A token cannot reset the failures of a user
-/// of the same name.
+/// Returns the name under which failures are counted. It includes the scheme, so that a bearer
+/// token cannot reset the password failures of a user with the same name.
 fn limiter_name(scheme: Scheme, name: &str) -> String {
     format!("{scheme:?} {name}")
 }

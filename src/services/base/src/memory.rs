@@ -1,11 +1,14 @@
-//! The memory limit of the services process and its worker processes together.
+//! Enforces one memory limit for the services process and its workers together. A *worker* is a
+//! child process that runs one principal's untrusted work, such as a query.
 //!
-//! Memory is measured, not declared, so the limit also covers what libraries allocate. Above the
-//! limit, one worker is stopped: the largest worker of the principal whose workers use the most.
+//! Memory is measured, not declared, so the limit also covers what libraries allocate. Whoever
+//! waits for a worker calls [`WorkerMemory::measure`] periodically. Above the limit, one worker is
+//! stopped: the largest worker of the principal whose workers use the most.
 //!
 //! The services process's own memory cannot be reclaimed in that way. Memory that it keeps for a
 //! client is therefore [reserved](reserve_memory). If the process still nears the limit, each
-//! principal gets one request at a time and jobs commit early.
+//! principal gets one request at a time ([`admit_request`]), and background jobs commit early to
+//! empty their buffers.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
@@ -117,6 +120,7 @@ pub fn admit_request(
 ) -> Result<QuotaPermit<String>, ServiceError> {
     let permit = requests.try_acquire(principal.to_owned());
     match permit {
+        // The count includes this request, so 1 means that it is the principal's only request.
         Some(permit) if permit.units_of_key() == 1 || !is_memory_short() => Ok(permit),
         _ => Err(ServiceError::Busy("memory (--services-memory)")),
     }
@@ -131,7 +135,8 @@ fn resident_bytes(id: u32) -> usize {
     kibibytes.unwrap_or(0) << 10
 }
 
-/// A worker's part of the memory in use, which is counted until this is dropped.
+/// The registration of a worker, by process ID. The worker's memory is counted until this is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct WorkerMemory(u32);
 

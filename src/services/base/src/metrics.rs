@@ -1,4 +1,9 @@
-//! The metrics that every service exports.
+//! The metrics that every service exports at `GET /metrics`: requests, connections and logins.
+//!
+//! The request pipeline calls [`Metrics::record`] for each response. Requests are counted by route
+//! template, such as `/topics/{name}`, because a label with the real path would let clients create
+//! any number of series. The middleware [`label_route`] works out the template and attaches it to
+//! the response.
 
 use std::borrow::Cow;
 use std::sync::Mutex;
@@ -33,7 +38,8 @@ pub(crate) struct Metrics {
     pub(crate) registry: Mutex<Registry>,
     pub(crate) connections: Gauge,
     requests: Family<[(&'static str, Cow<'static, str>); 3], Counter>,
-    /// The number of times that `requests` lacked a label set.
+    /// The number of times that `requests` lacked a label set. Up to [`SERIES_MAX`], this is the
+    /// number of its series.
     series: AtomicUsize,
     duration: Histogram,
 }
@@ -48,6 +54,7 @@ impl Metrics {
             connections: Gauge::default(),
             requests: Family::default(),
             series: AtomicUsize::new(0),
+            // The buckets range from 250 µs to about 33 seconds.
             duration: Histogram::new(exponential_buckets(0.000_25, 2.0, 18)),
         };
 
@@ -138,6 +145,7 @@ fn template(path: &str, params: &[(&str, &str)]) -> Option<String> {
         }
     }
 
+    // Accept only text that needs no escaping in a label, and only if every parameter was found.
     let is_plain = template
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));

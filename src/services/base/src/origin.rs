@@ -1,5 +1,11 @@
-//! Defences against web pages: DNS rebinding and cross-origin requests, and CORS for the origins
-//! that are allowed.
+//! Protects a service from hostile web pages in its users' browsers. These checks run before any
+//! other handling of a request.
+//!
+//! In *DNS rebinding*, an attacker points a name of their own at the service's address, so that the
+//! browser treats the service as part of the attacker's site. [`HostCheck`] defeats that by
+//! rejecting unknown names in the `Host` header. [`cross_origin`] rejects requests from other
+//! origins unless they are configured, and [`preflight`] and [`allow()`] implement CORS for the
+//! configured origins.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,7 +1,9 @@
-//! The cache of what the broker's ACLs allow one login to do.
+//! Caches what the broker's ACLs allow one login, which is one set of credentials, to do. Services
+//! use it to authorize a request without a round trip to the broker.
 //!
 //! The broker reports the authorized operations on topics and on the cluster (KIP-430), and
-//! [`Permissions`] reuses each response for a few seconds.
+//! [`Permissions`] reuses each response for five seconds. Concurrent misses queue for one Kafka
+//! client, and look in the cache again when they get it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -40,6 +42,7 @@ impl Entry {
     }
 }
 
+/// A Kafka client and the time of its last use, or `None` while there is no connection.
 type ClientSlot = Option<(Client<Tokio>, Instant)>;
 
 #[derive(Default)]
@@ -81,6 +84,7 @@ impl Permissions {
     ) -> Result<Vec<Vec<Operation>>, ServiceError> {
         let mut all = Vec::with_capacity(topics.len());
         for chunk in topics.chunks(TOPICS_PER_REQUEST_MAX) {
+            // This is `None` if any topic of the chunk misses the cache.
             let cached: Option<Vec<_>> = self.cached(chunk).into_iter().collect();
             all.extend(match cached {
                 Some(cached) => cached,

@@ -1,8 +1,13 @@
-//! The steps that every request passes before and after the service's router.
+//! The steps that every HTTP request passes before and after the service's router.
 //!
-//! [`Pipeline::handle`] checks the Host and Origin headers and calls [`Pipeline::respond`], which
-//! serves the built-in paths, authenticates the caller, applies the caller's limits, reads the body
-//! and calls the router. `handle` then adds the common headers and records the metrics.
+//! The server calls [`Pipeline::handle`] for each request. It checks the Host and Origin headers
+//! and calls [`Pipeline::respond`], which serves the built-in paths, authenticates the caller,
+//! applies the caller's limits, reads the body and calls the router. `handle` then adds the common
+//! headers and records the metrics.
+//!
+//! The built-in paths are `/health`, `/ready`, `/metrics` and, on a *gateway* (a service for
+//! another protocol, such as MQTT), `/clients`. An error response has a five-digit code, which is
+//! the HTTP status and two digits for the cause; see [`ServiceError::error_code`].
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -28,12 +33,15 @@ use crate::{
     body, error_response, header_text, memory, origin,
 };
 
+/// A service's router, together with the checks and limits that surround it.
 pub(crate) struct Pipeline {
     context: Arc<ServiceContext>,
     router: TowerToHyperService<Router>,
     options: ServerOptions,
     timeouts: Timeouts,
-    /// The requests of each principal that have no response yet.
+    /// The number of requests in progress for each principal. This quota has no limits and only
+    /// counts. While memory is short, [`memory::admit_request`] uses the count to reject a
+    /// principal's second concurrent request.
     requests: Quota<String>,
 }
 
@@ -47,7 +55,8 @@ impl Pipeline {
         if router.has_routes() {
             router = router.route_layer(middleware::from_fn(label_route));
         }
-        // `with_state` builds the routes once instead of for each request.
+        // Disable axum's body limit, because `respond` applies the service's own. `with_state`
+        // builds the routes once instead of for each request.
         let router = router.layer(DefaultBodyLimit::disable()).with_state(());
         Self {
             context,
@@ -108,6 +117,11 @@ impl Pipeline {
         origin::cross_origin(headers, &self.context.allowed_origins, service)
     }
 
+    /// Returns whether the request needs no authentication.
+    ///
+    /// A public path with the prefix `ws:`, such as `ws:/graphql`, matches only a WebSocket
+    /// upgrade, after which the service authenticates the client itself. For any other request the
+    /// prefix is not stripped, so the entry matches no path.
     fn is_public(&self, parts: &Parts) -> bool {
         let is_upgrade = parts.method == Method::GET && parts.headers.contains_key(header::UPGRADE);
         self.options.public_paths.iter().any(|&public| {
@@ -138,12 +152,15 @@ impl Pipeline {
             return Ok(origin::preflight());
         }
         let is_get = matches!(parts.method, Method::GET | Method::HEAD);
+
+        // The built-in paths bypass the router, so they set their route label for the metrics here.
         let labelled =
             |response: Response| Ok((Extension(Route(path.to_owned())), response).into_response());
         match path {
             "/health" if is_get => return labelled(status("ok")),
             "/ready" if is_get => {
                 return labelled(match Box::pin(context.unready()).await {
+                    // 50302 is the error code for a service or cluster that is unavailable.
                     Some(reason) => error_response(StatusCode::SERVICE_UNAVAILABLE, 50302, &reason),
                     None => status("ready"),
                 });
@@ -168,7 +185,8 @@ impl Pipeline {
             return labelled(Box::pin(self.list_clients(&caller, &parts.uri)).await?);
         }
 
-        // Count the connection and the request in the caller's limits.
+        // Count the connection in the caller's share of the connections. Then count the request,
+        // which fails if memory is short and the caller has another request in progress.
         let user = caller.principal();
         if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
             permit.assign(&caller)?;
@@ -183,10 +201,13 @@ impl Pipeline {
         let read = body::read(body, self.options.body_bytes_max, &body::BUDGET, user);
         let read = timeout(self.timeouts.body, read).await;
         let (bytes, _permit) = read.map_err(|_| ServiceError::BodyTimedOut)??;
+
+        // Tell `handle` that there is nothing left to drain.
         *body = Body::empty();
         self.route(parts, Body::from(bytes)).await
     }
 
+    /// Serves `GET /clients?search=TEXT`, which lists a gateway's connected clients.
     async fn list_clients(&self, caller: &Caller, uri: &Uri) -> Result<Response, ServiceError> {
         if !caller
             .cluster_operations()
@@ -195,6 +216,8 @@ impl Pipeline {
         {
             caller.audit_denial("Describe", "Cluster", "kafka-cluster");
             let message = "listing clients requires the Describe permission on the cluster";
+
+            // 40301 is the error code for an operation that the ACLs deny.
             return Ok(error_response(StatusCode::FORBIDDEN, 40301, message));
         }
 
@@ -217,6 +240,8 @@ impl Pipeline {
             .map_err(|_| ServiceError::TimedOut)
     }
 
+    /// Adds the headers that all responses have. `origin` is the origin of an allowed cross-origin
+    /// request.
     fn add_headers(&self, response: &mut Response, origin: Option<HeaderValue>) {
         let is_unauthorized = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();

@@ -1,4 +1,10 @@
-//! The pool of the Kafka clients of one login or console session.
+//! A pool of Kafka clients that are authenticated as one user, so that a request need not connect
+//! and authenticate again.
+//!
+//! Each login (a set of accepted credentials) and each console session owns a [`ClientPool`]. A
+//! request borrows a client with [`ClientPool::take`], and returns it by dropping the
+//! [`PooledClient`]. Semaphores limit the clients in use, for each pool and across pools, and the
+//! idle clients of the process.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};

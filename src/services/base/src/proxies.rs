@@ -1,4 +1,9 @@
-//! The addresses of clients that connect through a trusted proxy.
+//! Finds the real address of a client that connects through a trusted proxy.
+//!
+//! A TCP proxy reports the address once, in a PROXY protocol header at the start of the connection,
+//! which [`TrustedProxies::client_of_connection`] reads. An HTTP proxy reports it in each request's
+//! `X-Forwarded-For` header, which [`TrustedProxies::client_of_request`] reads. Both believe only
+//! the configured proxies.
 
 use std::io;
 use std::net::IpAddr;
@@ -87,10 +92,14 @@ impl TrustedProxies {
     }
 
     /// Returns the client of a request from `peer`: the last address in `X-Forwarded-For` that is
-    /// not a trusted proxy's. That client can have forged those before it.
+    /// not a trusted proxy's. The earlier addresses are ignored, because the client may have forged
+    /// them.
     ///
-    /// Removes the header, unless no proxy is trusted. [`SignInSource`](crate::SignInSource) then
-    /// uses it as a hint.
+    /// For example, if 10.0.0.1 and 10.0.0.2 are trusted, and 10.0.0.1 sends `192.0.2.9, 192.0.2.5,
+    /// 10.0.0.2`, the client is 192.0.2.5.
+    ///
+    /// The header is removed afterwards. If no proxy is trusted, the header stays, and
+    /// [`SignInSource`](crate::SignInSource) uses it as a hint.
     pub fn client_of_request(&self, headers: &mut HeaderMap, peer: IpAddr) -> IpAddr {
         if self.0.is_empty() {
             static WARNING: Once = Once::new();

@@ -1,4 +1,9 @@
-//! A limit on concurrent uses of a resource, in total and by each client or user.
+//! A limit on concurrent uses of a resource, in total and for each key, such as a user or an
+//! address.
+//!
+//! A [`Quota`] is a pair of counters that never waits: [`Quota::try_acquire`] returns `None` at a
+//! limit, and the caller rejects the request. Dropping the [`QuotaPermit`] releases its units. It
+//! is unrelated to Kafka's client quotas.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,4 +1,8 @@
-//! Whether a service can serve requests. It is probed only on demand, and one probe at a time.
+//! Decides whether a service is ready, for `GET /ready`.
+//!
+//! A service is ready if it has reported no failure, a broker responds, and the service's own check
+//! passes, if it has one. [`Readiness::check`] probes only on demand. Anyone can call the endpoint,
+//! so only one probe runs at a time, and its result is reused for a second.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -83,8 +87,8 @@ async fn any_broker_responds(logins: &Logins) -> bool {
     false
 }
 
-/// Goes as far as a caller without credentials can: TLS and ApiVersions, and without SASL also
-/// Metadata.
+/// Checks a broker as far as is possible without credentials. With SASL, that is the TLS handshake
+/// and ApiVersions. Without SASL, it also sends a Metadata request for no topics.
 async fn probe_broker(logins: &Logins, broker: Address) -> Result<(), Error> {
     if !logins.mechanisms.is_empty() {
         return logins.kafka.connect_to(vec![broker]).await.map(drop);

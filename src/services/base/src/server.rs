@@ -1,8 +1,13 @@
-//! The server: accepting connections, TLS, HTTP, and the limits of each connection.
+//! The network server of a service: it accepts connections, and applies TLS, HTTP and the limits of
+//! each connection.
 //!
 //! [`accept`] admits each connection to a [`ConnectionTable`] and spawns a task for it. The task
 //! reads a PROXY header, does the TLS handshake and detects the protocol in [`Connection::open`],
-//! and then serves HTTP in [`Connection::serve`].
+//! and then serves HTTP in [`Connection::serve`]. Only a *gateway*, a service for a protocol such
+//! as MQTT, has a second protocol on its port.
+//!
+//! A connection is *busy* while it serves a request or a stream. At a limit, the table evicts a
+//! connection that is not busy.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -52,8 +57,8 @@ pub struct ConnectionLimits {
     /// Time allowed for the headers of each request. Also ends connections that are idle between
     /// requests.
     pub header_timeout: Duration,
-    /// Time after the start of its last request at which a connection is closed, even in
-    /// mid-response.
+    /// Time allowed for an exchange, which is a request and its response. The connection is closed
+    /// this long after the start of its last request, even in mid-response. `None` means no limit.
     pub exchange_timeout: Option<Duration>,
     /// Time for which a write may be blocked because the peer does not read.
     pub write_timeout: Duration,
@@ -126,6 +131,8 @@ pub(crate) async fn accept<H, F>(
     );
     let mut connections = JoinSet::new();
     let mut shutdown = pin!(shutdown);
+
+    // Nothing is ever sent on this channel. Dropping the sender tells the connections to stop.
     let stopping = watch::Sender::new(());
 
     loop {
@@ -214,6 +221,7 @@ impl Connection {
         match timeout(self.limits.header_timeout, client).await {
             Ok(Ok(client)) if self.permit.set_client(client).is_ok() => self.peer = Peer(client),
             Ok(Err(error)) => return tracing::debug!(%error, "cannot read a PROXY header"),
+            // The header timed out, or the client is at its connection limit.
             _ => return,
         }
 
@@ -272,6 +280,7 @@ impl Connection {
                 .proxies
                 .client_of_request(request.headers_mut(), peer.0);
             if let Err(error) = permit.set_client(client) {
+                // An error closes the connection.
                 return std::future::ready(Err(error)).left_future();
             }
             request.extensions_mut().insert(Peer(client));

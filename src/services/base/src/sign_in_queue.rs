@@ -1,7 +1,14 @@
-//! The order in which the broker checks credentials.
+//! Decides the order in which a service has the broker check credentials, so that password guessers
+//! cannot keep real users from signing in.
 //!
-//! Each address has one queue of each [`QueueKind`], and a queue can use only a share of the
-//! concurrent attempts. Within a queue, each client that a proxy has forwarded is limited too.
+//! An *attempt* is one check of credentials at the broker. It joins a queue with
+//! [`SignInQueues::push`], and waits in [`SignInQueues::wait_for_turn`] until it may run. Each
+//! address has one queue of each [`QueueKind`], and a queue can use only a share of the concurrent
+//! attempts. Within a queue, each *forwarded client* (an address in a proxy's `X-Forwarded-For`
+//! header) is limited too.
+//!
+//! The queues have no data structure of their own. A queue is a string key in the quotas and
+//! budgets, and the order is that of the budgets' semaphores.
 
 use std::time::Duration;
 
@@ -14,8 +21,8 @@ use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
 const RUNNING_MAX: usize = 32;
 const RUNNING_PER_QUEUE_MAX: usize = 8;
 /// This many attempts at guessed names count as one running attempt. Their rate is already limited,
-/// and they must be checked as fast as they are admitted, although the broker delays each of up to
-/// five mechanisms by 100 ms.
+/// and they must be checked as fast as they arrive. Each is slow, however: the broker delays a
+/// failure by 100 ms, for each of up to five mechanisms.
 const GUESSES_PER_ATTEMPT: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
@@ -23,8 +30,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: usize = 2048;
 const ATTEMPTS_PER_QUEUE_MAX: usize = 512;
 const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
-/// The places beyond [`ATTEMPTS_MAX`]. A queue gets only as many of them as it can run, so that a
-/// few full queues do not exclude the others.
+/// Further places for when all [`ATTEMPTS_MAX`] are taken. A queue gets only as many of these
+/// places as it can run at once, so that a few full queues do not exclude the others.
 const RESERVED_MAX: usize = 1024;
 const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
@@ -44,9 +51,13 @@ pub(crate) enum QueueKind {
 
 /// The running and waiting attempts of one service.
 pub(crate) struct SignInQueues {
+    /// The places of running and waiting attempts, by queue.
     attempts: Quota<String>,
+    /// The further places of [`RESERVED_MAX`], by queue.
     reserved: Quota<String>,
     attempts_by_client: Quota<String>,
+    /// The running attempts, by queue. An attempt at a guessed name takes one unit, and any other
+    /// attempt takes [`GUESSES_PER_ATTEMPT`] units.
     running: Budget,
     running_by_client: Budget,
 }

@@ -1,4 +1,8 @@
-//! The connections of gateways whose protocol is not HTTP.
+//! The connections of *gateways*, which are services for a protocol other than HTTP, such as MQTT.
+//!
+//! A gateway's port also serves HTTP, for example for health checks. The server calls
+//! [`ClientStream::is_http`] to tell the two apart by their first bytes. It passes every other
+//! connection to the gateway as a [`Socket`], whose stream still begins with those bytes.
 
 use std::io::{self, IoSlice};
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Creation of the topics in which services keep their state, and the check of their access to
-//! them.
+//! Creates the compacted topics in which services keep their state, such as the registry's
+//! `_schemas`, and checks a service's permissions on them.
 
 use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
@@ -8,9 +8,10 @@ const REPLICAS: usize = 3;
 
 /// Creates a compacted topic with one partition and the further `configs`, unless it exists.
 ///
-/// With fewer than three running brokers, the cluster may be small, or still forming, or have
-/// brokers down. Its default replication factor tells these apart: Tailwater's is three if it has
-/// three voters, and creation then fails until enough brokers have registered.
+/// The topic gets three replicas, or fewer only if the cluster is really smaller. Seeing fewer than
+/// three brokers does not prove that, because the cluster may still be forming. The default
+/// replication factor tells the cases apart. Tailwater's default is three if it has three KRaft
+/// voters, so creation with the default fails until enough brokers have registered.
 ///
 /// # Errors
 /// Fails if the user may not create the topic, or too few brokers have registered.
@@ -35,11 +36,12 @@ pub async fn create_state_topic(
         code == Some(ErrorCode::InvalidReplicationFactor)
     };
 
-    // Try three replicas first. Brokers that are registered but down count for this attempt.
+    // Try three replicas first. Brokers that are registered but down count for this attempt. The
+    // second argument of `create_topic` is `validate_only`.
     let mut created = client.create_topic(&topic, false).await;
     if is_too_few(&created) && brokers < REPLICAS {
-        // If the default replication factor validates, the cluster is small and not just
-        // incomplete. Use all of its brokers.
+        // Validate a creation with the default replication factor. If that succeeds, the cluster is
+        // small and not just incomplete, so use all of its brokers.
         topic.replicas = None;
         created = client.create_topic(&topic, true).await;
         if created.is_ok() {
@@ -55,7 +57,7 @@ pub async fn create_state_topic(
 }
 
 /// Returns the first of `Read`, `Write` and `DescribeConfigs` that the client's user lacks on a
-/// topic.
+/// topic, or `None` if the user has them all.
 ///
 /// # Errors
 /// Fails if the topic neither exists nor may be created, or a request fails.

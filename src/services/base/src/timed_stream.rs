@@ -1,5 +1,8 @@
-//! A socket that fails when its peer stalls. It is below TLS and HTTP, so it also covers upgraded
-//! connections.
+//! A socket that fails when its peer stalls. The server wraps every accepted connection in a
+//! [`TimedStream`], below TLS and HTTP, so the timeouts also cover upgraded connections.
+//!
+//! A write fails after it has been blocked for the write timeout. A pending read fails when no byte
+//! has passed in either direction for the idle timeout.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -20,8 +23,9 @@ pub(crate) struct TimedStream {
     /// The idle timer. It is moved forward only when it fires, so that traffic costs no timer
     /// updates.
     idle: Pin<Box<Sleep>>,
-    /// Set while a write is blocked.
+    /// The write timer, which runs while a write is blocked.
     blocked: Option<Pin<Box<Sleep>>>,
+    /// The connection's handle, through which the service can postpone the idle timeout.
     permit: ConnectionPermit,
 }
 
@@ -81,6 +85,8 @@ impl AsyncRead for TimedStream {
         // throughout, and otherwise move the timer forward.
         loop {
             ready!(self.idle.as_mut().poll(cx));
+
+            // The service may have asked to keep a silent connection open.
             if self.permit.take_active() {
                 self.last_active = Instant::now();
             }

@@ -1,4 +1,8 @@
-//! Threads for work that blocks, shared fairly among principals.
+//! Runs a request's blocking work on a thread, and shares the threads fairly among principals.
+//!
+//! [`WorkerPool::run`] takes a permit from the principal's share of a [`Budget`], and then uses
+//! tokio's `spawn_blocking`. A pool therefore owns no threads, and only limits how many are in use.
+//! A thread cannot be interrupted, so long work polls its [`Cancellation`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};

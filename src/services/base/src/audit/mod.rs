@@ -1,8 +1,11 @@
-//! The services' audit log: JSON lines in OCSF 1.3, in the shape of the broker's.
+//! The services' audit log. Each entry is a line of JSON in the Open Cybersecurity Schema Framework
+//! (OCSF) 1.3, like the entries of the broker's audit log. The numbers in fields such as
+//! `class_uid` are OCSF's.
 //!
 //! Requests add entries to a queue, and a thread (`writer`) appends them to the file. An *event* is
 //! an authentication or a denial. Anyone can cause events, so equal ones are merged, their number
-//! is limited, and they are written once a second. A *change* is written at once.
+//! is limited, and they are written once a second. A *change* is an operation that has modified
+//! something, such as the registration of a schema. It is written at once.
 
 mod writer;
 
@@ -42,12 +45,13 @@ pub(crate) struct Actor<'a> {
     pub(crate) address: IpAddr,
 }
 
-/// The unwritten events of one category, which has its own limit so that a flood of one kind cannot
-/// displace another.
+/// The unwritten events of one category, such as `denial`. Each category has its own limit, so that
+/// a flood of one kind cannot displace another.
 #[derive(Debug, Default)]
 struct Events {
     /// The distinct events, by their fields as JSON.
     merged: BTreeMap<String, Occurrences>,
+    /// The number of distinct events from each address.
     by_address: BTreeMap<IpAddr, usize>,
     dropped: u64,
 }
@@ -128,6 +132,7 @@ fn event_lines(all: BTreeMap<&'static str, Events>) -> String {
             text += &line(fields, category, first_ms, count);
         }
 
+        // Record how many events were dropped. In OCSF, activity 99 means "Other".
         if events.dropped > 0 {
             let fields = json!({
                 "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
@@ -141,6 +146,8 @@ fn event_lines(all: BTreeMap<&'static str, Events>) -> String {
 
 /// Adds the fields that all entries have, and returns the entry as a line.
 fn line(mut fields: Value, message: &str, time_ms: u64, count: u64) -> String {
+    // One number serves as both `status_id` (1 Success, 2 Failure) and `severity_id` (1
+    // Informational, 2 Low).
     let (id, status) = match message {
         "authentication" | "change" => (1, "Success"),
         _ => (2, "Failure"),

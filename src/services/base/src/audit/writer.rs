@@ -1,4 +1,9 @@
-//! The audit log's thread and its rotated file.
+//! The thread that writes the services' audit log, and the rotation of its file.
+//!
+//! Requests put two kinds of entries in a shared [`Queue`]. *Events* are authentications and
+//! denials. They are written once a second, so that equal events can merge. *Changes* are
+//! operations that have modified something. They wake the thread and are written at once. Changes
+//! also outlive rotation, in the archive `FILE.changes`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -101,7 +106,8 @@ pub(super) struct AuditFile {
     path: PathBuf,
     file: File,
     bytes_max: u64,
-    /// Whether this is the file that keeps the changes of deleted files.
+    /// Whether this is `FILE.changes`, which keeps the changes from the rotated files that were
+    /// deleted.
     is_archive: bool,
 }
 
@@ -148,6 +154,7 @@ impl AuditFile {
     /// Shifts the files: `FILE` becomes `FILE.1`, and so on. The changes in the oldest file move to
     /// `FILE.changes`, so that a flood of failed authentications cannot push them off the disk.
     fn rotate(&self) -> io::Result<()> {
+        // Copy the changes out of the oldest file, which the renames below overwrite.
         if !self.is_archive
             && let Ok(oldest) = File::open(self.with_suffix(OLD_FILES_MAX))
         {

@@ -1,4 +1,7 @@
-//! The worker's side: its limits, and its connection to the service.
+//! The code that runs inside a *worker*, a child process in which a service runs untrusted work.
+//!
+//! The worker calls [`WorkerChannel::open`] at startup, limits its own memory, and then exchanges
+//! length-prefixed CBOR messages with the service over the socket that is its standard input.
 
 use std::ffi::CStr;
 use std::io::{self, Read as _, Write as _};
@@ -56,8 +59,8 @@ impl WorkerChannel {
         })
     }
 
-    /// Limits the process's heap and whole stacks to `bytes`, beyond which it aborts without a core
-    /// dump.
+    /// Limits the process's heap and thread stacks to `bytes` (`RLIMIT_DATA`). Beyond the limit,
+    /// the process aborts without a core dump.
     ///
     /// # Errors
     /// Fails if the kernel rejects the limit.

@@ -1,4 +1,5 @@
-//! The credentials with which a worker acts as its caller.
+//! The credentials that a service sends to a worker process, so that the worker can connect to
+//! Kafka as the user for whom it works.
 
 use serde::{Deserialize, Serialize};
 use tailwater_client::SaslCredentials;

@@ -1,8 +1,10 @@
-//! The service's side of its workers.
+//! Starts, reuses and stops a service's *workers*: child processes that run untrusted work, such as
+//! a query, for one principal.
 //!
 //! A service takes a [`WorkerProcess`] from a [`ProcessPool`], exchanges messages with it while
 //! polling [`WorkerProcess::watch`], and releases it for reuse. A worker that fails or is dropped
-//! is killed.
+//! is killed. A *background* worker has the lowest CPU priority. A worker gets that priority for
+//! good once a task has run for long.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -26,8 +28,8 @@ use crate::memory::{MEASUREMENT_INTERVAL, MemoryReservation, WorkerMemory, reser
 
 /// How much of a worker's standard error is kept.
 const STDERR_BYTES_MAX: u64 = 8 << 10;
-/// Limits on the idle workers of a pool: their number, the memory of each, and the time until it
-/// ends.
+/// Limits on the idle workers of a pool: their number, the memory of each, and how long each is
+/// kept.
 const IDLE_WORKERS_MAX: usize = 8;
 const IDLE_BYTES_MAX: usize = 96 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,6 +88,7 @@ impl ProcessPool {
     /// Keeps a worker that has finished its task for the principal's next one, unless it has grown
     /// large.
     pub fn release(self: &Arc<Self>, worker: WorkerProcess) {
+        // Returning drops the worker, which kills it.
         if WorkerMemory::measure(worker.id).is_none_or(|bytes| bytes > IDLE_BYTES_MAX) {
             return;
         }
@@ -130,7 +133,8 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 }
 
 /// Returns the CPU time of a worker: `utime` plus `stime` in `proc_pid_stat(5)`. Returns `None` if
-/// it has exited, or is still starting: it has only one thread until it opens its channel.
+/// the worker has exited or is still starting. A starting worker is recognized by having only one
+/// thread, because it starts a second when it opens its channel.
 fn cpu_ticks(id: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
 
@@ -216,8 +220,8 @@ impl WorkerProcess {
         sender.send(message).await
     }
 
-    /// Waits for a message, and returns it with its memory. After a cancelled call the worker must
-    /// not be used again.
+    /// Waits for a message, and returns it with a reservation of its size in the principal's share
+    /// of memory. After a cancelled call the worker must not be used again.
     ///
     /// # Errors
     /// [`io::ErrorKind::OutOfMemory`] if the principal's share cannot hold it. Otherwise the worker
