@@ -1,4 +1,8 @@
-//! The services of a binary, and the selection of those that run.
+//! The list of the services that exist, and the selection of those that run.
+//!
+//! `src/main.rs` builds the [`Catalog`]. An *edition* is a build of the binary with a certain set
+//! of Cargo features. Every edition knows the names and configuration keys of all services, so that
+//! it accepts the same configuration, but it can run only the services that were compiled in.
 
 use tailwater_settings::{Key, Settings};
 
@@ -39,8 +43,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the services that the key `services` names. If it is not set, `has_default` selects
-    /// all.
+    /// Returns the services that the key `services` names. If the key is not set, returns all
+    /// services with `has_default`, and otherwise none.
     pub(crate) fn enabled(
         &self,
         settings: &Settings,
@@ -61,7 +65,8 @@ impl Catalog {
                 .map_or(has_default, |names| names.contains(&service.name()))
         });
 
-        // Warn about an address that is set for a service that does not run.
+        // A service's name is also the key of its address. Warn if that key is set for a service
+        // that does not run.
         for name in self.names {
             if settings.is_set(name) && enabled.iter().all(|service| service.name() != *name) {
                 settings.warn(name, &format!("has no effect without --services {name}"));

@@ -1,4 +1,9 @@
-//! `tailwater services`: runs services for any Kafka cluster, or as the child of `tailwater serve`.
+//! The subcommand `tailwater services`, which runs *services*, such as the console and the schema
+//! registry, without a broker in the process.
+//!
+//! Started by a user, [`run`] validates the settings, binds the ports and serves any Kafka cluster.
+//! The binary also starts this subcommand itself. With `--supervised` it is the child of `tailwater
+//! serve`, and with `--worker` it is a child in which a service runs untrusted work.
 
 use std::net::IpAddr;
 
@@ -18,6 +23,7 @@ use crate::settings::KafkaSecurity;
 fn keys(catalog: Catalog) -> impl Iterator<Item = &'static Key> {
     tailwater_settings::keys(catalog.keys).filter(move |key| match key.name {
         "admin-token" | "log-format" | "log-level" => true,
+        // These two keys refer to a parent broker, and this command has none.
         "services-listener" | "services-user" => false,
         name => catalog.is_services_key(name),
     })
@@ -62,6 +68,8 @@ pub fn run(
         service_keys: catalog.keys,
         ..CommandLine::default()
     })?;
+
+    // Without `--services`, all services run.
     let services = catalog.enabled(&settings, true)?;
     if services.is_empty() {
         return Err("no service is enabled: use --services console,registry,http".to_owned());
@@ -80,7 +88,8 @@ pub fn run(
             && !kafka.bootstrap.iter().all(|server| is_local(&server.host)),
     };
 
-    // Validate the settings and bind the ports before anything is logged or printed.
+    // Validate the settings and bind the ports before anything is logged or printed. There is no
+    // data directory, and this is not a playground.
     let mut plan = ServicesPlan::new(&settings, &services, &security, None, false)?;
     logging::start(&plan.handoff.log)?;
     logging::log_warnings(&settings);

@@ -1,4 +1,9 @@
-//! The configuration of the services process, as plain data that the broker can send to it.
+//! The configuration of the *services process*, the child of the broker that runs services such as
+//! the console and the schema registry.
+//!
+//! The broker validates the settings, and sends these types to the child as JSON. They therefore
+//! hold plain data, such as the path of a certificate. The child calls their `load` and `*_client`
+//! methods to build TLS configurations and clients from that data.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,6 +30,7 @@ pub(crate) struct EnabledService {
     pub(crate) allowed_origins: Vec<String>,
     /// A client properties file with the service's own SASL credentials.
     pub(crate) client_config: Option<PathBuf>,
+    /// The service's own URL, if the service has asked for it.
     pub(crate) own_url: Option<ServiceUrl>,
     /// The result of [`crate::Service::validate`].
     pub(crate) settings: serde_json::Value,
@@ -35,13 +41,15 @@ pub(crate) struct EnabledService {
 pub struct Peers {
     /// The Kafka listener.
     pub kafka: KafkaEndpoint,
-    /// The admin API of the parent broker, or those of a playground's nodes.
+    /// The admin API of the broker that started this process, or the admin APIs of the nodes of a
+    /// local `serve --playground` cluster.
     pub admin: Vec<AdminApi>,
     /// The schema registry.
     pub registry: Option<ServiceUrl>,
     /// The analytics service.
     pub analytics: Option<ServiceUrl>,
-    /// The gateways, if this process has a console.
+    /// The gateways (services for other protocols, such as MQTT), if this process has a console to
+    /// show them.
     pub gateways: Vec<ServiceUrl>,
 }
 
@@ -96,7 +104,8 @@ pub enum Trust {
     File(PathBuf, Option<String>),
     /// Against PEM text.
     Text(String),
-    /// Not at all. Only for the parent process, at an address that it has bound on this host.
+    /// Not at all. This is only for the broker that started this process, at an address that the
+    /// broker has bound on this host.
     Parent,
 }
 

@@ -1,4 +1,5 @@
-//! The environment of a broker's services process.
+//! Selects the environment variables that a broker passes to the child process that runs its
+//! services.
 //!
 //! The broker's settings can take a secret from any variable, so the child gets only the variables
 //! that are known to be meant for it.
@@ -30,7 +31,8 @@ const GENERAL: &[&str] = &[
 const CLOUD: &[&str] = &["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
 
 /// Returns the names of this process's variables that the services process inherits. They include
-/// the variables that the services' own client properties files refer to.
+/// the variables that the services' own client properties files refer to, and with `has_cloud` the
+/// cloud providers' credentials.
 pub(crate) fn inherited_variables(services: &[EnabledService], has_cloud: bool) -> Vec<String> {
     let files = services
         .iter()

@@ -1,9 +1,10 @@
-//! What the broker sends to its services process, over the Unix socket that is the child's standard
-//! input.
+//! The *handoff*: the configuration and the listening sockets that the broker sends to the child
+//! process that runs its services, each time it starts that child.
 //!
-//! First comes one byte that carries the services' listening sockets (`SCM_RIGHTS`), then one line
-//! of JSON. Nothing else is ever sent in either direction, so each side reads the end of the stream
-//! as the end of the other.
+//! It travels over the Unix socket that is the child's standard input. First comes one byte that
+//! carries the services' listening sockets (`SCM_RIGHTS`), then one line of JSON. Nothing else is
+//! ever sent in either direction, so each process takes the end of the stream to mean that the
+//! other has stopped.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, IoSlice, IoSliceMut, Write as _};

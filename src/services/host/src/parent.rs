@@ -1,4 +1,9 @@
-//! The broker that starts the services, and the way in which they reach it.
+//! Decides how services, such as the console, connect to their *parent*: the broker that starts
+//! them in a child process.
+//!
+//! At startup the broker describes itself as a [`ParentBroker`]. [`choose_listener`] picks the
+//! Kafka listener that the services use, and [`broker_trust`] finds a truststore that accepts that
+//! listener's certificate. *Mutual* means that TLS requires a client certificate.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -41,9 +46,10 @@ pub struct BrokerListener<'a> {
 
 /// Returns the listener through which the services reach the broker.
 ///
-/// Services act as their callers, so they cannot use a listener that requires a client certificate.
-/// A listener without authentication is never chosen by default if another one has any, because the
-/// services would bypass it. Among SASL listeners, one with TLS is preferred.
+/// Services connect with their users' credentials, so they cannot use a listener that requires a
+/// client certificate. If any listener authenticates clients, an open listener is never chosen by
+/// default, because users could then bypass authentication through a service. Among SASL listeners,
+/// one with TLS is preferred.
 pub(crate) fn choose_listener<'a>(
     settings: &Settings,
     listeners: &'a [BrokerListener<'a>],

@@ -1,8 +1,13 @@
 //! Turns settings into validated services with bound ports, before the broker starts.
 //!
-//! A [`ServicesPlan`] is built first, so that a wrong setting or a port in use fails the broker's
-//! startup. Once the broker knows its own addresses, [`ServicesPlan::start`] adds them and starts
-//! the services process.
+//! Services, such as the console and the schema registry, run in a child of the broker, the
+//! *services process*. A [`ServicesPlan`] is built first, so that a wrong setting or a port in use
+//! fails the broker's startup. The plan collects the *handoff*, the configuration and sockets that
+//! the child will receive. Once the broker knows its own addresses, [`ServicesPlan::start`] adds
+//! them and starts the child.
+//!
+//! A *playground* is the local trial broker or cluster of `serve --playground`. A *gateway* is a
+//! service for another protocol, such as MQTT.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -84,6 +89,7 @@ impl ServicesPlan {
             settings.warn("admin-client-ca", reason);
         } else {
             plan.own_admin = Some(AdminApi {
+                // `start` fills in the address, which the broker has not bound yet.
                 address: String::new(),
                 tls: broker.admin_uses_tls.then_some(Trust::Parent),
                 token: Some(base64(&random_bytes::<24>())),
@@ -105,6 +111,8 @@ impl ServicesPlan {
         if services.is_empty() {
             return Ok(None);
         }
+
+        // A playground's nodes have neither SASL nor TLS.
         Self::new(
             settings,
             &services,
@@ -189,8 +197,9 @@ impl ServicesPlan {
         let name = service.name();
         let settings = context.settings;
 
-        // Collect the service's own listener and its enabled extra listeners, which are validated
-        // like its own.
+        // Collect the service's own listener and its enabled extra listeners, each as (key of its
+        // address, label, URL scheme, URL path). `endpoint` is called only to validate an extra
+        // listener's protection.
         let (plain, secure) = service.gateway_scheme().unwrap_or(("http", "https"));
         let scheme = if enabled.endpoint.certificate.is_some() {
             secure
@@ -225,8 +234,9 @@ impl ServicesPlan {
         Ok(true)
     }
 
-    /// Returns the URL at which the other services call `name`: the configured one, or else the one
-    /// in this process.
+    /// Returns the URL at which the other services call the service `name`: the configured URL, or
+    /// else that of the service in this process. Returns `None` if there is neither. `client`
+    /// builds a client, only to check a configured URL.
     fn peer<T>(
         &self,
         name: &str,
@@ -294,7 +304,7 @@ impl ServicesPlan {
         self.own_admin.as_ref()?.token.clone().map(Secret)
     }
 
-    /// Keeps further environment variables from the services process.
+    /// Prevents the services process from inheriting the environment variables `names`.
     #[must_use]
     pub fn without_variables(mut self, names: &[String]) -> Self {
         self.variables.retain(|name| !names.contains(name));
@@ -302,7 +312,8 @@ impl ServicesPlan {
     }
 
     /// Starts the services of a running broker. `bootstrap` has its listener's advertised address,
-    /// and `admin` is the address that its admin API has bound.
+    /// and `admin` is the address that its admin API has bound. The services avoid `shard_cpus`,
+    /// the CPUs of the broker's threads.
     ///
     /// # Errors
     /// The supervisor's thread cannot be started. The error is a message for the user.

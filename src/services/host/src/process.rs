@@ -1,4 +1,10 @@
-//! The services process: a tokio runtime with one task for each service.
+//! The main function of the *services process*, which runs services such as the console and the
+//! schema registry on a tokio runtime, with one task for each.
+//!
+//! As the child of a broker, it starts in [`run_supervised`], which receives the *handoff* (the
+//! configuration and the listening sockets) on standard input. `tailwater services` builds the
+//! handoff itself, and calls [`run`] directly. A signal or the broker's exit requests a [`Stop`].
+//! The failure of any service ends the whole process.
 
 use std::backtrace::Backtrace;
 use std::collections::BTreeMap;
@@ -32,8 +38,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WORKER_THREADS_MAX: usize = 4;
 
-/// How far the child's `oom_score_adj` is above the broker's, or above 0 if that is negative, and
-/// the kernel's limit.
+/// The amount by which the child raises the `oom_score_adj` that it inherits from the broker, and
+/// the kernel's maximum. A negative inherited value counts as 0.
 const OOM_SCORE_INCREASE: i32 = 500;
 const OOM_SCORE_MAX: i32 = 1_000;
 
@@ -83,8 +89,8 @@ impl Stop {
 
 /// Runs as the child of a broker, until the broker closes the socket on standard input or exits.
 pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
-    // Ignore the signals that a terminal sends to the whole process group. The broker handles them,
-    // and then stops this process.
+    // Ignore the signals that a terminal sends to the whole process group, by having them set a
+    // flag that nothing reads. The broker handles them, and then stops this process.
     for signal in [SIGHUP, SIGINT, SIGUSR1] {
         signal_hook::flag::register(signal, Arc::default()).map_err(to_message)?;
     }

@@ -1,4 +1,10 @@
-//! The interface between the host and a service.
+//! The trait that every service implements, and what the *host* (this crate, which configures and
+//! runs services) passes to it.
+//!
+//! At startup the host calls [`Service::validate`] and binds the service's ports. It then calls
+//! [`Service::run`] in the *services process*, which is a child of the broker unless `tailwater
+//! services` runs alone. A *key* is the name of a setting, and `NAME` stands for the service's
+//! name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +20,7 @@ use tokio::net::TcpListener;
 
 use crate::config::{Peers, ServiceUrl};
 
-/// A future whose code stays in the crate that creates it.
+/// A boxed future. Boxing keeps the future's code in the crate that creates it.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A service that `--services` can enable.
@@ -41,8 +47,8 @@ pub trait Service: Sync {
         &[]
     }
 
-    /// Returns the schemes of a gateway's URL, without and with TLS. The console shows a gateway's
-    /// clients.
+    /// Returns the URL schemes, without and with TLS, if this service is a gateway: a service for
+    /// another protocol, such as MQTT. The console shows a gateway's clients.
     fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
         None
     }
@@ -110,7 +116,7 @@ pub struct ValidationContext<'a> {
     pub uses_sasl: bool,
     /// The broker's data directory, or `None` for `tailwater services`.
     pub data_dir: Option<&'a Path>,
-    /// Whether the services belong to a playground.
+    /// Whether the services belong to a local trial cluster of `serve --playground`.
     pub is_playground: bool,
 }
 

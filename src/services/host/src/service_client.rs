@@ -1,4 +1,9 @@
-//! The client settings of the services.
+//! Reads the Kafka client properties of services such as the console and the schema registry.
+//!
+//! A service connects to the broker with each user's own credentials. [`service_client`] therefore
+//! strips the SASL settings from the command line of `tailwater services`, and keeps only the names
+//! of the mechanisms. A service that also needs credentials of its own gets them from a separate
+//! file, which [`service_credentials`] reads.
 
 use std::path::Path;
 
@@ -16,7 +21,8 @@ const MECHANISMS_DEFAULT: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
 /// # Errors
 /// The file is unreadable, is invalid or has no credentials. The error is a message for the user.
 pub fn service_credentials(file: &Path) -> Result<SaslCredentials, String> {
-    // Naming a server keeps the active profile's settings out.
+    // Only the credentials are used, so the server's name is arbitrary. Naming a server prevents
+    // the settings of the command line's active profile from being merged in.
     let config = Target::named("localhost", Some(file), &[])
         .config()
         .map_err(|error| format!("{error:#}"))?;

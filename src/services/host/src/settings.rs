@@ -1,4 +1,12 @@
-//! Validation of the settings that the host applies to every service (see [`Service::keys`]).
+//! Validates the settings that all services have in common: addresses, TLS, allowed hosts and
+//! origins, and the URLs of other services (see [`Service::keys`]).
+//!
+//! This runs at startup, before the child process that runs the services exists, so that a mistake
+//! fails the startup. [`validate`] checks one service, and [`bind`] opens its port. Most rules keep
+//! passwords off the network and anonymous users out. Every error is a message for the user.
+//!
+//! A *prefix* is the first word of the keys that protect a listener. It is `services`, as in
+//! `services-tls-cert`, unless the service has such keys of its own, as in `console-tls-cert`.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -94,6 +102,7 @@ pub(crate) fn endpoint(
     let file = |key| settings.path(&format!("{prefix}-{key}"));
     let certificate = match (file("tls-cert"), file("tls-key")) {
         (None, Some(_)) => return Err(format!("{prefix}-tls-key requires {prefix}-tls-cert")),
+        // Without a key file, the certificate's file holds the key too.
         (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
     };
 
@@ -130,8 +139,8 @@ pub(crate) fn endpoint(
     })
 }
 
-/// Binds a service's port. In a playground, a default port that is in use is replaced by a free
-/// one.
+/// Binds a service's port. In a playground (a local trial cluster), a default port that is in use
+/// is replaced by a free one.
 pub(crate) fn bind(
     name: &str,
     settings: &Settings,
@@ -205,7 +214,7 @@ fn offered_mechanisms(
     Ok(offered)
 }
 
-/// Returns the URL in `services-NAME-url`, if `client` accepts it.
+/// Returns the URL in `services-NAME-url`, or `None` if it is not set. Fails like [`checked_url`].
 pub(crate) fn configured_url<T>(
     name: &str,
     settings: &Settings,
@@ -218,7 +227,8 @@ pub(crate) fn configured_url<T>(
         .transpose()
 }
 
-/// Checks that `client` accepts a URL from the setting `key`, and that passwords may be sent there.
+/// Checks a URL from the setting `key`: `client` must be able to build a client for it, and
+/// passwords must not travel there unencrypted.
 pub(crate) fn checked_url<T>(
     name: &str,
     key: &str,
@@ -300,6 +310,7 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
     let path = match (given, settings.value("audit-log")) {
         (Some(path), _) => path,
         (None, None | Some(("", _))) => return Ok(None),
+        // The broker's `audit-log` is either a file or `topic:NAME`.
         (None, Some((topic, _))) if topic.starts_with("topic:") => {
             return Err(
                 "the services cannot write their audit log to a topic: name a file with \
@@ -310,6 +321,7 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
         (None, Some((path, _))) => PathBuf::from(format!("{path}.services")),
     };
 
+    // Open the file only to check that it can be written.
     open_audit_log(&path)?;
     Ok(Some(path))
 }

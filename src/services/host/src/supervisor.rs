@@ -1,7 +1,9 @@
-//! Keeps the services process running: starts it, restarts it with backoff, and stops it.
+//! Keeps the *services process* running, which is the broker's child that runs services such as the
+//! console. It starts the child, restarts it with backoff, and stops it.
 //!
 //! A thread of the broker runs one child at a time, and holds one end of a socket whose other end
-//! is the child's standard input. The thread learns of the child's exit when the socket closes, and
+//! is the child's standard input. It sends the [`Handoff`] (the configuration and the listening
+//! sockets) over that socket. The thread learns of the child's exit when the socket closes, and
 //! dropping the [`Supervisor`] shuts the socket down to make the child exit.
 
 use std::io;
@@ -187,8 +189,8 @@ fn reap(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from
-/// their first instruction.
+/// Lowers this thread's priority and moves it off the CPUs of the shards, the broker's pinned
+/// threads. Its child processes inherit both from their first instruction.
 fn lower_priority(shard_cpus: &[usize]) {
     if let Err(error) = lower_thread_priority() {
         tracing::warn!(%error, "cannot lower the priority of the services process");
