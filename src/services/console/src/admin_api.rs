@@ -1,4 +1,8 @@
-//! A client for a broker's admin API, and the shapes of its responses.
+//! A client for a broker's admin API, the HTTP port on which a Tailwater broker reports metrics and
+//! latency. The console calls it to sample metrics and to render the latency pages.
+//!
+//! The structs mirror the parts of the JSON responses that the console uses. A *stage* is one part
+//! of a request's time in the broker, and a *shard* is one of the broker's per-core threads.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -36,6 +40,8 @@ pub(crate) type Stages = BTreeMap<String, f64>;
 /// The response of `/v1/node`.
 #[derive(Deserialize)]
 pub(crate) struct NodeIdentity {
+    /// The random ID of the broker's process, which tells whether two addresses lead to the same
+    /// broker.
     pub(crate) instance: String,
 }
 

@@ -1,4 +1,11 @@
-//! The state that all requests share, and the state of one request.
+//! The state of the web console: [`Console`] is shared by all requests, and [`Context`] belongs to
+//! one request.
+//!
+//! Handlers reach Kafka, the schema registry and the analytics service through [`Console`], always
+//! with the credentials of the signed-in user. It also holds the limits on concurrent work. A
+//! *scan* reads a range of a topic's records for one page, and a *live tail* streams new records to
+//! a browser. A [`Quota`] rejects work at its limit, whereas a [`Budget`] or a semaphore makes it
+//! wait.
 
 use std::io;
 use std::net::SocketAddr;
@@ -69,8 +76,10 @@ pub(crate) struct Console {
     /// `requests`, so that sign-in attempts cannot delay the users who have signed in.
     pub(crate) sign_ins: Budget,
     pub(crate) admin_apis: AdminApis,
+    /// The last hour's time series, for the charts.
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
+    /// Counts live tails by user.
     pub(crate) tails: Quota<Option<String>>,
     /// Enforces [`TAIL_POLLS_MAX`].
     pub(crate) tail_polls: Arc<Semaphore>,
@@ -172,6 +181,9 @@ impl Console {
         ))?;
         let user = session.user.as_deref().unwrap_or_default();
         let result = WorkerPool::Calls.run(user, move |_| call(&registry)).await;
+
+        // The outer error means that no thread was free or the call panicked. The inner error is
+        // the registry's.
         Ok(result.map_err(|_| ConsoleError::Busy("schema registry requests"))??)
     }
 

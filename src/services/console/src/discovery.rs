@@ -1,8 +1,12 @@
-//! Finds the admin APIs of all brokers.
+//! Finds the admin APIs of all brokers. Those are the HTTP ports that the console polls for
+//! metrics.
 //!
 //! [`refresh`] asks each broker for the address of its admin API over the Kafka protocol. The
 //! console has no credentials of its own for such requests. If users sign in, discovery therefore
 //! happens when a user with DescribeConfigs on the cluster views a page.
+//!
+//! One broker may have several addresses, so brokers are compared by their *instance*, an ID that
+//! both the Kafka protocol and the admin API report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -53,7 +57,8 @@ impl AdminApis {
     }
 }
 
-/// Looks for admin APIs as the session's user, if the last poll lacked a broker.
+/// Looks for admin APIs as the session's user, if the last poll of the known APIs missed a broker
+/// or had an error.
 pub(crate) async fn refresh(console: &Console, session: &Session) {
     let Some(settings) = &console.config.discovery else {
         return;
@@ -99,6 +104,7 @@ async fn discover(
             // Fail if this user lacks permission, so that the caller keeps the APIs that another
             // user has found.
             Err(error) if error.is_unauthorized() => return Err(error.into()),
+            // Skip a broker that has no admin API, is already known, or does not respond.
             _ => {}
         }
     }
@@ -121,7 +127,8 @@ async fn connect(
         token: settings.token.clone().map(|secret| secret.0),
     });
 
-    // The address may lead to another process from here, such as when it is a loopback address.
+    // Check that the API belongs to this broker. From the console's host, the address may lead to
+    // another process, for example if it is a loopback address.
     let identity: NodeIdentity = api.json("/v1/node").await.ok()?;
     (identity.instance.parse().ok() == Some(listener.instance)).then(|| Arc::new(api))
 }

@@ -1,4 +1,8 @@
-//! Errors, and how they are explained to the user.
+//! The console's errors, and how they are explained to the user.
+//!
+//! Pages and changes (confirmed modifications of the cluster) fail with a [`ConsoleError`].
+//! [`ConsoleError::explain`] chooses the HTTP status, a heading and advice, which are shown
+//! together with the error's own message.
 
 use axum::http::StatusCode;
 use tailwater_analytics_api::AnalyticsError;

@@ -1,7 +1,8 @@
-//! Time series of the last hour, kept in memory.
+//! Time series of the last hour, kept in memory for the console's charts.
 //!
-//! The sampler records them and the pages chart them. All users share the series, so a page may
-//! read a series only if the broker lets the page's user describe its topic, group or cluster.
+//! The *sampler*, a background task that polls the brokers' admin APIs, records the series, and the
+//! pages chart them. All users share the series, so a page may read a series only if the broker
+//! lets the page's user describe its topic, group or cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -109,6 +110,7 @@ pub(crate) struct History {
     pub(crate) admin_errors: Mutex<Vec<String>>,
     /// Whether a broker reported an unoptimized build in the last poll.
     pub(crate) has_unoptimized_broker: Mutex<bool>,
+    /// The Unix time of the last page view. The sampler polls less often while nobody views a page.
     last_viewed_ms: AtomicI64,
 }
 

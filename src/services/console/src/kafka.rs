@@ -1,5 +1,8 @@
-//! Queries that cover the whole cluster in few requests, and tolerate offline partitions and
-//! brokers.
+//! The Kafka requests that the console's pages have in common.
+//!
+//! A page often shows the whole cluster, so these functions batch many partitions or groups into
+//! few requests. Where they can, they omit offline partitions and unresponsive brokers instead of
+//! failing the page. A [`Position`] is a topic name and a partition index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +30,8 @@ pub(crate) type Kafka = Client<Tokio>;
 /// A number for each partition, such as an offset or a size.
 pub(crate) type ByPartition = BTreeMap<Position, i64>;
 
-/// Sends a read-only request. Repeats it once if a reused connection turns out to be closed.
+/// Sends a read-only request to `broker`, or to any broker for `None`, in an API version up to
+/// `version_max`. Repeats it once if a reused connection turns out to be closed.
 async fn query<Q: Request + Clone>(
     client: &mut Kafka,
     broker: Option<i32>,
@@ -135,6 +139,7 @@ impl Disk {
 
 /// Returns a broker's disk usage, summed over its log directories.
 pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
+    // A null topic list requests all partitions.
     let request = DescribeLogDirsRequest::default().with_topics(None);
     let response = query(client, Some(broker), 4, &request).await?;
     Error::check(response.error_code, None, || {
@@ -143,6 +148,7 @@ pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
 
     let mut disk = Disk::default();
     for dir in response.results {
+        // A broker reports -1 for a size that it does not know.
         disk.total_bytes += dir.total_bytes.max(0) as f64;
         disk.free_bytes += dir.usable_bytes.max(0) as f64;
         for topic in dir.topics {
@@ -234,7 +240,8 @@ fn committed_offsets(group: &OffsetFetchResponseGroup) -> Committed {
     offsets
 }
 
-/// Returns the reason if the broker ignores a key. Tailwater says so in the key's documentation.
+/// Returns the reason if the broker accepts a configuration key but ignores it. Tailwater says so
+/// at the start of the key's documentation.
 pub(crate) fn why_without_effect(entry: &DescribedConfig) -> Option<&str> {
     entry
         .documentation

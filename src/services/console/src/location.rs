@@ -1,4 +1,8 @@
-//! URLs within the console. All view state is in the query string, so every view can be linked to.
+//! Builds and parses the console's URLs. All view state is in the query string, so every view can
+//! be linked to.
+//!
+//! Pages build their links as a [`Location`], and read their request's parameters from one. The
+//! fields of a submitted form are added as further parameters.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,9 +1,12 @@
-//! The routes, and what all pages and changes have in common: the session, the CSRF token and error
-//! pages.
+//! The console's routes, and what all pages and changes have in common: the session, the CSRF token
+//! and error pages.
 //!
 //! [`show`] handles the GET request of every page, and [`submit`] handles every form of a signed-in
 //! user. Both find the session from its cookie, run the work within the console's limits, and
 //! render the resulting page or error.
+//!
+//! A *change* modifies the cluster in two steps. `POST /changes/KIND` shows what would happen, and
+//! `POST /confirm` applies it. A *live tail* streams a topic's new records to the browser.
 
 use std::sync::Arc;
 
@@ -29,6 +32,9 @@ use crate::{changes, guard, pages, sign_in, unsent};
 /// Maximum size of a submitted form, and so of a produced record. Larger ones get status 413.
 const FORM_BYTES_MAX: usize = 256 << 10;
 
+/// Returns the console's router. Every path without a route of its own is a page. The layers limit
+/// the memory of responses that clients have not read yet (`unsent`), and check the Host and Origin
+/// headers (`guard`).
 pub(crate) fn router(console: Arc<Console>) -> Router {
     Router::new()
         .route(
@@ -131,9 +137,11 @@ async fn show(
             .unwrap_or_else(|error| respond(&console, &session, &location, Err(error)));
     }
 
+    // Page views keep the brokers' metrics being sampled at the full rate.
     console.history.mark_viewed();
     let page = console.limited(Box::pin(async {
-        // Leave the notice out of the page's location, so that the page's links do not repeat it.
+        // The parameter `notice` selects a message about the previous change. Leave it out of the
+        // page's location, so that the page's links do not repeat the message.
         let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;
         pages::render(&mut cx).await
     }));
@@ -184,6 +192,7 @@ async fn submit(
             Err(error) => Err(error),
         }
     } else {
+        // The only remaining route to this handler is `/sign-out`.
         return sign_out(&console, &session);
     };
 

@@ -1,8 +1,10 @@
-//! Polls the brokers' admin APIs and records throughput, latency and lag in the history.
+//! Polls the brokers' admin APIs, and records throughput, latency and lag in the [`History`], from
+//! which the console draws its charts.
 //!
-//! [`run`] takes a [`Sample`] of every broker at each interval. Brokers report traffic as counters,
-//! so a rate is the increase of a counter since its *baseline*, the last usable sample of that
-//! counter. Rates are summed over the brokers, and latency is that of the slowest broker.
+//! [`run`] is a background task that takes a [`Sample`] of every broker at each interval. Brokers
+//! report traffic as counters, so a rate is the increase of a counter since its *baseline*, the
+//! last usable sample of that counter. Rates are summed over the brokers, and latency is that of
+//! the slowest broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +26,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// many intervals.
 const IDLE_INTERVALS: u32 = 6;
 const IDLE_AFTER_MS: i64 = 300_000;
-/// A counter may be missing or too low for one scrape, if a shard is stalled. After this time it
-/// counts as reset.
+/// A counter may be missing or too low for one scrape, if one of the broker's threads is stalled.
+/// The baseline is kept through such a gap. After this time, the counter is taken to have been
+/// reset.
 const BASELINE_AGE_MAX_MS: i64 = 45_000;
 
 pub(crate) const PERCENTILES: [&str; 3] = ["50", "99", "99.9"];
@@ -35,6 +38,8 @@ const COUNTERS: [(&str, Rate); 4] = [
     ("tailwater_topic_records_in_total", Rate::RecordsIn),
     ("tailwater_topic_records_out_total", Rate::RecordsOut),
 ];
+/// The start of the line with the number of unfenced brokers. The space separates the name from the
+/// value.
 const ACTIVE_BROKERS: &str = "tailwater_active_brokers ";
 const LAG: &str = "tailwater_consumer_lag_records";
 const SHARE_LAG: &str = "tailwater_share_lag_records";
@@ -126,7 +131,8 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
     Ok(sample)
 }
 
-/// Records the samples of all brokers. Both slices have one entry per admin API.
+/// Records the samples of all brokers. Both slices have one entry per admin API, and a sample is
+/// `None` if the poll failed.
 fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Sample>]) {
     let at_ms = now_ms();
 
@@ -179,15 +185,16 @@ fn add_rates(rates: &mut Rates, baselines: &mut Baselines, sample: &Sample) {
 
         let (_, kind) = key;
         *rates.cluster.entry(*kind).or_default() += per_second;
-        // Skip the topics that never had traffic, which would use up the series.
+        // Skip the topics that never had traffic, because the history holds only a limited number
+        // of series.
         if count > 0.0 {
             *rates.topics.entry(key.clone()).or_default() += per_second;
         }
     }
 }
 
-/// Notes how many brokers were sampled. `rates_ms` is the time of the rates that resulted, if there
-/// were any.
+/// Notes how many of the running brokers were sampled, so that the charts can warn of incomplete
+/// rates. `rates_ms` is the time of the rates that resulted, if there were any.
 fn record_coverage(history: &History, current: &[Option<Sample>], rates_ms: Option<i64>) {
     let mut coverage = lock(&history.coverage);
     // A rate needs two samples, so the rates also lack a broker that only the previous poll missed.

@@ -1,4 +1,13 @@
-//! The console as a service of the `tailwater` binary.
+//! Plugs the web console into the `tailwater` binary, as the service that `--services console`
+//! enables.
+//!
+//! Services normally run in a child process of the broker, the *services process*. At startup the
+//! broker calls `validate`, which parses the console's own settings into [`ConsoleSettings`] and
+//! returns them as JSON. The services process passes that JSON to `run`, which builds a
+//! [`ConsoleConfig`] and serves the console.
+//!
+//! Most of the work concerns the brokers' *admin APIs*, the HTTP ports from which the console reads
+//! metrics. The user either lists them all in `console-admin`, or the console discovers them.
 
 use std::io;
 
@@ -30,12 +39,15 @@ impl Service for ConsoleService {
     }
 
     fn is_audited(&self) -> bool {
+        // The console writes its sign-ins and changes to the process's log instead.
         false
     }
 
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let settings = context.settings;
         let own = ConsoleSettings {
+            // A playground (`serve --playground`) shows messages unless the user has turned that
+            // off.
             shows_messages: settings.switch("console-messages")?
                 || (context.is_playground && !settings.is_set("console-messages")),
             admin: admin_apis(settings)?,
@@ -54,8 +66,9 @@ impl Service for ConsoleService {
         Box::pin(async move {
             let own: ConsoleSettings = serde_json::from_value(context.settings)?;
 
-            // If `console-admin` is set, it lists all brokers, including the parent process.
-            // Otherwise, start with the parent's admin API and discover the others.
+            // If `console-admin` is set, it lists the admin APIs of all brokers, so there is
+            // nothing to discover. Otherwise, start with the admin API of the broker that started
+            // this process (`context.peers.admin`), and discover the others.
             let discovery = own.admin.is_empty().then(|| AdminDiscovery {
                 // A host without CAs can still reach admin APIs that use plain HTTP.
                 tls: own.admin_trust.load().ok(),
@@ -67,6 +80,8 @@ impl Service for ConsoleService {
                 own.admin
             };
 
+            // Build the clients of the other services that the console shows: the analytics
+            // service, and the gateways for protocols such as MQTT.
             let analytics = context.peers.analytics.map(|url| url.analytics_client());
             let gateways = context.peers.gateways.into_iter();
             let gateways: Result<_, String> = gateways
@@ -96,17 +111,22 @@ impl Service for ConsoleService {
 #[derive(Serialize, Deserialize)]
 struct ConsoleSettings {
     shows_messages: bool,
+    /// The admin APIs in `console-admin`, or none if it is not set.
     admin: Vec<AdminApi>,
-    /// The settings for discovered admin APIs.
+    /// The CAs that verify discovered admin APIs.
     admin_trust: Trust,
+    /// The bearer token for discovered admin APIs.
     admin_token: Option<String>,
 }
 
-/// Parses `console-admin`.
+/// Parses `console-admin`, a comma-separated list such as `broker1:9644,https://broker2:9644`.
 fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
+    // The setting `admin-token` names a file, whose first line is the token.
     let token = settings.parse("admin-token", first_line)?;
     let api = |url: &str| -> Result<AdminApi, String> {
         let (scheme, address) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
+
+        // `words` returns the value that is paired with the scheme, and rejects any other scheme.
         let uses_tls = words(scheme, &[("http", false), ("https", true)])?;
 
         let address = address.trim_end_matches('/');
@@ -130,7 +150,8 @@ fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
     Ok(apis?.unwrap_or_default())
 }
 
-/// Loads the truststores. The error is a message for the user.
+/// Turns the admin APIs' settings into endpoints, by parsing their addresses and loading their
+/// truststores. The error is a message for the user.
 fn admin_endpoints(apis: &[AdminApi]) -> Result<Vec<AdminEndpoint>, String> {
     let load = |api: &AdminApi| {
         Ok(AdminEndpoint {

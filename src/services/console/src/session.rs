@@ -1,4 +1,9 @@
-//! Sessions: a user's credentials, idle Kafka connections, and changes that await confirmation.
+//! The console's sessions. A [`Session`] holds a signed-in user's Kafka credentials and idle
+//! connections, and the changes that await the user's confirmation.
+//!
+//! Signing in calls [`Sessions::start`], whose random ID becomes the cookie, and each request looks
+//! the ID up with [`Sessions::resume`]. Sessions exist only in memory. If the broker requires no
+//! authentication, all browsers share one anonymous session.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,8 +90,11 @@ pub(crate) struct Session {
     pub(crate) user: Option<String>,
     pub(crate) credentials: Option<SaslCredentials>,
     pub(crate) csrf_token: String,
+    /// The changes to the cluster that have been validated and await confirmation, by the ID in the
+    /// confirmation form.
     pub(crate) planned: Recent<Change>,
-    /// The results of applied changes. URLs refer to them by ID, so a link cannot inject text.
+    /// The messages that report applied changes. URLs refer to them by ID, so a link cannot inject
+    /// text.
     pub(crate) notices: Recent<String>,
     has_ended: AtomicBool,
     /// The write rate of the topics that this user may describe.
@@ -193,7 +201,7 @@ impl Sessions {
     }
 
     pub(crate) fn end(&self, session: &Arc<Session>) {
-        // This also ends its live tails.
+        // The session's live tails (streams of new records) check this flag, and end too.
         session.has_ended.store(true, Ordering::Relaxed);
         lock(&self.signed_in).retain(|_, entry| !Arc::ptr_eq(&entry.session, session));
     }

@@ -1,4 +1,7 @@
-//! Signing in with Kafka credentials. The broker checks them; the console only limits the attempts.
+//! The console's sign-in page. Users sign in with their Kafka credentials, which the broker checks.
+//!
+//! [`submit`] limits the rate of attempts, connects to the broker with the credentials, and on
+//! success starts a session and sets its cookie. The field `next` is the page to continue to.
 
 use std::sync::Arc;
 
@@ -49,7 +52,9 @@ pub(crate) async fn submit(
         }
     };
 
-    // Throttle guessing. The attempt is counted in advance, and withdrawn below if it succeeds.
+    // Throttle guessing. After repeated failures for this name, attempts wait for their turn and
+    // run one at a time. The attempt is counted as a failure in advance, and withdrawn below if it
+    // succeeds.
     let source = SignInSource::new(client, &headers);
     let turn = console.sign_in_attempts.wait_for_turn(source, &user).await;
     console
@@ -105,7 +110,8 @@ pub(crate) async fn submit(
         .into_response()
 }
 
-/// Returns whether a redirect to `path` stays on this site.
+/// Returns whether a redirect to `path` stays on this site. Browsers read both `//host` and
+/// `/\host` as another site.
 fn is_local_path(path: &str) -> bool {
     let is_plain = path
         .bytes()

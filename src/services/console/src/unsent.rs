@@ -1,4 +1,8 @@
-//! Limits the memory of responses that clients have not read yet.
+//! Limits the memory of responses that clients have not read yet, so that slow readers of large
+//! pages cannot exhaust it.
+//!
+//! The middleware [`charge`] takes one semaphore permit for each byte of a large response, and ties
+//! the permits to the body's buffer.
 
 use std::sync::Arc;
 
@@ -28,8 +32,8 @@ impl AsRef<[u8]> for ChargedBody {
     }
 }
 
-/// Charges a response to `budget`, which has one permit per byte. Live tails are not charged: their
-/// size is unknown, and they have their own limit.
+/// Charges a response to `budget`, which has one permit per byte. Streamed responses (the live
+/// tails of topics) are not charged: their size is unknown, and they have their own limit.
 pub(crate) async fn charge(State(budget): State<Arc<Semaphore>>, response: Response) -> Response {
     let size = response.body().size_hint().exact().unwrap_or(0);
     let size = u32::try_from(size).unwrap_or(u32::MAX);

@@ -1,4 +1,5 @@
-//! Sends a confirmed change to the cluster.
+//! Applies a change that a console user has confirmed, with that user's credentials. Most changes
+//! are Kafka requests, and the others go to the schema registry or the analytics service.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -13,13 +14,15 @@ use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
 use crate::session::Session;
 
-/// Applies a change. Returns what the notice should add to its description.
+/// Applies a change. Returns text to append to the report that the user sees, such as the offset of
+/// a produced record. It is empty for all other changes.
 pub(super) async fn apply(
     console: &Console,
     session: &Session,
     mut client: Kafka,
     change: &Change,
 ) -> Result<String> {
+    // The argument `false` in the first arms is `only_validate`.
     match change {
         Change::CreateTopic(topic) => client.create_topic(topic, false).await?,
         Change::DeleteTopic(topic) => client.delete_topic(topic).await?,

@@ -1,4 +1,8 @@
-//! Changes to the configuration of a topic, a broker or all brokers.
+//! Sets or resets one configuration key of a topic, a broker or all brokers, for a console user.
+//!
+//! [`ConfigEdit::parse`] reads the form and looks up the current value for the confirmation page.
+//! [`ConfigEdit::send`] is called twice: to validate the change before the confirmation, and to
+//! apply it afterwards.
 
 use super::Description;
 use std::slice::from_ref;
@@ -15,8 +19,11 @@ use crate::location::Location;
 pub(crate) struct ConfigEdit {
     resource: ConfigResource,
     change: ConfigChange,
+    /// Whether the value must be left out of the confirmation and the log.
     is_secret: bool,
+    /// The labels and values that the confirmation page lists.
     pub(super) details: Vec<(String, String)>,
+    /// The page that shows the change's effect.
     pub(super) destination: Location,
 }
 
@@ -38,7 +45,8 @@ impl ConfigEdit {
 
         let entry = client.resource_configs(&resource).await?.remove(key);
         // Reject an unknown broker key here, because Kafka stores a misspelled key without an
-        // error.
+        // error. A key that the broker does not list is accepted if it is a known key, possibly
+        // with a listener prefix.
         if broker.is_some() && entry.is_none() && BrokerSettings::base_name(key).is_none() {
             return Err(ConsoleError::Invalid(format!(
                 "The broker has no key `{key}`."

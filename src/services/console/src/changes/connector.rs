@@ -1,4 +1,8 @@
-//! Changes to connectors, which the analytics service applies or forwards.
+//! Turns the console's connector forms into requests of Kafka Connect's REST API, and describes
+//! them for the confirmation page.
+//!
+//! The requests go to Tailwater's analytics service. It runs the *built-in* connectors itself, and
+//! forwards requests for all others to a Kafka Connect cluster.
 
 use super::Description;
 use tailwater_analytics_api::{

@@ -1,4 +1,8 @@
-//! Changes to jobs, which the analytics service applies.
+//! Turns the console's forms for jobs into requests to the analytics service.
+//!
+//! A *job* is a background task of that service, such as a sink that copies a topic to a table.
+//! [`JobChange::parse`] reads a form, `describe`, `warning` and `details` fill the confirmation
+//! page, and [`JobChange::apply`] sends the confirmed change.
 
 use super::Description;
 use serde::de::DeserializeOwned;
@@ -140,6 +144,7 @@ impl JobChange {
         match self.operation {
             Operation::Create(spec) => client.create_job(&spec).map(drop),
             Operation::SetPolicy(on_error, dead_letter_topic) => {
+                // The service replaces all settings at once, so start from the current ones.
                 let spec = JobSpec {
                     on_error,
                     dead_letter_topic,
@@ -172,7 +177,8 @@ fn parse_yaml(key: &str, text: &str) -> Result<serde_json::Value> {
         .map_err(|error| ConsoleError::Invalid(format!("invalid {key}: {error}")))
 }
 
-/// Converts the form for a new job. Most of its fields have the names of settings.
+/// Converts the form for a new job into the job's settings. Most fields have the name of a setting.
+/// The others, and empty fields, are skipped or translated.
 fn settings(fields: &Location) -> Result<JobSettings> {
     let mut settings = JobSettings::new();
     for (key, text) in &fields.params {

@@ -1,7 +1,9 @@
-//! Changes to the cluster, in two steps.
+//! Everything that a console user can modify in the cluster. Each *change* takes two steps, so that
+//! the user sees what will happen before it does.
 //!
-//! [`plan`] validates a form and stores the resulting [`Change`] in the session. [`confirm`]
-//! applies exactly that change, at most once, and logs it.
+//! [`plan`] validates a submitted form, stores the resulting [`Change`] in the session, and renders
+//! a confirmation page. [`confirm`] applies exactly that change, at most once, and logs it. The
+//! browser is then redirected to a page with a *notice*, a one-line report of what was done.
 
 mod apply;
 mod config;
@@ -68,8 +70,10 @@ pub(crate) enum Change {
     },
     CreateAcl(Acl),
     DeleteAcl(Acl),
+    /// A change to a background job of the analytics service, such as a sink.
     Job(JobChange),
     Connector(ConnectorChange),
+    /// A change to edge sites, which are remote brokers that forward records to this cluster.
     Site(Box<SiteChange>),
     SetQuota {
         entity: QuotaEntity,
@@ -306,7 +310,8 @@ pub(crate) async fn plan(
     let mut cx = Context::open(console, session, fields).await?;
     let mut change = parse::change(&mut cx, kind, fields).await?;
 
-    // Take the preview out of the change, so that the session does not store it.
+    // Take the preview (extra HTML for the confirmation page) out of the change, so that the
+    // session does not store it.
     let preview = match &mut change {
         Change::Site(site) => Some(site.preview()),
         Change::Schema(schema) => schema.preview.take(),
@@ -356,6 +361,8 @@ pub(crate) async fn confirm(
         .planned
         .take(fields.required("id")?)
         .ok_or_else(expired)?;
+
+    // For the most destructive changes, the user must have typed the resource's name.
     if change
         .challenge()
         .is_some_and(|text| fields.get("challenge") != Some(text))
@@ -423,6 +430,8 @@ async fn apply_and_log(
         }
     }
 
+    // A successful result is text that completes the notice, such as " at offset 7 of partition 0".
+    // It is usually empty.
     let notice = format!("{past_tense} {object}{}.", result?);
     Ok(change
         .destination()

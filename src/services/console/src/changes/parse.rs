@@ -1,7 +1,9 @@
-//! Turns a submitted form into a [`Change`].
+//! Turns a form that a console user has submitted into a [`Change`], which the user must then
+//! confirm. Nothing is modified here.
 //!
 //! If Kafka can validate the request without applying it (`validate_only`), the broker is asked to
-//! do so, and the user sees its errors before the confirmation.
+//! do so, and the user sees its errors before the confirmation. That is the argument `true` in the
+//! calls of [`change`].
 
 use bytes::Bytes;
 use tailwater_client::{Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record};
@@ -121,6 +123,9 @@ async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
     let mut record = record(fields)?;
     let mut schemas = Vec::new();
     for (part, bytes) in [("key", &mut record.key), ("value", &mut record.value)] {
+        // For the key, the form's fields are `key`, `key-subject` and `key-message` (a Protobuf
+        // message name), and likewise for the value. Without a subject, the text is produced as it
+        // is.
         let field = |suffix: &str| fields.get(&format!("{part}{suffix}")).map(str::to_owned);
         let (Some(json), Some(subject)) = (field(""), field("-subject")) else {
             continue;

@@ -1,4 +1,8 @@
-//! Changes to the subjects of the schema registry.
+//! Registers and deletes schemas, and sets a subject's compatibility level, for a console user.
+//!
+//! [`SchemaChange::parse`] reads the form. For a new schema it also has the registry check
+//! compatibility, and renders a diff for the confirmation page. [`SchemaChange::apply`] runs after
+//! the user has confirmed.
 
 use super::Description;
 use maud::Markup;
@@ -68,6 +72,7 @@ impl SchemaChange {
             Operation::SetCompatibility(level) => {
                 registry.set_compatibility(Some(&self.subject), level)
             }
+            // `false` makes the deletion soft instead of permanent.
             Operation::Delete(version) => registry.delete(&self.subject, version, false).map(drop),
         }
     }

@@ -1,4 +1,12 @@
-//! Changes to edge sites.
+//! Enrolls, configures and revokes edge sites, for a console user.
+//!
+//! An edge *site* is a remote broker that accepts records while offline and forwards them to this
+//! cluster, its *upstream* (docs/edge.md). *Enrolling* creates the site's credentials, and
+//! *revoking* withdraws them. A site's *file* is the YAML configuration that is assigned to it, and
+//! its *labels*, such as `region=north`, select several sites at once.
+//!
+//! [`SiteChange::parse`] reads the form, and [`SiteChange::apply`] runs after the user has
+//! confirmed.
 
 use super::Description;
 use maud::{Markup, html};
@@ -19,6 +27,7 @@ use crate::view::{format, prose};
 pub(crate) enum SiteChange {
     Enroll {
         enrollment: Enrollment,
+        /// The client properties file with which the site connects. It contains the password.
         properties: String,
         update: SiteUpdate,
     },
@@ -29,7 +38,8 @@ pub(crate) enum SiteChange {
     Revoke(SiteName),
 }
 
-/// Parses the optional fields `file`, `labels` and `revision`. The file is parsed on a worker
+/// Parses the optional fields `file`, `labels` and `revision`. With a revision, the update applies
+/// only if the site's configuration is still at that revision. The file is parsed on a worker
 /// thread.
 async fn parse_update(user: &str, fields: &Location) -> Result<SiteUpdate> {
     // Browsers submit every line break as CR LF.
@@ -70,12 +80,16 @@ impl SiteChange {
         Ok(match form {
             "enroll-site" => {
                 let cluster = cx.client.describe(Some(&[])).await?;
+
+                // The field `read` lists the topics that the site may download.
                 let readable = fields
                     .get("read")
                     .into_iter()
                     .flat_map(|list| list.split(','));
                 let readable: Vec<_> = readable.map(|topic| topic.trim().to_owned()).collect();
                 let enrollment = Enrollment::new(name()?, &readable)?;
+
+                // The last argument is a CA certificate to embed, which the console does not have.
                 let properties = enrollment.properties(
                     &cluster,
                     fields.get("upstream"),

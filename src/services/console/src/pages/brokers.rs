@@ -1,4 +1,9 @@
-//! The brokers: disks, shards, reassignments and configuration.
+//! The console's pages for brokers. [`list`] shows all brokers with their disks, shards,
+//! reassignments and the KRaft quorum, and [`detail`] shows one broker's configuration.
+//!
+//! A *shard* is one of a Tailwater broker's per-core threads. Shard data comes from each broker's
+//! admin API (its HTTP port), and everything else from Kafka requests. A panel that fails shows its
+//! error in place of its content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +26,7 @@ pub(super) struct Brokers {
     pub(super) cluster: Cluster,
     pub(super) fenced: BTreeMap<i32, Broker>,
     pub(super) disks: BTreeMap<i32, Disk>,
+    /// The brokers in maintenance mode, which lead only the partitions that no other broker can.
     pub(super) in_maintenance: BTreeSet<i32>,
 }
 
@@ -49,8 +55,9 @@ impl Brokers {
         })
     }
 
-    /// Returns whether a broker failed to describe its disks although others did, as happens until
-    /// it is fenced.
+    /// Returns whether a broker failed to describe its disks although others did. A broker that has
+    /// crashed looks like this until it is fenced. If no broker described its disks, the user
+    /// probably lacks the permission.
     pub(super) fn is_unresponsive(&self, id: i32) -> bool {
         !self.disks.is_empty() && !self.disks.contains_key(&id)
     }

@@ -1,4 +1,6 @@
-//! The configuration of a topic or a broker, and the dialog that edits it.
+//! Renders the configuration of a topic or a broker as a table, for the console's topic and broker
+//! pages. Each row has buttons that edit or reset its key, and the dialog for editing follows the
+//! table.
 
 use maud::{Markup, html};
 use tailwater_client::{ConfigResource, ConfigSource, DescribedConfig};
@@ -90,6 +92,7 @@ async fn editor(
 }
 
 fn key_cell(key: &str, entry: &DescribedConfig) -> Cell {
+    // Flag a key that the broker accepts but ignores.
     let mark = why_without_effect(entry).map(|_| "No effect");
     let markup = html! {
         span title=[entry.documentation.as_deref()] {
@@ -129,7 +132,7 @@ fn readable_value(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Renders a value's source. Sources sort by precedence.
+/// Renders a value's source. The letter in the cell's sort key makes sources sort by precedence.
 fn source_cell(entry: &DescribedConfig) -> Cell {
     let (rank, name) = match entry.source {
         ConfigSource::Topic | ConfigSource::Resource => ('a', "Topic"),

@@ -1,4 +1,9 @@
-//! Connectors and their classes, from Kafka Connect's REST API.
+//! The console's pages for connectors: the list, one connector, and the properties of a connector
+//! class.
+//!
+//! The data comes from Tailwater's analytics service, which implements Kafka Connect's REST API.
+//! That service runs the *built-in* connectors itself, and forwards requests for all others to a
+//! Kafka Connect cluster.
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -44,8 +49,8 @@ fn create_dialog(cx: &Context, class_field: &Markup) -> Markup {
 }
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
-    // If listing all connectors fails with a conflict or a server error, list only the built-in
-    // ones and keep the message for a banner.
+    // Listing all connectors fails while the Connect cluster is unavailable. After a conflict or a
+    // server error, list only the built-in connectors, and keep the message for a banner.
     let load = |client: &AnalyticsClient| {
         let within = |scope| Ok((client.connectors(scope)?, client.connector_plugins(scope)?));
         match within(ConnectorScope::All) {

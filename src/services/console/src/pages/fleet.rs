@@ -1,4 +1,13 @@
-//! The edge sites.
+//! The console's pages for the *fleet*, which is all edge sites of this cluster. [`list`] shows
+//! every site, and [`detail`] shows one.
+//!
+//! An edge *site* is a remote broker that accepts records while offline and forwards them to this
+//! cluster (docs/edge.md). *Enrolling* a site creates its credentials. Its *file* is the YAML
+//! configuration that is assigned to it, and a *revision* is a version of that configuration.
+//!
+//! A site reports *incidents*: offsets that were deleted before they were forwarded (lost), logs
+//! that were replaced or rolled back (resets), and records that were left out because they had
+//! passed the site before (looped).
 
 use maud::{Markup, html};
 use tailwater_fleet::{Labels, Site, SiteState, describe_site, format_labels, list_sites};
@@ -62,6 +71,7 @@ fn file_field() -> Markup {
 }
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    // An empty label selector matches all sites.
     let sites = list_sites(&mut cx.client, &Labels::new()).await?;
 
     let enrollment = html! {
@@ -121,6 +131,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (card("File", "", &html! { pre { (file) } }))
         (form::dialog(&cx.session, "configure-site", "Configure the site", &fields))
     };
+
+    // A revoked site has no user, and so gets no buttons.
     Ok(Page::new(&site.name, body).with_actions(html! {
         @if site.user.is_some() {
             (form::open_button("configure-site", "Configure", "", &[("labels", &labels), ("file", file), ("revision", &revision)]))

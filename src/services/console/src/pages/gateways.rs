@@ -1,4 +1,8 @@
-//! The gateways and their connected clients.
+//! The console's page of gateways and their connected clients.
+//!
+//! A *gateway* is a service that lets clients of another protocol, such as MQTT, read and write
+//! topics. [`page`] calls `GET /clients` on all gateways concurrently, with the user's credentials,
+//! and merges the results. A gateway that fails becomes a warning.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! The consumer groups, and one group's members, offsets and lag.
+//! The console's pages for groups. [`list`] shows all groups with their lag, and [`detail`] shows
+//! one group's members, offsets and lag charts.
+//!
+//! Lag is the high watermark minus the committed offset. A share group (KIP-932) has no committed
+//! offsets, so [`share_positions`] computes an equivalent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,9 +76,12 @@ pub(super) struct GroupLags {
     ends: ByPartition,
 }
 
-/// Returns the equivalent of committed offsets for a share group: in each partition that the group
-/// has started, the start offset plus the number of finished records after it. The distance from
-/// there to the end offset is the lag.
+/// Returns the equivalent of committed offsets for a share group, so that its lag can be computed
+/// in the same way.
+///
+/// In each partition that the group has started, that is the start offset plus the number of
+/// finished records after it. For example, with start offset 100, 7 finished records after it and
+/// end offset 150, the position is 107 and the lag is 43.
 fn share_positions(offsets: &ShareOffsets) -> Committed {
     let mut positions = Committed::new();
     for (partition, share) in offsets {
@@ -99,6 +106,9 @@ impl GroupLags {
                 continue;
             };
             committed.insert(listed.group.clone(), share_positions(&offsets));
+
+            // Extend the displayed state if undeliverable records cannot be written to the group's
+            // dead-letter topic.
             if offsets
                 .values()
                 .flat_map(|share| &share.status)
@@ -284,7 +294,9 @@ fn committed_offsets(
     .render(location, rows.collect())
 }
 
-/// Records the current lag, and charts the history of the partitions and topics in `committed`.
+/// Adds the current lag of each partition to the console's in-memory history, and charts the
+/// history of the partitions and topics in `committed`. The lag by partition therefore has points
+/// only while someone views this page.
 fn lag_charts(
     cx: &Context,
     group: &str,

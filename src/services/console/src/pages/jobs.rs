@@ -1,4 +1,11 @@
-//! Jobs: their lists, their status, and the forms that change them.
+//! The console's pages for jobs. [`list`] shows the jobs of one kind with the form that creates
+//! one, and [`detail`] shows a job's status with the buttons that change it.
+//!
+//! A *job* is a background task of Tailwater's analytics service. A *sink* copies a topic to a
+//! table, an *index* makes a topic searchable, a *transform* maps records to other topics, a *view*
+//! maintains the result of an SQL query, a *capture* (CDC) copies a database's changes to topics,
+//! and a *pipeline* has a source, steps and an output. A *secret* is a file with credentials, which
+//! a job refers to by name.
 
 use maud::{Markup, html};
 use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, SourceStatus, setting_text};
@@ -41,6 +48,9 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
         JobKind::Cdc => ("Change data capture", cdc_fields()),
     };
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
+
+    // `start_over` decides whether the start position also applies to topics that were copied from
+    // another cluster, where the job may already have run.
     let after_migration = [("false", "Reject"), ("true", "Start over")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
@@ -96,8 +106,8 @@ fn row(Job { spec, status, .. }: &Job, kind: JobKind) -> Vec<Cell> {
     ]
 }
 
-/// Formats the lag in bytes of a job that reads a database. Returns `None` if the lag should be
-/// shown in records.
+/// Formats the lag in bytes of a job that reads a database's log. Returns `None` if the job has no
+/// database, or also lags in its partitions. The caller then shows the lag in records.
 fn source_lag(status: &JobStatus) -> Option<String> {
     let source = status.source.as_ref()?;
     if status.lag() != 0 {
@@ -106,6 +116,8 @@ fn source_lag(status: &JobStatus) -> Option<String> {
     Some(bytes(source.lag_bytes()))
 }
 
+/// Renders a job's state. A running job gets a warning if tables have *diverged*, which means that
+/// they may differ from their topics until a new snapshot.
 fn state_cell(status: &JobStatus) -> Cell {
     match status
         .source
@@ -262,6 +274,8 @@ fn error_policy_fields(kind: JobKind) -> Markup {
         ("skip", "Skip it"),
         ("dead-letter", "Send it to a dead-letter topic"),
     ];
+
+    // A capture cannot use a dead-letter topic, so it gets only the first two policies.
     if kind == JobKind::Cdc {
         return form::select(
             "On a change that cannot be captured",

@@ -1,4 +1,10 @@
-//! Request latency in one broker: the waterfall of stages, the heat map, and the slowest requests.
+//! The console's latency page, which shows where one broker's requests spend their time. The data
+//! comes from the broker's admin API (its HTTP port).
+//!
+//! The broker divides each request's time into *stages*, which [`STAGES`] lists. The *waterfall*
+//! draws them as consecutive bars, for the requests at one percentile. The *heat map* shows the
+//! distribution of latency over time, and a table lists the slowest requests. A *shard* is one of
+//! the broker's per-core threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -147,6 +153,8 @@ async fn broker_page(cx: &Context) -> Result<Page> {
     let chosen = latencies.apis.iter().find(|latency| latency.api == api);
     let at = |index: usize| chosen?.percentiles.get(index);
 
+    // Summarize the chosen API. The error budget is the number of acknowledgements that may miss
+    // the broker's latency target: one in a thousand of the last hour's.
     let requests = chosen.map_or(0.0, |latency| latency.requests);
     let mut summary = vec![("Requests", format::compact(requests))];
     for (index, (_, label)) in PERCENTILES.into_iter().enumerate() {

@@ -1,4 +1,8 @@
-//! The graph of what leads to a topic and what depends on it.
+//! The console's lineage page: a graph of the jobs, topics and groups that lead to a topic or
+//! depend on it.
+//!
+//! The analytics service, which runs the jobs, supplies the edges. [`layout`] places the nodes in
+//! columns, and [`graph`] draws them as SVG.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
-//! The links to other clusters, and their topics.
+//! The console's pages for cluster links. [`list`] shows all links, and [`detail`] shows one link's
+//! topics and settings.
+//!
+//! A *link* makes this cluster copy topics from another Kafka cluster, its *source*. A copied topic
+//! is a *mirror*. *Promoting* a mirror ends the copying, and lets producers write to it. The
+//! brokers report a link's status as JSON.
 
 use maud::html;
 use tailwater_metadata::link::{LinkStatus, TopicState, TopicStatus};
@@ -28,6 +33,8 @@ fn message(text: Option<&String>) -> Cell {
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let mut rows = Vec::new();
+
+    // `links` returns `None` if the brokers do not support listing links.
     for name in cx.client.links().await?.unwrap_or_default() {
         let status = status(cx, &name).await?;
         let tone = match status.summary() {
@@ -67,6 +74,7 @@ fn topic_row(topic: &TopicStatus) -> Vec<Cell> {
         _ => Tone::Warning,
     };
     vec![
+        // A rejected topic could not be mirrored, so its name is not a link.
         match topic.state {
             TopicState::Rejected => message(Some(&topic.topic)),
             _ => Cell::link(

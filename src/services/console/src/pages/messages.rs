@@ -1,4 +1,9 @@
-//! Browsing, tailing and producing records.
+//! The console's pages for records. [`browse`] lists a topic's records and has the form that
+//! produces one, and [`detail`] shows a single record.
+//!
+//! The URL selects one of three sources. A *scan* reads the log and filters one page of records. A
+//! *search* queries an index of the analytics service. A *live tail* streams new records to the
+//! page's script. A scan continues from a *cursor*, which is an offset for each partition.
 
 use std::time::Duration;
 
@@ -85,7 +90,8 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         .without_refresh())
 }
 
-/// Renders the fields that select schemas for a new record. The topic's own subjects are filled in.
+/// Renders the fields that select schemas for a new record. The subjects `TOPIC-key` and
+/// `TOPIC-value` are filled in if they exist.
 async fn schema_fields(cx: &mut Context, topic: &str) -> Markup {
     if cx.console.config.registry.is_none() {
         return html! {};

@@ -1,4 +1,8 @@
-//! The pages. Each queries the cluster as the signed-in user and returns its content.
+//! The console's pages. [`render`] dispatches a GET request on its path. Each page queries the
+//! cluster as the signed-in user, and returns its content without the surrounding frame.
+//!
+//! Some pages also show rates and latency, which a background task samples from the brokers' admin
+//! APIs (their HTTP ports). Those pages get a warning if the samples lack a broker.
 
 mod brokers;
 mod configs;
@@ -89,6 +93,7 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/sink" => Box::pin(jobs::detail(cx, JobKind::Sink)).await,
         "/indexes" => Box::pin(jobs::list(cx, JobKind::Index)).await,
         "/index" => Box::pin(jobs::detail(cx, JobKind::Index)).await,
+        // For this kind of job, the list and the detail page share a path.
         "/cdc" if cx.location.required("name").is_ok() => {
             Box::pin(jobs::detail(cx, JobKind::Cdc)).await
         }

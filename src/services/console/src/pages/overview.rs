@@ -1,4 +1,8 @@
-//! The overview: health, throughput, latency, brokers and disks.
+//! The console's front page: the cluster's health, totals, throughput, latency and brokers.
+//!
+//! The charts normally show the history that a background task samples from the brokers' admin APIs
+//! (their HTTP ports). If there are none, as with Apache Kafka, or the user may not see their data,
+//! the page derives a write rate from the end offsets instead.
 
 use maud::{Markup, html};
 use tailwater_client::OffsetQuery;
@@ -135,6 +139,7 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
         }
     }
 
+    // Report the admin APIs that failed, but only to a user who may see their data.
     if cx.admin_apis().is_ok() {
         problems.extend(
             lock(&cx.console.history.admin_errors)

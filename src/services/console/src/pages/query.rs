@@ -1,5 +1,9 @@
-//! SQL queries. A link only fills in the form: running a query takes a POST, so that no other site
-//! can start one.
+//! The console's SQL page. [`editor`] shows the form, [`run`] shows a query's result, and
+//! [`export`] returns the result as a file.
+//!
+//! The analytics service runs the query, with each topic as a table, and streams back *events*: the
+//! columns, batches of rows, and finally statistics. A link only fills in the form. Running a query
+//! takes a POST, so that no other site can start one.
 
 use std::sync::{Arc, Weak};
 
@@ -45,6 +49,8 @@ pub(super) async fn editor(
 /// Renders a link for each table, which fills in a query for its first rows.
 async fn tables(console: &Console, session: &Session) -> Result<Markup> {
     let mut tables = console.analytics(session, AnalyticsClient::tables).await?;
+
+    // Hide internal topics.
     tables.retain(|name| !name.starts_with('_'));
     let select =
         |name| Location::new("/query").with("sql", format!("SELECT * FROM \"{name}\" LIMIT 100"));
@@ -90,6 +96,9 @@ pub(crate) async fn export(
     // which the worker thread sees through `browser`.
     let connected = Arc::new(());
     let browser = Arc::downgrade(&connected);
+
+    // Collect the file from its Base64 chunks. The result is `None` if the loop stops before
+    // `Done`: the file is too large or undecodable, or the browser has gone.
     let file = console.analytics(session, move |client| {
         let mut file = Vec::new();
         for event in client
@@ -185,6 +194,7 @@ fn result(
 
     'events: for event in events.take_while(|_| browser.strong_count() > 0) {
         match event? {
+            // A statement without rows, such as `CREATE MATERIALIZED VIEW`, returns only its name.
             QueryEvent::Command(tag) => {
                 return Ok(
                     html! { p.banner.good { (tag) ": done. See " a href="/views" { "Views" } "." } },

@@ -1,4 +1,6 @@
-//! The subjects of the schema registry, their versions, and the differences between two versions.
+//! The console's pages for the schema registry. [`list`] shows the subjects, and [`detail`] shows
+//! one version of a subject with a diff against another, the *base*. The registry is called with
+//! the user's credentials.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Users, ACLs and quotas.
+//! The console's security page, with one tab each for SCRAM users, ACLs and client quotas. Each tab
+//! lists what the broker reports, and has the forms that change it.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +53,7 @@ async fn users(cx: &mut Context) -> Result<Markup> {
 
     let rows = users.iter().map(|(user, mechanisms)| {
         let actions = html! {
+            // The parameter `acls.q` is the search text of the ACL table.
             a href=(Location::new("/security").with("tab", "acls").with("acls.q", format!("User:{user}"))) { "ACLs" }
             (form::open_button("set-password", "Change password", "link", &[("user", user)]))
             (form::change_button("delete-user", "Delete", "link danger", &[("user", user)]))

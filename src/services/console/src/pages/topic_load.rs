@@ -1,4 +1,8 @@
-//! The tab with a topic's hot partitions and, on request, its hot keys.
+//! The "Load" tab of the console's topic page, which shows how evenly traffic is spread over the
+//! partitions.
+//!
+//! A partition is *hot* if it has much more traffic than the others, according to the rates that
+//! the brokers report. A key is *hot* if it has at least a tenth of a partition's newest records.
 
 use maud::{Markup, html};
 use tailwater_client::{Topic, TopicLoad};
@@ -70,6 +74,8 @@ fn partitions(cx: &Context, load: &TopicLoad) -> Markup {
     }
 }
 
+/// Samples the newest records of some partitions, and renders the keys that dominate them. This
+/// counts against the console's limit on concurrent reads of records.
 async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> Result<Markup> {
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let keys = cx.client.hot_keys(topic, load).await?;

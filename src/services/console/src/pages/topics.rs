@@ -1,4 +1,9 @@
-//! The topics, and one topic's partitions, consumers and configuration.
+//! The console's pages for topics. [`list`] shows all topics with their sizes and rates, and
+//! [`detail`] shows one topic, with tabs for its partitions, load, consumers and configuration.
+//!
+//! Offsets and sizes come from Kafka requests ([`Logs`]). Rates come from the history that a
+//! background task samples from the brokers' admin APIs, and are shown only to users who may
+//! describe the cluster.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +66,8 @@ struct Logs {
     remote: BTreeMap<Position, RemoteStatus>,
 }
 
-/// The sizes of a tiered topic, summed over its partitions.
+/// The sizes of a topic with tiered storage, summed over its partitions: the bytes in remote
+/// storage, and the bytes that still await their upload.
 struct RemoteBytes {
     size: f64,
     upload_lag: f64,
@@ -255,7 +261,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (form::dialog(&cx.session, "add-partitions", "Add partitions", &fields))
     };
 
-    // Each refresh would sample the hot keys again, so a page with them does not refresh.
+    // The parameter `keys` makes the load tab read records to find the most frequent keys. Each
+    // refresh would repeat that, so such a page does not refresh.
     let page = match cx.location.get("keys") {
         Some(_) => Page::new(&name, body).without_refresh(),
         None => Page::new(&name, body),

@@ -56,6 +56,9 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
     );
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
+
+    // If an offset is out of range, the consumer moves to the end, and the record is reported as
+    // missing below.
     consumer.reset = Some(OffsetQuery::Latest);
     let is_raw = cx.location.get("raw").is_some();
     let registry = if is_raw {

@@ -1,4 +1,8 @@
-//! Record filters. Each takes time linear in the size of the record.
+//! The filters that a console user can apply to a topic's records: a substring, a regex, or the
+//! value of a JSON field.
+//!
+//! [`Filter::of`] builds a filter from the page's URL, and [`Filter::matches`] tests each record
+//! that is read. Users choose the filter, so each kind takes time linear in the size of the record.
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
@@ -82,6 +86,7 @@ impl Filter {
                     expected: expected.trim().trim_matches('"').to_owned(),
                 })
             }
+            // A plain text filter ignores case, and searches the whole record.
             _ => compile(&regex::escape(text), true, usize::MAX),
         }
     }

@@ -1,5 +1,7 @@
-//! Indents and highlights JSON. It works on the text, so key order, duplicate keys and number
-//! precision are preserved.
+//! Indents and highlights a record's JSON key or value for the console.
+//!
+//! [`format()`] splits the text into tokens instead of parsing it into a tree, so key order,
+//! duplicate keys and number precision are preserved.
 
 use maud::{Markup, PreEscaped, html};
 

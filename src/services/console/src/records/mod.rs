@@ -1,4 +1,8 @@
-//! Reading, filtering and rendering records.
+//! Reads, filters and renders records for the console's message pages.
+//!
+//! `scan` reads one page of records from the log, `search` finds them through an index, and `tail`
+//! streams new ones. This file has what they share: the selection of partitions, and the [`Cursor`]
+//! with which a URL says where to continue.
 
 pub(crate) mod download;
 pub(crate) mod filter;
@@ -21,7 +25,8 @@ const PARTITIONS_MAX: usize = 1000;
 /// The offset at which reading continues in each partition.
 pub(crate) type Cursor = BTreeMap<i32, i64>;
 
-/// Encodes a cursor as `0-17.1-4`.
+/// Encodes a cursor for a URL. For example, `0-17.1-4` is offset 17 of partition 0 and offset 4 of
+/// partition 1.
 pub(crate) fn encode_cursor(cursor: &Cursor) -> String {
     encode_positions(cursor.clone())
 }

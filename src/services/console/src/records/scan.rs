@@ -1,10 +1,12 @@
-//! Reads one page of matching records, forwards or backwards, from several partitions.
+//! Reads one page of matching records for the console's message browser, forwards or backwards,
+//! from several partitions.
 //!
 //! In [`scan`], each partition contributes up to a page of matches. These are merged by timestamp,
 //! keeping the offset order within each partition, and each partition's position is moved back to
-//! its first match that did not fit. Consecutive pages therefore contain every match exactly once.
+//! its first match that did not fit. The positions form the *cursor* in the link to the next page.
+//! Consecutive pages therefore contain every match exactly once.
 //!
-//! Kafka can only be read forwards, so a backward scan reads windows of growing length, each of
+//! Kafka can only be read forwards, so a backward scan reads *windows* of growing length, each of
 //! which ends where the previous one began:
 //!
 //! ```text
@@ -58,9 +60,11 @@ struct Match {
 
 /// The progress in one partition.
 struct PartitionScan {
-    /// The boundary between what was examined and what was not.
+    /// The boundary between the examined offsets and the rest. In a forward scan it is the next
+    /// offset to examine, and in a backward scan it is one above that.
     position: i64,
-    /// The position at which the partition is exhausted.
+    /// The position at which the partition is exhausted: the end of the log in a forward scan, and
+    /// its start in a backward scan.
     limit: i64,
     /// The matches, in display order.
     matches: Vec<Match>,
@@ -100,6 +104,8 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
 
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
+
+    // If retention deletes records during the scan, continue at the new start of the log.
     consumer.reset = Some(OffsetQuery::Earliest);
     let deadline = Instant::now() + SCAN_TIME_MAX;
     let indexes: Vec<i32> = partitions.keys().copied().collect();
@@ -316,8 +322,8 @@ impl Scanner {
         Ok(reads)
     }
 
-    /// Filters the records that precede the offset `fetched_to`. Returns whether the range needs
-    /// more.
+    /// Decodes and filters one fetch's `records`, and adds the matches to `read`. `fetched_to` is
+    /// the consumer's position after that fetch. Returns whether the range needs more records.
     fn examine(
         &mut self,
         partition: i32,
@@ -410,7 +416,9 @@ fn keep_first_page(
             && taken_count == PAGE_RECORDS
             && let Some(last) = scan.matches.last()
         {
-            // The partition's last window may have had older matches that `examine` dropped.
+            // This partition has filled the page by itself. Its last window may have had older
+            // matches that `examine` dropped, so continue just below the oldest match that is
+            // shown.
             scan.position = last.offset;
         }
     }

@@ -1,4 +1,6 @@
-//! Finds records through a search index instead of a scan.
+//! Finds records for the console's message browser through a search index, instead of reading the
+//! log. The analytics service maintains the index and runs the search, and the hits are rendered
+//! like any other records.
 
 use maud::{Markup, html};
 use tailwater_analytics_api::{SearchHit, SearchMode, SearchRequest, SearchSort};

@@ -1,7 +1,10 @@
-//! The live tail, as Server-Sent Events. Records are fetched only as fast as the browser reads.
+//! The console's *live tail*, which streams a topic's new records to the browser as Server-Sent
+//! Events. Each event has the rendered records of one poll, so records are fetched only as fast as
+//! the browser reads.
 //!
-//! A stream ends after [`STREAM_TIME_MAX`]. The browser then reconnects with the last event's ID,
-//! which is a cursor, so no record is missed and the session is checked again.
+//! A stream ends after [`STREAM_TIME_MAX`]. The browser then reconnects with the last event's ID.
+//! That ID is a *cursor*, the next offset of each partition, so no record is missed and the session
+//! is checked again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -39,8 +42,10 @@ struct Tail {
     decoder: RecordDecoder,
     filter: Filter,
     session: Arc<Session>,
+    /// The time at which the stream ends.
     ends: Instant,
     pause: Duration,
+    /// The limit, shared by all tails, on how many hold a poll's records in memory at once.
     polls: Arc<Semaphore>,
     _permit: UserPermit,
 }

@@ -1,7 +1,7 @@
-//! Line charts with a time axis, drawn as SVG by plotters.
+//! The console's line charts with a time axis, drawn as SVG by the crate `plotters`.
 //!
 //! The colours here are placeholders, which the stylesheet replaces with those of the current
-//! theme.
+//! theme: `#000100` marks the grid, and `#01000N` marks line number N.
 
 use std::error::Error;
 use std::ops::Range;
@@ -28,7 +28,8 @@ const RANGES: [(&str, &str); 3] = [("300", "5 min"), ("900", "15 min"), ("3600",
 pub(crate) struct Period {
     pub(crate) seconds: i64,
     pub(crate) end_ms: i64,
-    /// Lines are interrupted where points are further apart than this.
+    /// Lines are interrupted where points are further apart than this, so that missing samples show
+    /// as a gap.
     pub(crate) gap_ms: i64,
 }
 

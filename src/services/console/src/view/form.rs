@@ -1,4 +1,9 @@
-//! Form fields, and the buttons and dialogs that start a change.
+//! The console's form fields, and the buttons and dialogs that start a *change*, which is any
+//! modification of the cluster.
+//!
+//! A form posts to `/changes/KIND`, where `KIND` is a name such as `create-topic`. That only
+//! *plans* the change: it validates the form and asks for confirmation. The `data-` attributes are
+//! hooks for `assets/console.js`.
 
 use maud::{Markup, html};
 
@@ -60,7 +65,8 @@ pub(crate) fn open_button(kind: &str, label: &str, class: &str, values: &[(&str,
     html! { button.(class) type="button" data-open=(kind) data-fill=(values) { (label) } }
 }
 
-/// Renders a button that plans a change which needs no further input.
+/// Renders a button that plans a change which needs no further input. It submits the hidden form
+/// `#change`, which every page has and which holds the CSRF token.
 pub(crate) fn change_button(
     kind: &str,
     label: &str,

@@ -1,6 +1,9 @@
-//! The latency heat map: one column per interval, and a logarithmic latency axis.
+//! The heat map on the console's latency page. Each column is one interval of the broker's latency
+//! history, each row is a range on a logarithmic latency axis, and a stronger colour means more
+//! requests.
 //!
-//! The SVG is written by hand, because each column is a link and plotters cannot draw links.
+//! A column links to the slowest requests of its interval, with the URL parameters `since` and
+//! `until`. The SVG is written by hand, because the charting library cannot draw links.
 
 use maud::{Markup, html};
 
@@ -18,7 +21,8 @@ const TOP: f64 = 10.0;
 const BOTTOM: f64 = TOP + ROWS as f64 * ROW_HEIGHT;
 /// The latency axis, as powers of ten in nanoseconds: 10 µs to 10 s.
 const DECADES: std::ops::RangeInclusive<i32> = 4..=10;
-/// The name, label and style of each event that is marked below the map.
+/// The name in the admin API, label and CSS class of each event that is marked below the map. A
+/// shard is one of the broker's per-core threads.
 const EVENTS: [(&str, &str, &str); 2] = [
     ("reactor_stalls", "Shard stall", "stall"),
     ("compactions", "Compaction", "compaction"),
@@ -54,7 +58,9 @@ pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location
                 @for interval in intervals.iter().filter(|interval| i64::from(interval.age_s) <= period.seconds) {
                     @let since = range.end - i64::from(interval.age_s) * 1000;
                     @let until = since + i64::from(interval.duration_s) * 1000;
-                    // Ages are whole seconds, so the link covers one more on each side.
+                    // Ages are whole seconds, so the link covers one more second on each side. They
+                    // also shift between page loads, so the selected column is the one that
+                    // contains a time 5 seconds after the URL's `since`.
                     a.selected[selected.is_some_and(|at| (since..until).contains(&(at + 5000)))]
                         href={ (location.clone().with("since", since - 1000).with("until", until + 1000)) "#slow" } {
                         (column(interval, since, x(since), (x(until) - x(since)).max(1.0)))

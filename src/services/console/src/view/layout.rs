@@ -1,4 +1,6 @@
-//! The frame of every page: navigation, heading and notices.
+//! The frame around every console page. A page's handler returns a [`Page`], and [`render`] adds
+//! the navigation, the heading and any *notice*, which is a one-line report of the change that the
+//! user has just made.
 
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
@@ -210,6 +212,8 @@ pub(crate) fn render(
         .get("notice")
         .and_then(|id| session.notices.get(id));
 
+    // The last two elements serve changes: buttons without a form of their own submit `#change`,
+    // and the page's script shows the confirmation in `#review`.
     let body = html! {
         (sidebar(console, session, section.map(|section| section.label)))
         div.content {

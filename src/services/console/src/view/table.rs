@@ -1,5 +1,8 @@
-//! Tables that are searched, sorted and paginated on the server, so that the browser gets one page
-//! of any number of rows.
+//! The console's tables. They are searched, sorted and paginated on the server, so that the browser
+//! gets one page of any number of rows.
+//!
+//! A page builds all rows as [`Cell`]s and calls [`Table::render`]. The table's state is in the
+//! URL, under its ID: for example, `topics.q=orders&topics.sort=-Size&topics.page=2`.
 
 use std::cmp::Ordering;
 
@@ -14,7 +17,8 @@ const UNSEARCHED_ROWS_MAX: usize = 5;
 /// Further words of a search are ignored.
 const SEARCH_WORDS_MAX: usize = 8;
 
-/// A value with its rendering. Text is searched, and unknown values sort first.
+/// A table cell: its HTML, and the text and number by which it is searched and sorted. A cell
+/// without a number sorts before all numbers.
 pub(crate) struct Cell {
     /// The lowercase text by which the cell is searched, and sorted among equal numbers.
     text: String,
