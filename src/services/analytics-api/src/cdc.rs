@@ -1,4 +1,9 @@
-//! The settings and status of change data capture.
+//! The settings and status of a change data capture job, which copies the changes of PostgreSQL or
+//! MySQL tables to topics, in Debezium's format.
+//!
+//! The job first reads the existing rows (a *snapshot*), and then follows the database's log. A
+//! *secret* is a file with credentials on the analytics service's host, which the settings refer to
+//! by name.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,8 +105,8 @@ impl CdcSpec {
         format!("tailwater_{job}")
     }
 
-    /// Returns a setting that differs in `new` and cannot be changed, because it decides the bytes
-    /// of keys.
+    /// Returns the name of a setting that differs in `new` and cannot be changed. These settings
+    /// determine the bytes of the records' keys.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         if self.encoding != new.encoding {
             Some("encoding")

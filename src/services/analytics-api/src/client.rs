@@ -1,4 +1,8 @@
-//! A blocking client for the analytics service.
+//! A blocking HTTP client for the analytics service, which the command line and the console use.
+//!
+//! That service runs SQL queries and searches, and manages *jobs*: background tasks such as sinks
+//! and materialized views. Each method is one request with a JSON response. A query instead streams
+//! one JSON event per line, which [`QueryEvents`] reads.
 
 use std::io::{BufRead, BufReader, Read as _};
 use std::time::Duration;

@@ -1,4 +1,9 @@
-//! The messages of Kafka Connect's REST API (docs/connectors.md), and their client.
+//! The messages of Kafka Connect's REST API (docs/connectors.md), and the methods of
+//! [`AnalyticsClient`] that send them.
+//!
+//! The analytics service implements this API. It runs a *built-in* connector, whose class begins
+//! with `tailwater.`, as one of its own background *jobs*. It forwards requests for all other
+//! connectors to a Kafka Connect cluster.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The headers that a job appends to a record in its dead-letter topic. All values are UTF-8 text.
+//! The headers that a job (a background task of the analytics service) appends to a record that it
+//! cannot process, when it copies that record to its dead-letter topic. All values are UTF-8 text.
 
 /// The prefix of all these headers.
 pub const PREFIX: &str = "tailwater.dlq.";

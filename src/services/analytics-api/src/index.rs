@@ -1,4 +1,5 @@
-//! The settings of a search index.
+//! The settings of a search index, which the analytics service builds from a topic's records. A
+//! *secret* is a file with credentials on the service's host, which the settings refer to by name.
 
 use serde::{Deserialize, Serialize};
 

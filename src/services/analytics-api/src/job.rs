@@ -1,4 +1,13 @@
-//! Jobs: what sinks, indexes, transforms and views have in common.
+//! The settings ([`JobSpec`]) and the status ([`JobStatus`]) that all jobs have, as the analytics
+//! service's API exchanges them.
+//!
+//! A *job* is a background task that an *instance* (one process) of the service runs, and
+//! [`JobKind`] lists the kinds. A *capture* is a job of the kind `Cdc`. A *processor* is a job that
+//! writes to topics, and keeps its progress in a *state topic* of its own. A *secret* is a file
+//! with credentials on the service's host.
+//!
+//! The service also stores each status in [`JOBS_TOPIC`]. Some fields exist only in that *stored
+//! status*, and are merged into other fields in a response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +24,7 @@ pub const JOBS_TOPIC: &str = "_tailwater_jobs";
 /// The start of the names of all state topics.
 pub const STATE_TOPIC_PREFIX: &str = "_tailwater-state-";
 
-/// The kind of a job. Each kind has its own names.
+/// The kind of a job. Job names are unique only within a kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobKind {
@@ -87,8 +96,8 @@ pub struct JobSpec {
     /// The position at which the job starts to read.
     #[serde(default)]
     pub start: StartPosition,
-    /// Whether `start` also applies if a link has copied the job's topics, so that the job may have
-    /// run in another cluster.
+    /// Whether `start` also applies to topics that a cluster link has copied from another cluster,
+    /// where the job may already have run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub start_over: bool,
     /// The policy for a record that cannot be processed.
@@ -183,8 +192,9 @@ impl JobSpec {
         }
     }
 
-    /// Returns the topic in which a pipeline's results wait for an external output. The ACLs of the
-    /// state topic cover it.
+    /// Returns the name of a pipeline's *buffer*: the topic in which its results wait for an output
+    /// outside the cluster. Returns `None` for all other jobs. The name begins with that of the
+    /// state topic, so the same prefixed ACLs cover both.
     #[must_use]
     pub fn buffer_topic(&self, id: impl fmt::Display) -> Option<String> {
         match self.pipeline()?.output {
@@ -218,8 +228,11 @@ impl JobSpec {
         topics
     }
 
-    /// Returns the name of a processor's state topic, which is also its transactional ID. No
-    /// processor's name has `..`, so an ACL on the prefix up to there covers no other job.
+    /// Returns the name of a processor's state topic, which is also its transactional ID. It ends
+    /// with the first 8 characters of the job's `id`, as in `_tailwater-state-totals..3f2a9c1e`.
+    ///
+    /// No processor's name contains `..`, so an ACL on the prefix `_tailwater-state-totals..`
+    /// covers no other job.
     #[must_use]
     pub fn state_topic(&self, id: impl fmt::Display) -> String {
         format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string())
@@ -357,7 +370,8 @@ pub struct JobStatus {
     pub records_written: u64,
     /// Records skipped or sent to the dead-letter topic.
     pub records_rejected: u64,
-    /// Written records of which a value fit no column, and is in `_overflow`.
+    /// Written records that had a value which fit no column of the table. That value is in the
+    /// column `_overflow`.
     #[serde(default)]
     pub records_overflowed: u64,
     /// The size of the data files that a sink has rewritten to merge or compact. A crash can leave
@@ -383,8 +397,9 @@ pub struct JobStatus {
     /// A capture's progress in its database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,
-    /// The rejected records and the warning of the source and steps of a pipeline that has a
-    /// buffer. Only the stored status has this: a response adds them to those of the output.
+    /// For a pipeline with a buffer topic, the number of rejected records and the warning of its
+    /// first half: the source and the steps. Only the stored status has this field. A response adds
+    /// both to those of the output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before_buffer: Option<(u64, Option<String>)>,
     /// The time of the last commit, in Unix milliseconds.

@@ -1,4 +1,9 @@
-//! The settings of a pipeline (docs/pipelines.md).
+//! The settings of a *pipeline* (docs/pipelines.md): a background job of the analytics service that
+//! reads a source, passes each record through steps, and writes the results to an output.
+//!
+//! An *external* output is anything but a topic of this cluster. Results wait for it in a buffer
+//! topic. A *secret* is a file with credentials on the service's host, which the settings refer to
+//! by name.
 
 use std::mem::discriminant;
 
@@ -21,14 +26,15 @@ pub struct PipelineSpec {
     /// default is 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buffer_bytes: Option<u64>,
-    /// Whether steps may drop changes and replace keys, although an output that merges or upserts
-    /// then keeps the earlier rows.
+    /// Whether steps may drop changes or replace keys although the output merges or upserts by key.
+    /// The output then keeps the rows that those changes would have updated or deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_stale_rows: bool,
 }
 
 impl PipelineSpec {
-    /// Returns whether the source or the output names a host or a path.
+    /// Returns whether the source or the output names a host or a path, so that the pipeline uses
+    /// the service's network access or files.
     pub(crate) fn is_privileged(&self) -> bool {
         !matches!(
             (&self.source, &self.output),
@@ -39,8 +45,8 @@ impl PipelineSpec {
         )
     }
 
-    /// Returns a setting that differs in `new` and cannot be changed, because the stored positions
-    /// refer to it.
+    /// Returns the name of a setting that differs in `new` and cannot be changed, because the
+    /// pipeline's stored progress refers to it.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         self.source_difference(new)
             .or_else(|| self.output_difference(new))

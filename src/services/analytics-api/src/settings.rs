@@ -1,4 +1,5 @@
-//! A job's settings as one flat map, which is how flags, files and forms give them.
+//! Converts between a [`JobSpec`], which defines a background job of the analytics service, and one
+//! flat map of settings, which is how flags, files and forms give them.
 //!
 //! A [`JobSpec`] nests the settings of its kind under the kind's name. For example, the flat
 //! settings `topic` and `vectors.model` of an index are `{"topic": .., "index": {"vectors":
@@ -61,6 +62,7 @@ impl JobSpec {
                     )));
                 }
                 Some((parent, child)) => output[parent][child] = value,
+                // A transform may call its topic `input`.
                 None if key == "input" && kind == JobKind::Transform => spec["topic"] = value,
                 None if COMMON_KEYS.contains(&key.as_str()) => spec[key] = value,
                 None => output[key] = value,

@@ -1,4 +1,6 @@
-//! The settings of a sink.
+//! The settings of a *sink*: a background job of the analytics service that copies topics to an
+//! Iceberg table, a Delta Lake table or Parquet files. A *secret* is a file with credentials on the
+//! service's host, which the settings refer to by name.
 
 use std::fmt;
 

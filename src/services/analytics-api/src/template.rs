@@ -1,5 +1,9 @@
-//! Values from a template with placeholders, for `produce --template` and the generator of
-//! pipelines.
+//! Generates record values from a template, for `tailwater produce --template` and for pipelines
+//! with a generator as their source.
+//!
+//! [`ValueTemplate::parse`] splits the text into literals and placeholders once, and
+//! [`ValueTemplate::render`] fills them in for each record. For example, `order-{{i}}
+//! {{choice:new:paid}}` may give `order-7 paid`.
 
 use jiff::Timestamp;
 use jiff::fmt::strtime;

@@ -1,4 +1,5 @@
-//! The settings of a transform.
+//! The settings of a *transform*: a background job of the analytics service that maps each record
+//! of a topic to records in other topics, with a jq expression or a WebAssembly module.
 
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,8 @@
-//! The settings of a materialized view, and lookups in it.
+//! The settings of a materialized view, and lookups of its rows by key.
+//!
+//! A *view* is a background job of the analytics service that keeps the result of an SQL query
+//! current. Its *watermark* is the event time up to which it considers its input complete, and a
+//! record behind the watermark is *late*.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
