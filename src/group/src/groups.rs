@@ -367,6 +367,10 @@ impl Groups {
         if !group.is_disposable() {
             group.record_created(step);
             self.insert(join.group.clone(), Group::Classic(group));
+        } else if self.has_offsets(&join.group) {
+            // The join was rejected after an empty consumer-protocol group had made way for it.
+            // Offsets without a group would be left out of the next snapshot.
+            self.ensure(&join.group);
         }
     }
 

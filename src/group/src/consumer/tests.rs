@@ -613,6 +613,26 @@ fn empty_group_adopts_protocol_of_next_member() {
     );
 }
 
+#[test]
+fn rejected_classic_join_keeps_the_offsets_of_an_empty_group() {
+    let mut harness = Harness::without_initial_delay();
+    let offsets = vec![to_commit("alpha", 0, 5)];
+    assert_eq!(harness.commit(simple_commit("g", offsets)), [Ok(())]);
+    harness.heartbeat(joining("n", &["alpha"])).unwrap();
+    harness.heartbeat(request("n", -1)).unwrap();
+
+    let without_protocols = JoinGroup {
+        protocols: Vec::new(),
+        ..classic_join("", &[])
+    };
+    let (error, _) = harness.rejected_join(without_protocols);
+    assert_eq!(error, GroupError::InconsistentGroupProtocol);
+
+    // Snapshots and expiry find offsets through their group, so the group must still exist.
+    assert_eq!(harness.state("g"), "Empty");
+    assert_eq!(harness.offset("g", "alpha", 0), 5);
+}
+
 mod heartbeats;
 mod memory;
 mod offload;
