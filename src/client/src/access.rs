@@ -1,4 +1,9 @@
 //! Admin operations for ACLs and client quotas.
+//!
+//! Each method of [`Client`] here sends one request, without retrying it, and returns the first
+//! error code in the response as an [`Error`]. The number passed to `request_controller` or
+//! `request_any` is the highest API version to use. The closure builds the request for the version
+//! that was negotiated.
 
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::create_acls_request::AclCreation;

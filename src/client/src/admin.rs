@@ -1,4 +1,12 @@
 //! Admin operations for topics, partitions, configurations and log directories.
+//!
+//! Each method of [`Client`] here builds a request, sends it to the controller, a partition leader
+//! or any broker, and converts the response's error codes to an [`Error`]. Requests that create or
+//! modify topics are sent once, because their outcome is unknown after a lost connection. The
+//! others are wrapped in `retry!`, which repeats its body after retriable errors.
+//!
+//! The number passed to a `request_*` method is the highest API version to use. The closure builds
+//! the request for the version that was negotiated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -140,6 +148,7 @@ impl<R: Runtime> Client<R> {
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
+        // An empty topic list fetches only the brokers and the controller's ID.
         match self.describe(Some(&[])).await?.controller {
             Some(controller) => self.request_node(controller, highest, request).await,
             None => self.request_any(highest, request).await,
@@ -171,6 +180,8 @@ impl<R: Runtime> Client<R> {
                 .with_name(text(name))
                 .with_value(Some(text(value)))
         });
+
+        // A count of -1 selects the cluster's default.
         let creatable = CreatableTopic::default()
             .with_name(topic_name(&topic.name))
             .with_num_partitions(topic.partitions.unwrap_or(-1))
@@ -270,6 +281,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn cluster_configs(&mut self, name: &str) -> Result<Vec<ConfigEntry>, Error> {
+        // The empty resource name stands for the defaults of all brokers.
         let found = self
             .describe_configs(BROKER, &[""], Some(name))
             .await?
@@ -310,7 +322,8 @@ impl<R: Runtime> Client<R> {
                 is_set: config.config_source != SOURCE_DEFAULT,
             });
             let mut entries: Vec<_> = entries.collect();
-            // Join the consecutive entries into which `split_config_value` has split a long value.
+            // Reassemble long values. Tailwater sends a value that exceeds the protocol's string
+            // limit as consecutive entries with the same name (see `split_config_value`).
             entries.dedup_by(|next, first| {
                 let is_part = next.name == first.name;
                 if is_part && let Some(value) = &mut first.value {
@@ -476,6 +489,7 @@ impl<R: Runtime> Client<R> {
             let request = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
             let response = retry!(self, |client| client.request_node(node, 4, request).await);
             for dir in response.await?.results {
+                // A broker that does not report disk space leaves `total_bytes` at -1.
                 let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
                 if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
                     fullest = Some((node, used));

@@ -1,4 +1,8 @@
 //! Discovery of a Tailwater broker's admin HTTP API.
+//!
+//! Kafka's metadata has no field for this address, so the broker publishes it as a read-only
+//! configuration value of the form `http://127.0.0.1:PORT#UUID`. [`Client::admin_listener`] reads
+//! and parses the value, and [`AdminListener::address`] works out where to connect.
 
 use std::fmt;
 use std::net::SocketAddr;

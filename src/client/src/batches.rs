@@ -38,6 +38,7 @@ impl<R: Runtime> Client<R> {
 
         retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
+            // Version 12 is the last Fetch version that identifies topics by name.
             let response = client.request_node(leader, 12, request).await?;
             Error::check(response.error_code, None, what)?;
             let found = response

@@ -1,7 +1,12 @@
 //! Request routing to partition leaders and group coordinators, with retries.
 //!
-//! The client owns the connections and the cached cluster metadata. After a retriable error it
-//! invalidates the cache and retries with backoff until [`Config::timeout`].
+//! [`Client`] owns the connections and the cached cluster metadata. The admin operations, producers
+//! and consumers send their requests through its `request_*` methods. Each of these takes
+//! `highest`, the highest API version that the caller supports, and a closure that builds the
+//! request for the negotiated version.
+//!
+//! A `request_*` method makes one attempt. Callers wrap it in `retry!`, which invalidates the cache
+//! after a retriable error, and tries again with backoff until [`Config::timeout`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -449,6 +454,8 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Sends one Metadata request, and caches the brokers and the topics that have no error.
+    /// `topics` is `None` for all topics, and empty for only the brokers. `may_create` lets the
+    /// broker auto-create missing topics.
     pub(crate) async fn metadata(
         &mut self,
         topics: Option<&[&str]>,
@@ -553,6 +560,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Vec<Option<i64>>, Error> {
         let found = retry!(self, |client| client.offsets_once(requested).await).await?;
         let offset_of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
+            // A broker returns the offset -1 if no record is at or after the timestamp.
             let offset = found.get(&(Arc::clone(topic), *partition)).copied();
             offset.filter(|offset| *offset >= 0)
         };
@@ -583,7 +591,7 @@ impl<R: Runtime> Client<R> {
             self.offsets(&end_queries).await?
         };
 
-        // The ends are in the order of the gaps that they fill.
+        // `ends` has one entry for each `None` in `found`, in the same order.
         let mut ends = ends.into_iter();
         let or_end = |offset: Option<i64>| offset.or_else(|| ends.next().flatten()).unwrap_or(0);
         Ok(found.into_iter().map(or_end).collect())
@@ -654,6 +662,9 @@ impl<R: Runtime> Client<R> {
                     .with_partitions(partitions)
             });
             let topics: Vec<_> = topics.collect();
+
+            // Replica ID -1 identifies a consumer. Isolation level 1 is `read_committed`, and the
+            // field exists only from version 2 on.
             let request = |version| {
                 ListOffsetsRequest::default()
                     .with_replica_id(BrokerId(-1))

@@ -188,7 +188,8 @@ impl<S: Stream> Connection<S> {
                 .await?;
         }
 
-        // Tell the broker on whose behalf a proxy makes the requests.
+        // If this client is a proxy, tell the broker the address of the proxy's own client, so that
+        // the broker can check ACLs against it. This is a Tailwater extension of ApiVersions.
         if let Some(client) = config.forwarded_for
             && connection.supports_api(ApiVersionsRequest::KEY, FORWARDING_VERSION)
         {
@@ -551,8 +552,9 @@ impl<S: Stream> Connection<S> {
     }
 }
 
-/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have
-/// filled it. This is the growth that [`Stream::receive_owned`] requires.
+/// Returns the next size of the buffer for a response of `length` bytes, once `arrived` bytes have
+/// filled the buffer. The size starts at 16 MiB and doubles, but never exceeds `length`.
+/// Implementations of [`Stream::receive_owned`] must grow their buffers in this way.
 #[must_use]
 pub fn grown_capacity(arrived: usize, length: usize) -> usize {
     length.min((arrived * 2).max(STEP_BYTES))

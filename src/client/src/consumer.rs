@@ -2,8 +2,10 @@
 //!
 //! [`Consumer::poll`] groups the partitions by leader, and sends a fetch to every leader before it
 //! reads any response, so that the brokers' waits overlap. It then decodes the responses, and
-//! advances the positions last. A partition that is unavailable does not hold up the others: it
-//! causes an error only after the client's timeout.
+//! advances the positions last.
+//!
+//! A partition is *unserved* if it cannot be fetched for now, for example because it has no leader.
+//! It does not hold up the other partitions, and causes an error only after the client's timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +28,8 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 /// The fetch size limits per response and per partition.
 const FETCH_BYTES_MAX: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
-/// The size of a fetch for timestamps. A broker exceeds it only for the first batch of a response
-/// (KIP-74).
+/// The size limits for [`Consumer::timestamps_at`], which needs only one record of each partition.
+/// A broker exceeds them only for the first batch of a response (KIP-74).
 const TIMESTAMP_FETCH_SIZE: FetchSize = FetchSize {
     total_bytes: 32 << 10,
     partition_bytes: 2 << 10,
@@ -68,8 +70,9 @@ pub struct Fetched {
     /// The leader epoch of the last batch that was read, which may be aborted or a transaction
     /// marker, or -1.
     pub leader_epoch: i32,
-    /// The start of a range, ending at `next_offset`, from which this replica's compaction has
-    /// removed nothing.
+    /// Compaction has removed no record from this offset up to `next_offset`, on the replica that
+    /// was read. For example, if offsets 10, 11, 15 and 16 arrive in batches of their own, this is
+    /// 15.
     pub uncompacted_from: i64,
 }
 
@@ -90,8 +93,8 @@ impl Fetched {
     }
 }
 
-/// A position that was out of range and has been reset. If `to` is the greater, the records between
-/// were skipped.
+/// A position that was out of range and has been reset. If `to` is greater than `from`, the records
+/// in between were skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetReset {
     /// The topic and partition.
@@ -431,7 +434,8 @@ async fn fetch<R: Runtime>(
         mut unserved,
     } = group_by_leader(client, positions, rotation, size).await?;
 
-    // Send all requests.
+    // Send all requests. Replica ID -1 identifies a consumer, session epoch -1 disables fetch
+    // sessions (KIP-227), and isolation level 1 is `read_committed`.
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
     let leaders: Vec<i32> = by_leader.keys().copied().collect();
@@ -476,9 +480,10 @@ async fn fetch<R: Runtime>(
                 }
 
                 match checked {
-                    // The leader has changed. The position stays, so the next fetch retries the
-                    // partition.
+                    // The error is temporary, such as a change of leader. The position stays, so
+                    // the next fetch retries the partition.
                     Err(error) if error.is_retriable() && !is_persistent => unserved = Some(error),
+                    // `poll` decodes the records, or handles the error that cannot be retried.
                     _ => partition_responses.push((Arc::clone(&name), partition)),
                 }
             }
@@ -490,6 +495,8 @@ async fn fetch<R: Runtime>(
         if partition_responses.is_empty() {
             return Err(error.clone());
         }
+
+        // Forget the cached leaders, so that the next poll looks them up again.
         client.invalidate(error);
     }
     Ok(FetchOutcome {
@@ -527,6 +534,8 @@ async fn group_by_leader<R: Runtime>(
             .with_fetch_offset(*offset)
             .with_partition_max_bytes(size.partition_bytes);
         let topics = by_leader.entry(leader).or_default();
+
+        // Add the partition to the leader's last topic entry, or start an entry for a new topic.
         match topics.last_mut() {
             Some(last) if *last.topic.0 == **topic => last.partitions.push(query),
             _ => topics.push(

@@ -1,11 +1,14 @@
 //! Decoding of fetched batches, with limits on memory and on the time for which the polling task
 //! runs.
 //!
-//! A [`PartitionReader`] walks through one partition's batches, skips aborted and control batches,
-//! and copies out the wanted records. [`Decoder::decode`] drives the reader within the poll's
-//! [`Allowance`]. A small batch can decompress to a huge one, so a consumer with a [`DecodeQueue`]
-//! reads only a little on the polling task, and moves the batch that exceeds this to another
-//! thread.
+//! A consumer calls [`Decoder::decode`] for each partition of a fetch response. A
+//! [`PartitionReader`] walks through the partition's batches, skips aborted and control batches,
+//! and copies out the wanted records. It stops when the poll's *allowance*, the memory that its
+//! records may still take, is used up.
+//!
+//! A small batch can decompress to a huge one. A consumer with a [`DecodeQueue`] therefore
+//! decompresses only 2 MiB *inline*, that is on the polling task. The batch that crosses this limit
+//! is *queued*: it waits for a permit, and is then decoded on another thread.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -24,10 +27,10 @@ use crate::{Error, Fetched, Header, Record, Stream};
 
 /// The decompressed bytes that a poll reads on its own task before it needs a [`DecodeQueue`].
 const INLINE_BYTES_MAX: usize = 2 << 20;
-/// The memory for the records of a queued batch. Each poll decompresses it from its start, so small
-/// pages are costly.
+/// The least memory that a poll grants to the records of a queued batch. If the records do not fit,
+/// the next poll must decompress the batch from its start again, so a small value would be costly.
 const QUEUED_PAGE_BYTES: usize = 4 << 20;
-/// The most by which a decoded record may exceed the size of its stored batch.
+/// How much larger than its whole stored batch a single decoded record may be.
 const EXPANSION_BYTES_MAX: usize = 16 << 20;
 
 /// Admission control for batches that are expensive to decode.
@@ -50,8 +53,9 @@ pub struct DecodePermits {
     pub records: Box<dyn Send + Sync>,
 }
 
-/// A wrapper for [`DecodePermits::thread`]. Without a named type, rustc cannot prove that a future
-/// is `Send` if it offloads a closure that captures a trait object.
+/// A wrapper for [`DecodePermits::thread`] that works around a limit of rustc. The closure passed
+/// to `offload` captures the permit. If the closure captured the bare trait object, rustc could not
+/// prove that the enclosing future is `Send`.
 struct ThreadPermit {
     _permit: Box<dyn Send + Sync>,
 }
@@ -184,6 +188,7 @@ pub(crate) fn select_records<'a>(
     offsets: &'a [i64],
     bytes_max: usize,
 ) -> Result<(Vec<Record>, &'a [i64]), RecordError> {
+    // The partition index is only used to label results that are not returned here, so it is -1.
     let mut reader = PartitionReader::selecting(-1, bytes.clone(), offsets.to_vec());
     let mut allowance = Allowance {
         memory_bytes: bytes_max.max(1),
@@ -200,8 +205,9 @@ pub(crate) struct PartitionReader {
     pub(crate) undecodable: Vec<Undecodable>,
     /// The first offset that has not been read.
     pub(crate) next_offset: i64,
-    /// See [`Fetched`].
+    /// See [`Fetched::leader_epoch`].
     leader_epoch: i32,
+    /// See [`Fetched::uncompacted_from`].
     uncompacted_from: i64,
     stop_offset: i64,
     partition: i32,
@@ -296,8 +302,9 @@ impl PartitionReader {
             });
         }
 
-        // Track where compaction may have removed records: inside this batch, or just before it.
-        // Unless a batch has gaps, its header tells which offsets it has.
+        // Track where compaction may have removed records: inside this batch, or just before it. A
+        // batch *has gaps* if it has fewer records than offsets, such as 3 records for offsets 10
+        // to 14.
         let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
         if has_gaps {
             self.uncompacted_from = header.next_offset();
@@ -315,7 +322,9 @@ impl PartitionReader {
             let step = match (read, allowance.mode) {
                 // The error may only mean that the inline limits were too small.
                 (Err(_), Mode::Inline(_)) => Step::Queue,
-                // The batch is undecodable even with the full limits. Report its remaining offsets.
+                // The batch is undecodable even with the full limits. Report each remaining offset.
+                // This needs a batch without gaps, because only then is every offset known to be a
+                // record.
                 (Err(error), Mode::Queued) if !has_gaps => {
                     self.reject_rest(&header, &error, allowance)
                 }
@@ -369,6 +378,9 @@ impl PartitionReader {
                 // but takes far more once decoded.
                 let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
                 let bytes = size_of::<Record>() + headers_bytes + encoded_bytes(&record);
+
+                // Without a queue, only the headers count against the limit, and exceeding it fails
+                // the poll. With a queue, the whole record counts, and is reported as undecodable.
                 let is_unlimited = allowance.mode == Mode::Unlimited;
                 let counted = if is_unlimited { headers_bytes } else { bytes };
                 let bytes_max = if is_unlimited {

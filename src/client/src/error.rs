@@ -1,4 +1,8 @@
-//! Client errors.
+//! The client's [`Error`] type, and the classifications that decide what to do about an error.
+//!
+//! [`Error::check`] converts an error code from a response. Callers then ask, for example,
+//! [`Error::is_retriable`] or [`Error::requires_rejoin`]. Some variants wrap another error, and
+//! `Error::cause` finds the innermost error.
 
 use std::fmt;
 use std::io;
@@ -262,8 +266,8 @@ impl Error {
             && response.code == code.code()
             && response.message.as_deref().is_none_or(is_generic)
         {
-            // Describe is needed for a lookup that precedes the request that the user cares about.
-            // Name the permissions that imply it.
+            // The client needs Describe only for a lookup before the actual read or write. Tell the
+            // user that the permission for the read or write also grants Describe.
             let hint = match (needed, code) {
                 (Operation::Describe, ErrorCode::TopicAuthorizationFailed) => {
                     ", which Read and Write include"
@@ -381,9 +385,9 @@ impl Error {
         )
     }
 
-    /// Returns whether a producer gives up on this error. A producer keeps retrying if a broker
-    /// refuses a connection or closes it during the handshake, because the producer has reached the
-    /// cluster before.
+    /// Returns whether a producer gives up on this error. A producer also retries failures to
+    /// connect, which [`Error::is_retriable`] excludes. It has reached the cluster before, so a
+    /// wrong address or protocol is not the cause.
     pub(crate) fn is_permanent(&self) -> bool {
         let is_connecting = matches!(
             self.cause(),

@@ -1,9 +1,9 @@
 //! A group member on tokio whose session is kept alive by a background task.
 //!
 //! [`GroupConsumer`] wraps a [`Member`], which rebalances and fetches during polls. The heartbeat
-//! task has its own client, and shares only a [`Liveness`] with the consumer. From that, the task
-//! learns which membership to keep alive, and leaves the group if the application has stopped
-//! polling.
+//! task has its own client, and shares only a [`Liveness`] with the consumer. Each poll records
+//! there the current member ID and generation, and when the poll ended. The task sends heartbeats
+//! for that membership, or leaves the group if the application has stopped polling.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,11 @@
 //! Admin operations for consumer groups: listing, describing, deleting, and committed offsets.
 //!
 //! Each type of group has its own requests, and the caller names only the group.
-//! [`Client::describe_group`] therefore tries the types in turn, and the offset operations fall
-//! back to the share group requests if the group is not a consumer group.
+//! [`Client::describe_group`] therefore tries the types one after another, and the offset
+//! operations fall back to the share group requests if the group is not a consumer group.
+//!
+//! The number passed to a `request_*` method is the highest API version to use, and `retry!`
+//! repeats its body after retriable errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,7 +111,8 @@ pub struct Commit {
 pub struct Lag {
     /// The committed offset, or a share group's start offset.
     pub committed: i64,
-    /// The number of later offsets that a share group has finished.
+    /// The number of offsets above a share group's start offset that need no further delivery. It
+    /// is 0 for other groups.
     pub finished: i64,
     /// The partition's high watermark, as in `kafka-consumer-groups`.
     pub end: i64,
@@ -130,7 +134,7 @@ struct Progress {
     partition: Position,
     /// The committed offset, or a share group's start offset.
     committed: i64,
-    /// The number of later offsets that a share group has finished.
+    /// The number of offsets above a share group's start offset that need no further delivery.
     finished: i64,
 }
 
@@ -152,8 +156,9 @@ pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i3
         .collect()
 }
 
-/// Returns whether a request has failed because the group, if it exists, is not of the kind that
-/// the request is for.
+/// Returns whether a request has failed because it is for another type of group, such as
+/// ConsumerGroupDescribe for a share group. A missing group, and a broker that lacks the API, give
+/// the same result.
 fn is_other_kind<T>(result: &Result<T, Error>) -> bool {
     result.as_ref().is_err_and(|error| {
         matches!(error, Error::Unsupported { .. })
@@ -191,7 +196,8 @@ impl<R: Runtime> Client<R> {
         }
 
         all.sort_unstable();
-        // Shards of one process that are advertised as separate brokers may each list every group.
+        // Remove duplicates. A Tailwater process may advertise its shards (its per-core threads) as
+        // separate brokers, and each of them may list every group.
         all.dedup();
         Ok(all)
     }
@@ -348,8 +354,8 @@ impl<R: Runtime> Client<R> {
         Ok(offsets.collect())
     }
 
-    /// Like [`Self::commits`]. With `stable`, returns only those partitions, once no open
-    /// transaction is about to change their offsets (KIP-447).
+    /// Like [`Self::commits`]. If `stable` lists partitions, returns only their offsets, and waits
+    /// until no open transaction is about to change those offsets (KIP-447).
     ///
     /// # Errors
     /// Fails if the user is not authorized, or the offsets do not become stable in time.
@@ -431,6 +437,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or the user is not authorized.
     pub async fn commit(&mut self, group: &str, offsets: &Committed) -> Result<(), Error> {
+        // The empty member ID and generation -1 identify a commit from outside the group.
         let result = retry!(self, |client| client
             .commit_as(group, "", -1, offsets)
             .await)

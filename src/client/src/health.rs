@@ -1,4 +1,8 @@
 //! A check of whether this client can use its cluster.
+//!
+//! `SharedClient::health` calls `Health::check`, which fetches the metadata of all topics and opens
+//! a new connection to every broker in it. Each partition is then classified by whether its leader
+//! was reachable and all its replicas are in sync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

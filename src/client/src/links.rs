@@ -1,5 +1,8 @@
-//! Admin operations for Tailwater's cluster links, which are configuration resources of their own
-//! type.
+//! Admin operations for Tailwater's cluster links.
+//!
+//! A *link* copies topics from another cluster, and each local copy is a *mirror*. Links have no
+//! API of their own. Each is a configuration resource with a resource type that only Tailwater
+//! knows, so the methods here list, describe and alter links with Kafka's configuration requests.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +14,7 @@ use crate::{Client, ConfigChange, ConfigEntry, Error, ErrorCode, Runtime};
 
 /// The resource type of links.
 const LINK: i8 = 64;
+/// The API key of ListConfigResources. Its version 1 is the first that can list any resource type.
 const LIST_CONFIG_RESOURCES: i16 = 74;
 
 /// The values that are set on a link, by key.
@@ -131,6 +135,7 @@ impl<R: Runtime> Client<R> {
         Ok(links)
     }
 
+    /// Returns the value of `key` on the resource `name`, whose resource type is `kind`.
     async fn config_value(
         &mut self,
         kind: i8,

@@ -1,4 +1,8 @@
 //! Fetching of a few records by offset, without a consumer.
+//!
+//! Each call sends one small fetch to the partition's leader, decodes only the wanted records, and
+//! tells the caller how far it got. [`Client::records_at`] reads a list of offsets, and
+//! [`Client::committed_records`] reads a range. A caller that needs more records calls again.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -116,6 +120,7 @@ impl<R: Runtime> Client<R> {
 
         let fetched = retry!(self, |client| {
             let leader = client.leader(topic, partition).await?;
+            // Version 12 is the last Fetch version that identifies topics by name.
             let response = client.request_node(leader, 12, request).await?;
             Error::check(response.error_code, None, what)?;
             let found = response

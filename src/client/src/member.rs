@@ -47,8 +47,8 @@ pub struct Member<R: Runtime> {
     config: GroupConfig,
     topics: Vec<Arc<str>>,
     identity: GroupMetadata,
-    /// Whether the assignment is void. Stays set if a join fails or is cancelled, so that the next
-    /// poll repeats it.
+    /// Whether the assignment is no longer valid. Stays set if a join fails or is cancelled, so
+    /// that the next poll repeats the join.
     must_rejoin: bool,
     last_heartbeat: Duration,
     /// The offsets known to be committed.
@@ -63,8 +63,8 @@ pub struct Member<R: Runtime> {
 }
 
 impl<R: Runtime> Member<R> {
-    /// Joins a group with default settings. `start` applies without a committed offset, or with one
-    /// out of range.
+    /// Joins a group with default settings. A partition is read from `start` if it has no committed
+    /// offset, or if that offset is out of range.
     ///
     /// # Errors
     /// Fails like [`Member::join_with`].
@@ -182,7 +182,8 @@ impl<R: Runtime> Member<R> {
         &mut self.consumer
     }
 
-    /// Drops the assignment after the group has been left. Returns `false` if it was already void.
+    /// Drops the assignment after the member has left the group, so that the next poll rejoins.
+    /// Returns `false` if a rejoin was already pending.
     pub(crate) fn forget_membership(&mut self) -> bool {
         self.consumer.clear();
         !std::mem::replace(&mut self.must_rejoin, true)

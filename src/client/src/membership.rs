@@ -1,4 +1,7 @@
 //! The settings and the identity of a consumer group member.
+//!
+//! [`GroupMetadata`] holds the member ID and generation that a join has produced. It also sends
+//! Heartbeat and LeaveGroup, so that a background task can do so with only a copy of the identity.
 
 use std::time::Duration;
 
@@ -106,6 +109,8 @@ impl GroupMetadata {
         let request = |version| {
             let request = LeaveGroupRequest::default().with_group_id(GroupId(text(&self.group)));
             let id = text(&self.member_id);
+
+            // From version 3 on, the request has a list of members instead of one member ID.
             if version < 3 {
                 request.with_member_id(id)
             } else {

@@ -1,4 +1,5 @@
-//! A client runtime for tokio.
+//! The client's [`Runtime`] on tokio: TCP connections, timers, and a thread pool for CPU-heavy
+//! work.
 #![allow(
     clippy::disallowed_methods,
     reason = "this runtime uses the system clock outside of shards"
@@ -52,6 +53,7 @@ impl Runtime for Tokio {
         to: &'a Address,
         config: &'a Config,
     ) -> impl Future<Output = Result<Connection<TcpStream>, Error>> {
+        // Box this future and the next, so that the handshakes are compiled only in this crate.
         Connection::open(self, to, config).boxed()
     }
 

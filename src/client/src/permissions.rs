@@ -1,4 +1,7 @@
-//! The operations that the authenticated user may perform (KIP-430).
+//! Queries for the operations that the authenticated user may perform, without attempting them.
+//!
+//! For topics and the cluster, the broker reports the authorized operations as a bit field
+//! (KIP-430). For a group, the client sends a harmless request and looks at the error code.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
-//! Admin operations for the members of a cluster: registered brokers and the metadata quorum.
+//! Admin operations for the members of a cluster: registered brokers and the KRaft metadata quorum.
+//!
+//! The requests go to any broker. A change is retried, so an attempt whose response was lost may
+//! already have made it. The error code for "already done", such as DUPLICATE_VOTER, therefore
+//! counts as a success.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +48,8 @@ pub struct QuorumMember {
 }
 
 impl Quorum {
-    /// Returns the member with this node ID. While a node's lost log is being replaced, the node
-    /// has two entries, and this returns the voter.
+    /// Returns the member with this node ID. A node that has lost its log and is replacing it
+    /// appears twice, as a voter and as an observer. This method then returns the voter.
     #[must_use]
     pub fn member(&self, id: i32) -> Option<&QuorumMember> {
         self.members.iter().find(|member| member.id == id)
@@ -58,8 +62,8 @@ impl Quorum {
     }
 }
 
-/// Like [`Error::check`], but accepts the code `already_done`, with which a repeated request finds
-/// its change already made.
+/// Like [`Error::check`], but treats the code `already_done` as a success. A retry gets that code
+/// if an earlier attempt has already made the change.
 fn check_change(
     code: i16,
     message: Option<&str>,

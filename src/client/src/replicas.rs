@@ -1,5 +1,12 @@
 //! Admin operations for replicas: reassignments, leader elections, and each replica's size and end
 //! offset.
+//!
+//! Reassignments and elections go to any broker, in requests of at most 1,000 partitions. Sizes and
+//! end offsets come from the broker that hosts the replica. Tailwater adds each replica's traffic
+//! and tiered storage status to DescribeLogDirs responses, which Apache Kafka does not.
+//!
+//! The number passed to a `request_*` method is the highest API version to use, and `retry!`
+//! repeats its body after retriable errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +33,7 @@ const PREFERRED_LEADER_NOT_AVAILABLE: i16 = 80;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
 
-/// The replica ID with which ListOffsets reads any replica's log, not only the leader's.
+/// The special replica ID that lets ListOffsets read a follower's log as well as the leader's.
 const DEBUGGING_REPLICA_ID: i32 = -2;
 /// The most partitions in one request, which is well within a broker's limits.
 const REQUEST_PARTITIONS_MAX: usize = 1_000;
@@ -54,7 +61,7 @@ pub struct BrokerUsage {
     pub replicas: BTreeMap<Position, (u64, Option<PartitionTraffic>)>,
 }
 
-/// Returns a request for `partitions`, or for all.
+/// Builds a DescribeLogDirs request for `partitions`, or for all partitions if `None`.
 fn log_dirs_request(partitions: Option<&[Position]>) -> DescribeLogDirsRequest {
     let topic = |(name, indexes)| {
         let topic = DescribableLogDirTopic::default().with_topic(name);

@@ -1,5 +1,10 @@
-//! Admin operations for the configurations of topics and brokers, with the source of each value
-//! (KIP-226).
+//! Admin operations for the configurations of topics, brokers and other resources, with the source
+//! of each value (KIP-226).
+//!
+//! [`Client::resource_configs`] sends DescribeConfigs and asks for *synonyms*: all the settings
+//! that could supply a key's value, in order of precedence. From them it tells a value that is set
+//! on the resource itself from an inherited value. [`Client::alter_resource_configs`] sends
+//! IncrementalAlterConfigs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,6 +121,8 @@ impl ConfigResource {
 }
 
 impl ConfigSource {
+    /// Converts the `config_source` code of a DescribeConfigs response. Code 7 stands for a client
+    /// metrics subscription, and code 8 for a group.
     fn from_code(code: i8) -> Self {
         match code {
             1 => Self::Topic,
@@ -134,9 +141,9 @@ impl DescribedConfig {
     fn new(entry: &DescribeConfigsResourceResult, own_source: ConfigSource) -> Self {
         let source = ConfigSource::from_code(entry.config_source);
 
-        // Find the value that is set on the resource itself. Use the synonyms if there are any:
-        // Kafka gives `log.retention.hours` the source of `log.retention.ms`, so only the synonyms
-        // say which key is set.
+        // Find the value that is set on the resource itself. Prefer the synonyms, because the
+        // entry's source can mislead. For example, if only `log.retention.ms` is set on a broker,
+        // Kafka reports the same source for `log.retention.hours`.
         let own_value = if entry.synonyms.is_empty() {
             (source == own_source).then_some(&entry.value)
         } else {

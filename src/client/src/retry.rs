@@ -1,4 +1,8 @@
 //! Retries with exponential backoff.
+//!
+//! The client's operations wrap one attempt in `retry!(client, |client| ...)`. After each failure,
+//! [`Attempts`] invalidates the client's cached metadata, decides whether another attempt is
+//! worthwhile, and pauses.
 
 use std::time::Duration;
 
@@ -47,7 +51,8 @@ impl Attempts {
         }
     }
 
-    /// Pauses before the next attempt. Returns `error` if there is none.
+    /// Pauses before the next attempt. Returns `error` instead if it is permanent or the time is
+    /// up.
     pub(crate) async fn wait<R: Runtime>(
         &mut self,
         client: &mut Client<R>,
@@ -58,8 +63,8 @@ impl Attempts {
         Ok(())
     }
 
-    /// Invalidates the client's cache and returns the pause before the next attempt, or `error` if
-    /// there is none.
+    /// Invalidates the client's cache and returns the pause before the next attempt. Returns
+    /// `error` instead if it is permanent or the time is up.
     pub(crate) fn next_pause<R: Runtime>(
         &mut self,
         client: &mut Client<R>,

@@ -103,6 +103,8 @@ impl<S: Stream> Connection<S> {
 
         match sasl {
             SaslCredentials::Plain { user, password } => {
+                // A PLAIN message is an empty authorization identity, the user and the password,
+                // separated by NUL bytes (RFC 4616).
                 let message = format!("\0{user}\0{}", password.0);
                 Ok(self.sasl_authenticate(message.into_bytes()).await?.lifetime)
             }
@@ -150,8 +152,8 @@ impl<S: Stream> Connection<S> {
             .await?
             .bytes;
 
-        // Compute the proof. The broker chooses the cost of the key derivation, so that runs off
-        // this task.
+        // Compute the proof. Run the key derivation on another thread, because the broker chooses
+        // the iteration count and could stall this thread.
         let client_final = move || (exchange.client_final(&challenge), exchange);
         let (proof, exchange) = if derives_key {
             S::offload(client_final).await
@@ -185,6 +187,7 @@ impl<S: Stream> Connection<S> {
             format!("authenticating to {}", self.addr())
         })?;
 
+        // For a delegation token, a Tailwater broker also names the token's owner.
         self.token_owner = token_owner(&response).map(str::to_owned);
         let lifetime_ms = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
         Ok(SaslReply {

@@ -1,11 +1,14 @@
 //! A member of a share group (KIP-932).
 //!
 //! Heartbeats to the group coordinator give the member its partitions. The member then has one
-//! share session, on its own connection, with each leader of those partitions. A fetch acquires
+//! share session, on its own connection, with each leader of those partitions. A fetch *acquires*
 //! records: the leader locks them for this member until the member acknowledges them or the lock
 //! expires. [`ShareConsumer::poll`] fetches from one leader at a time.
 //! [`ShareConsumer::acknowledge`] only collects the outcomes, and [`ShareConsumer::commit`] sends
 //! each to the session that holds the lock.
+//!
+//! A *gap* is a range of offsets whose records were deleted before the group had consumed them. As
+//! an extension, a Tailwater leader can stop at a gap and report it instead of skipping it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -111,13 +114,14 @@ pub struct ShareConsumer<R: Runtime> {
     /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired
     /// records are released.
     pub poll_bytes_max: usize,
-    /// Whether to ask that this consumer's records are not archived at the delivery limit, unless
-    /// the group has a dead-letter topic. The consumer then gets only committed records, whatever
-    /// the group's isolation level. Apache Kafka ignores this, as
-    /// [`SharePollReport::is_limit_waived`] shows.
+    /// Whether to ask the leaders to keep redelivering this consumer's records beyond the delivery
+    /// limit, instead of archiving them. This does not apply if the group has a dead-letter topic.
+    /// With this option the consumer gets only committed records, whatever the group's isolation
+    /// level. Apache Kafka ignores the option; see [`SharePollReport::is_limit_waived`].
     pub waives_delivery_limit: bool,
-    /// Asks the leaders not to skip deleted records before [`Self::pass_gap`]. The caller must use
-    /// [`Self::poll_once`], and read [`SharePollReport::gaps`]. Apache Kafka ignores this.
+    /// Whether to ask the leaders to stop at deleted records until [`Self::pass_gap`] is called.
+    /// The caller must use [`Self::poll_once`], and read [`SharePollReport::gaps`]. Apache Kafka
+    /// ignores this option.
     pub stops_at_gaps: bool,
     /// The gaps that the caller has passed with [`Self::pass_gap`].
     reported_gaps: BTreeMap<PartitionId, m::ShareGap>,
@@ -226,9 +230,9 @@ impl<R: Runtime> ShareConsumer<R> {
 
     /// Commits, and returns up to `records_max` records, or none after about `wait`.
     ///
-    /// The consumer fetches from the leaders in turn, so that it never acquires a record that it
-    /// does not return. That would use up one of the record's deliveries. A leader that hangs
-    /// therefore delays the poll by up to the client's timeout.
+    /// The consumer fetches from one leader at a time. Concurrent fetches could acquire more
+    /// records than the poll may return, and each surplus record would use up one of its
+    /// deliveries. A leader that hangs therefore delays the poll by up to the client's timeout.
     ///
     /// # Errors
     /// Like [`commit`](Self::commit), or access is denied, or no retry succeeded within the
@@ -274,6 +278,8 @@ impl<R: Runtime> ShareConsumer<R> {
         wait: Duration,
     ) -> Result<Vec<ShareRecord>, Error> {
         self.decoder.report.clear();
+
+        // Each fetch asks the next leader, and returns how many leaders there are.
         for asked in 1_usize.. {
             let leaders = if records_max == 0 {
                 Box::pin(self.send_due_heartbeat()).await.map(|()| 0)
@@ -443,6 +449,7 @@ impl<R: Runtime> ShareConsumer<R> {
         if let Some(assignment) = response.assignment
             && assignment.topic_partitions != self.assigned
         {
+            // Look up the leaders of the new assignment at the next fetch.
             self.assigned = assignment.topic_partitions;
             self.client.clear_cache();
         }
@@ -623,6 +630,8 @@ impl<R: Runtime> ShareConsumer<R> {
             }
         }
         self.decoder.end_fetch(self.received.len());
+
+        // After an error, look up the leaders again.
         result.inspect_err(|_| self.client.clear_cache())
     }
 

@@ -1,5 +1,14 @@
-//! Decoding of the records that a share fetch has acquired. Each acquired offset gets a record or
-//! an acknowledgement.
+//! Decoding of the records that a share fetch has *acquired*, that is, locked for this member.
+//!
+//! A response has whole batches, and the ranges of offsets in them that were acquired. The share
+//! consumer calls [`ShareDecoder::decode`] for each partition. Every acquired offset either becomes
+//! a record for the application, or gets one of these acknowledgements:
+//!
+//! | The offset | Acknowledgement |
+//! |---|---|
+//! | has a record that cannot be decoded | reject |
+//! | was not read, usually because the poll's memory ran out | release, for redelivery |
+//! | has no record, for example after compaction | gap |
 
 use std::collections::BTreeMap;
 
@@ -17,14 +26,14 @@ const GAP: i8 = 0;
 /// What a poll of a [`ShareConsumer`](crate::ShareConsumer) found besides its records.
 #[derive(Debug, Default)]
 pub struct SharePollReport {
-    /// Whether the last leader waived the delivery limit. `None` if it was not asked to, or does
-    /// not support that.
+    /// Whether the last leader agreed to keep redelivering records beyond the delivery limit.
+    /// `None` if the leader was not asked to, or does not support this extension.
     pub is_limit_waived: Option<bool>,
     /// The acquired offsets with their partitions, including those that were not returned.
     pub acquired: Vec<(i32, AcquiredRecords)>,
     /// The records that the next commit rejects.
     pub undecodable: Vec<Undecodable>,
-    /// The gaps at which the leaders stopped.
+    /// The ranges of deleted records at which the leaders stopped.
     pub gaps: Vec<ShareGap>,
     /// Whether any leader so far was not asked to stop at gaps, or does not support that.
     pub may_skip_gaps: bool,
@@ -52,8 +61,9 @@ pub(crate) struct DecodedPartition {
 pub(crate) struct ShareDecoder {
     pub(crate) batches: Decoder,
     pub(crate) report: SharePollReport,
-    /// The most records to acquire, at least 1. The limit shrinks when records are released unread,
-    /// which costs each of them a delivery.
+    /// The most records to acquire in one fetch, at least 1. The limit shrinks after a fetch has
+    /// acquired more than fitted in memory, because a released record uses up one of its
+    /// deliveries.
     pub(crate) records_max: usize,
     /// Whether the current fetch has released records unread.
     has_released: bool,
@@ -102,9 +112,10 @@ impl ShareDecoder {
         let (records, undecodable, next_offset) =
             match self.batches.decode::<S>(topic, reader).await {
                 Ok(reader) => (reader.records, reader.undecodable, reader.next_offset),
+                // Without a `DecodeQueue`, decoding is not limited and any error fails the poll.
                 Err(error) if self.batches.queue.is_none() => return Err(error),
-                // With limited decoding, a corrupt batch does not fail the poll. All its offsets
-                // count as unread.
+                // With limited decoding, a corrupt batch does not fail the poll. A next offset of
+                // `i64::MIN` makes all the partition's acquired offsets count as unread.
                 Err(error) => {
                     let rejected = Vec::from_iter(corrupt_record(partition, &counts, &error));
                     (Vec::new(), rejected, i64::MIN)
@@ -143,9 +154,9 @@ fn delivery_counts(acquired: &[AcquiredRecords]) -> BTreeMap<i64, i16> {
     counts.take(ACQUIRED_MAX).collect()
 }
 
-/// Returns the record to reject for a corrupt batch. A record is rejected only if it was
-/// redelivered alone, because the damage may have happened in transit, and need not concern all
-/// acquired offsets.
+/// Returns the record to reject for a corrupt batch, or `None` to release all acquired offsets. The
+/// damage may have happened in transit, or may affect only some of the offsets. A record is
+/// therefore rejected only if it is the only acquired record and has been delivered before.
 fn corrupt_record(
     partition: i32,
     counts: &BTreeMap<i64, i16>,

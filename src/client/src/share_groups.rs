@@ -1,4 +1,9 @@
-//! The administration of share groups (KIP-932) and streams groups (KIP-1071).
+//! Admin operations for share groups (KIP-932) and streams groups (KIP-1071).
+//!
+//! [`Client::describe_group`] and the offset operations in `groups.rs` fall back to these requests
+//! if a group is not a consumer group. Each request goes to the group's coordinator, and the number
+//! beside it is the highest API version to use. The messages are defined in `tailwater_codec`, and
+//! the `Flexible` wrapper lets the client send them like any `kafka_protocol` request.
 
 use std::collections::BTreeMap;
 
@@ -112,6 +117,7 @@ impl<R: Runtime> Client<R> {
         Ok(Group {
             group: group.to_owned(),
             state: found.group_state.to_string(),
+            // The response does not name the assignor.
             assignor: "sticky".to_owned(),
             members: members.collect(),
             group_type: GroupType::Streams,

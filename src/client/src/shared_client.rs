@@ -1,4 +1,8 @@
 //! One handle for an application's producer, consumers and admin client.
+//!
+//! Tasks clone a [`SharedClient`] freely. The admin client and each consumer serve one task at a
+//! time, so each sits in a *slot*: an async mutex around an `Option`. [`SharedClient::close`]
+//! empties the slots, and a task that later locks an empty slot gets [`Error::Closed`].
 
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -11,7 +15,7 @@ use crate::{
     ProducerConfig, Tokio,
 };
 
-/// A client that tasks use in turn. It is empty once it is closed.
+/// A client that one task at a time can lock. It holds `None` once the client is closed.
 type Slot<T> = Mutex<Option<T>>;
 
 /// A handle to one producer, one admin client and any number of group consumers, which all its

@@ -1,4 +1,7 @@
 //! A client runtime that uses blocking I/O on the calling thread.
+//!
+//! It serves programs without an async executor. Its `async` methods block instead of returning
+//! `Pending`, so [`block_on`] completes any client call with a single poll.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -72,6 +75,7 @@ impl Runtime for Thread {
         to: &'a Address,
         config: &'a Config,
     ) -> impl Future<Output = Result<Connection<TcpStream>, Error>> {
+        // Box this future and the next, so that the handshakes are compiled only in this crate.
         Connection::open(self, to, config).boxed()
     }
 

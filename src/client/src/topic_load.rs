@@ -1,4 +1,9 @@
 //! Finds the hot partitions and keys of a topic, and suggests a partition count.
+//!
+//! [`Client::topic_load`] collects the per-partition traffic that Tailwater brokers add to
+//! DescribeLogDirs responses. A partition is *hot* if it has more than twice the mean traffic of
+//! the others. [`Client::hot_keys`] then reads the newest records of the busiest partitions, and
+//! reports the keys that make up at least a tenth of such a sample.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +27,7 @@ const PARTITIONS_MAX: usize = 8;
 const SAMPLE_RECORDS_MAX: i64 = 1000;
 const SAMPLE_FETCHES_MAX: usize = 64;
 const SAMPLE_BYTES_MAX: usize = 4 << 20;
-/// The share of a sample from which a repeated key is hot.
+/// The least percentage of a sample that a repeated key must have to be hot.
 const HOT_KEY_PERCENT_MIN: usize = 10;
 
 /// The recent traffic of a topic.
@@ -81,8 +86,9 @@ impl TopicLoad {
         own >= HOT_BYTES_PER_S_MIN && mean.is_some_and(|mean| own / 2 > mean)
     }
 
-    /// Returns the partition count at which each has at most 10 MiB/s of writes and 30 MiB/s of
-    /// reads if the traffic is even. It is at least the current count, which cannot be lowered.
+    /// Returns how many partitions are needed so that each has at most 10 MiB/s of writes and 30
+    /// MiB/s of reads, if the traffic is even. The result is at least the current count, which
+    /// cannot be lowered.
     pub fn suggested_partitions(&self) -> usize {
         let for_writes = self.total.in_bytes_per_s.div_ceil(PARTITION_IN_BYTES_PER_S);
         let for_reads = self

@@ -1,4 +1,10 @@
 //! Admin operations that inspect and abort transactions (KIP-664).
+//!
+//! A transaction has two views. Its coordinator knows it by transactional ID
+//! ([`Client::describe_transaction`]), and each partition leader knows it by producer ID
+//! ([`Client::open_transactions`]). [`Client::fence_producer`] aborts a transaction through its
+//! coordinator. A *hanging* transaction is open in a partition although the coordinator no longer
+//! knows of it, and only [`Client::write_abort_marker`] can end it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -236,8 +242,8 @@ impl<R: Runtime> Client<R> {
 
     /// Writes an abort marker to one partition, bypassing the coordinator. Does not retry.
     ///
-    /// This is safe only for a hanging transaction. The coordinator may still commit any other
-    /// transaction in its remaining partitions.
+    /// This is safe only for a hanging transaction. If the coordinator still knows the transaction,
+    /// it may commit it in the other partitions, which would break atomicity.
     ///
     /// # Errors
     /// Fails if the producer's epoch has changed, or the user may not alter the cluster.
@@ -246,6 +252,8 @@ impl<R: Runtime> Client<R> {
         let requested = WritableTxnMarkerTopic::default()
             .with_name(topic_name(topic))
             .with_partition_indexes(vec![*index]);
+
+        // A transaction result of `false` means abort.
         let marker = WritableTxnMarker::default()
             .with_producer_id(ProducerId(open.producer_id))
             .with_producer_epoch(open.producer_epoch)

@@ -1,4 +1,7 @@
 //! Admin operations for SCRAM credentials and delegation tokens.
+//!
+//! No method sends a password: the client salts and hashes it first. Each request is sent once,
+//! without retries. The number passed to a `request_*` method is the highest API version to use.
 
 use kafka_protocol::messages::alter_user_scram_credentials_request::{
     ScramCredentialDeletion, ScramCredentialUpsertion,
@@ -83,10 +86,12 @@ impl<R: Runtime> Client<R> {
         password: &Secret,
         mechanism: Scram,
     ) -> Result<Option<bool>, Error> {
-        // Request the credential's salt and iteration count.
+        // Request the credential's salt and iteration count, with an empty key to compare.
         let Some(info) = self.compare_credential(user, mechanism, &[]).await? else {
             return Ok(Some(false));
         };
+
+        // The comparison is missing if the broker is not Tailwater, or the caller lacks Alter.
         let Some(check) = CredentialCheck::of(&info) else {
             return Ok(None);
         };
@@ -240,6 +245,8 @@ impl<R: Runtime> Client<R> {
         self.request_token(Some(owner), renewers, lifetime_ms).await
     }
 
+    /// Sends CreateDelegationToken. Without `lifetime_ms`, the request has -1, which selects the
+    /// broker's maximum lifetime.
     async fn request_token(
         &mut self,
         owner: Option<&str>,
@@ -306,6 +313,7 @@ impl<R: Runtime> Client<R> {
         let found =
             found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
 
+        // A negative expiry period expires the token at once.
         let request = |_| {
             ExpireDelegationTokenRequest::default()
                 .with_hmac(found.hmac.clone())

@@ -1,13 +1,18 @@
 //! The state of a producer, without I/O: records go in, and Produce requests and completed batches
 //! come out.
 //!
-//! The owner buffers records with [`Accumulator::append`], and supplies what the batches wait for:
-//! a leader, a producer ID, and in a transaction, the partition's addition to it. It then gets each
-//! leader's request from [`Accumulator::take_request`], reports the outcomes to
-//! [`Accumulator::handle_response`], and collects [`Accumulator::completions`].
+//! The *owner* is the producer or background task that does the I/O. It buffers records with
+//! [`Accumulator::append`], and supplies what the batches wait for: a leader, a producer ID, and in
+//! a transaction, the partition's addition to the transaction. It then gets each leader's request
+//! from [`Accumulator::take_request`], reports the outcomes to [`Accumulator::handle_response`],
+//! and collects [`Accumulator::completions`].
 //!
-//! Batches are numbered in the order of their creation. A flush remembers the next number, and is
-//! complete when no batch with a lower number remains.
+//! A batch is *open* while it accepts records. It is *sealed* when it is first sent, which fixes
+//! its bytes and its sequence number. A partition's *sequence* is its run of sequence numbers under
+//! one producer ID. To *rewind* a partition is to send its batches again from the oldest.
+//!
+//! Batches are numbered in the order of their creation. A flush remembers the next number, its
+//! *mark*, and is complete when no batch with a lower number remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -203,8 +208,9 @@ impl<W> Accumulator<W> {
         self.encoder.producer_id = None;
     }
 
-    /// Sets the ID for new sequences. Intact sequences continue under their own ID, except in
-    /// transactions.
+    /// Sets the producer ID for the partitions that have no sequence. The other partitions continue
+    /// their sequences under the old ID. A transactional producer instead restarts all sequences,
+    /// because its old epoch is no longer valid.
     pub(super) fn set_producer_id(&mut self, id: ProducerId) {
         self.encoder.producer_id = Some(id);
         if self.encoder.is_transactional {
@@ -333,6 +339,8 @@ impl<W> Accumulator<W> {
     /// Handles the outcome of a partition's oldest request in flight.
     pub(super) fn handle_response(&mut self, partition: &Position, result: Result<i64, Error>) {
         let queue = self.queue(partition);
+
+        // Ignore the response to a batch that was in flight behind a failed batch.
         if !queue.accept_response() {
             return;
         }
@@ -431,7 +439,8 @@ impl<W> Accumulator<W> {
         let failed: Vec<_> = queue.batches.drain(..count).collect();
 
         // End the sequence if a failed batch was sent, because the broker may or may not have that
-        // batch. A new sequence needs a new producer ID.
+        // batch. A new sequence needs a new producer ID, so discard the current ID if this sequence
+        // used it.
         let was_sent = failed.first().is_some_and(Batch::is_sealed);
         if was_sent
             && let Some(sequence) = queue.sequence.take()

@@ -1,9 +1,9 @@
 //! The handle of a producer that runs in background tasks on tokio.
 //!
 //! [`BackgroundProducer::send`] reserves room in the buffer, which is a semaphore with one permit
-//! per byte, and appends the record to the shared accumulator. The tasks in `tasks.rs` send the
-//! batches. When a batch completes, each record's permits are released and its [`Delivery`]
-//! resolves.
+//! per byte. It then appends the record to the *accumulator*, the shared state that groups records
+//! into batches. The tasks in `tasks.rs` send the batches. When a batch completes, each record's
+//! permits are released and its [`Delivery`] resolves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -110,7 +110,8 @@ impl Future for Delivery {
 /// [crate documentation](crate) has an example.
 pub struct BackgroundProducer {
     handle: Arc<Handle>,
-    /// The number of failed batches that this clone no longer has to report.
+    /// The producer's count of failed batches at this clone's last flush. A higher count means that
+    /// the next flush has a failure to report.
     failures_seen: AtomicU64,
 }
 
@@ -313,6 +314,8 @@ impl BackgroundProducer {
         let shared = self.shared();
         shared.update(|state| state.is_closed = true);
         let flushed = self.flush().await;
+
+        // Replacing the client closes its connections.
         *shared.client.lock().await = Client::unconnected(Tokio, shared.config.clone());
         flushed
     }

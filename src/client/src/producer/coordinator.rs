@@ -1,4 +1,10 @@
-//! Requests for producer IDs and to transaction coordinators. Each function makes one attempt.
+//! Requests for producer IDs and to transaction coordinators.
+//!
+//! The producers call these functions, each of which makes one attempt and leaves retries to its
+//! caller. A [`TransactionSession`] has one method for each step of a transaction: get an epoch,
+//! add partitions and groups, commit offsets, and end. The number beside each request is the
+//! highest API version to use. [`Client::probe_partition`] combines these steps, with retries, to
+//! test a partition.
 
 use std::time::Duration;
 
@@ -51,6 +57,7 @@ impl<R: Runtime> Client<R> {
         transactional_id: &str,
         partition: &Position,
     ) -> Result<(), Error> {
+        // A producer ID of -1 takes over the transactional ID from whoever owns it.
         let unowned = TransactionSession {
             id: transactional_id.to_owned(),
             timeout: self.config.timeout,
@@ -105,8 +112,9 @@ impl TransactionSession {
         })
     }
 
-    /// Gets the next epoch. Without a producer ID this fences the previous owner; with one, it
-    /// fails if this session has been fenced itself (KIP-360).
+    /// Gets the next epoch with InitProducerId. If the session has no producer ID (-1), the request
+    /// fences the previous owner. Otherwise the request fails if another producer has fenced this
+    /// session (KIP-360).
     pub(super) async fn next_epoch<R: Runtime>(
         &self,
         client: &mut Client<R>,

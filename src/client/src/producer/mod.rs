@@ -1,8 +1,12 @@
-//! The producers.
+//! The producers, and the simplest of them, [`Producer`].
 //!
-//! `accumulator.rs` and `queue.rs` hold the protocol state without I/O: batching, sequence numbers
-//! and retries. [`Producer`] drives it from its caller's task. On tokio, `tasks.rs` drives it in
-//! the background for the handles in `background.rs` and `transactional.rs`.
+//! All producers keep their protocol state in an *accumulator* (`accumulator.rs` and `queue.rs`),
+//! which does batching, sequence numbers and retries without any I/O. [`Producer`] appends records
+//! to the accumulator, and on a flush sends its requests and feeds the responses back, all in the
+//! caller's task. On tokio, `tasks.rs` does the same in the background for the handles in
+//! `background.rs` and `transactional.rs`.
+//!
+//! Records without a key go to the topic's *sticky partition* until its batch is full or sent.
 
 mod accumulator;
 pub(crate) mod background;
@@ -90,6 +94,8 @@ struct ProducerId {
 pub struct Producer<R: Runtime> {
     client: Client<R>,
     params: ProduceParams,
+    /// The buffered batches. No caller waits for a single record, so the value kept per record is
+    /// `()`.
     accumulator: Accumulator<()>,
     buffered_bytes: usize,
 }
@@ -226,7 +232,8 @@ async fn write<R: Runtime>(
         }
     }
 
-    // Prefer a permanent error, which ends the caller's retries.
+    // Prefer a permanent error, which ends the caller's retries. Its key is `false`, which sorts
+    // first.
     let error = errors.into_iter().min_by_key(|error| !error.is_permanent());
     error.map_or(Ok(()), Err)
 }

@@ -25,7 +25,8 @@ use crate::{Compression, Error, Record};
 /// The number of batches per producer and partition that a broker remembers to detect duplicates.
 pub(super) const IN_FLIGHT_MAX: usize = 5;
 
-/// A batch that has not been acknowledged, with one `W` for each record.
+/// A batch that has not been acknowledged. `W` is a *waiter*, the value that the producer keeps for
+/// each record to report its outcome.
 pub(super) struct Batch<W> {
     /// The batch's position in the order of creation, across all partitions.
     pub(super) number: u64,
@@ -92,8 +93,9 @@ pub(super) struct PartitionQueue<W> {
     in_flight: usize,
     /// The number of outstanding responses to ignore. Nothing is sent until they have arrived.
     abandoned: usize,
-    /// Whether the leader has acknowledged a batch of this sequence. Until then the leader may
-    /// accept any sequence number, so a second batch could overtake a rejected first batch.
+    /// Whether several batches may be in flight, which is true once the leader has acknowledged a
+    /// batch of this sequence. Before that, the leader may accept any sequence number. It could
+    /// reject the first batch and then write the second, out of order.
     may_pipeline: bool,
 }
 
@@ -216,12 +218,14 @@ impl<W> PartitionQueue<W> {
 
     /// Removes the oldest batch, which has been acknowledged.
     pub(super) fn acknowledge(&mut self) -> Batch<W> {
+        // Without idempotence there is no sequence, and only one batch at a time keeps the order.
         self.may_pipeline = self.sequence.is_some();
         self.last_error = None;
         self.batches.pop_front().expect("a batch was in flight")
     }
 
-    /// Makes the oldest batch the next to send, once the outstanding responses have arrived.
+    /// Makes the oldest batch the next to send, once the outstanding responses have arrived. Also
+    /// forgets the leader, which may have changed.
     pub(super) fn rewind(&mut self) {
         self.abandoned += std::mem::take(&mut self.in_flight);
         self.may_pipeline = false;

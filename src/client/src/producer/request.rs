@@ -1,4 +1,8 @@
 //! Sending of Produce requests and interpretation of their responses.
+//!
+//! All producers call [`ProduceParams::send`] with one encoded batch per partition, and later
+//! [`ProduceParams::receive`] with the same batches. The two steps are separate so that several
+//! requests can be in flight.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

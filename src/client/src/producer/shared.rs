@@ -1,4 +1,9 @@
 //! The state that a background producer's handles share with its tasks.
+//!
+//! The *handles* are the `BackgroundProducer` clones that the application holds, and they append
+//! records to the [`Accumulator`]. The tasks in `tasks.rs` send its batches. Both sides change the
+//! [`State`] under a lock, usually through [`Shared::update`]. That method also passes the outcomes
+//! of completed batches to the application, and wakes the tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,11 +74,13 @@ pub(super) struct State {
     pub(super) accumulator: Accumulator<Waiter>,
     /// The brokers that have a sender task.
     pub(super) senders: BTreeSet<i32>,
-    /// For each partition of a topic, the ID that the topic had when the partition was last seen.
+    /// For each topic, the topic ID under which each partition was last seen, by partition index.
+    /// See [`State::is_removed`].
     pub(super) topic_ids: BTreeMap<Arc<str>, Vec<Uuid>>,
     /// The first failure of the current transaction. Unused without a `session`.
     pub(super) failure: Option<Error>,
     pub(super) failed_batches: FailedBatches,
+    /// The transactional ID with its producer ID and epoch, or `None` without transactions.
     pub(super) session: Option<TransactionSession>,
     /// Whether the coordinator may know of the current transaction.
     pub(super) is_transaction_started: bool,
@@ -107,8 +114,9 @@ impl State {
         ids[..count].fill(topic.id);
     }
 
-    /// Returns whether a topic has been recreated without this partition. With the same ID, the
-    /// metadata is only stale.
+    /// Returns whether a topic has been recreated without this partition. For example, partition 5
+    /// was seen under topic ID A, and the topic now has ID B and 3 partitions. If the ID is still
+    /// A, the metadata is only stale.
     pub(super) fn is_removed(&self, topic: &Topic, index: i32) -> bool {
         let ids = self.topic_ids.get(&topic.name);
         let last_id = ids.and_then(|ids| ids.get(index as usize));
@@ -175,6 +183,7 @@ impl Shared {
     /// Sends the buffered records without lingering, and waits until each has been acknowledged or
     /// has failed.
     pub(super) async fn flush(&self) {
+        // The mark identifies the batches that exist now, so later records do not prolong the wait.
         let mark = self.update(|state| state.accumulator.flush());
         self.wait_until(|state| state.accumulator.is_flushed(mark))
             .await;

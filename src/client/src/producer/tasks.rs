@@ -1,11 +1,10 @@
-//! The tasks of a background producer: one sender for each leader, and a control task for
-//! everything that they need.
+//! The tasks of a background producer: one sender for each leader, and one control task.
 //!
-//! The tasks communicate only through the accumulator in [`Shared`], and wake each other after
-//! every change. [`Control`] finds out what blocks the waiting batches, and makes the requests that
-//! unblock them. A [`Sender`] pipelines Produce requests on one connection. If the connection
-//! fails, the sender returns its batches to the accumulator and ends, and the control task starts
-//! another.
+//! The tasks communicate only through the *accumulator* in [`Shared`], which holds the buffered
+//! batches, and wake each other after every change. [`Control`] finds out what the batches are
+//! waiting for, such as a leader or a producer ID, and makes the requests that unblock them. A
+//! [`Sender`] pipelines Produce requests on one connection. If the connection fails, the sender
+//! returns its batches to the accumulator and ends, and the control task starts another sender.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,6 +69,7 @@ impl Control {
     pub(super) async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         loop {
+            // Register for wake-ups before reading the state, so that no change is missed.
             let changed = shared.changed.notified();
 
             // Expire old batches, and find out what remains to be done.
@@ -158,6 +158,7 @@ impl Control {
 
     /// Pauses after an error, for longer while errors keep coming.
     async fn back_off(&mut self) {
+        // Start again with the shortest pause if there has been no error for a while.
         if Tokio.now() > self.last_backoff + 2 * BACKOFF_MAX {
             self.backoff.reset();
         }
@@ -185,8 +186,8 @@ impl Control {
         });
     }
 
-    /// Adds the waiting partitions to the transaction. Holding the client keeps the transaction
-    /// from ending meanwhile.
+    /// Adds the waiting partitions to the transaction. The caller holds the client's lock, which
+    /// EndTxn also needs, so the transaction cannot end meanwhile.
     async fn add_to_transaction(&mut self, shared: &Shared, client: &mut Client<Tokio>) {
         let (partitions, session) = {
             let mut state = shared.state();
@@ -204,8 +205,8 @@ impl Control {
 
         match session.add_partitions(client, &partitions).await {
             Ok(()) => {
-                // The first attempt often finds the previous transaction still ending, which is no
-                // reason to slow down.
+                // Reset the backoff. A first attempt often fails only because the previous
+                // transaction is still ending, and such failures should not add up to long pauses.
                 self.backoff.reset();
                 shared.update(|state| state.accumulator.add_to_transaction(&partitions));
             }

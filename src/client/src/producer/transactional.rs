@@ -127,6 +127,8 @@ impl TransactionalProducer {
         config: TransactionConfig,
     ) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(async move {
+            // A producer ID of -1 makes `next_epoch` fence the previous owner of the transactional
+            // ID.
             let session = TransactionSession {
                 id: config.transactional_id,
                 timeout: config.timeout,
@@ -264,7 +266,8 @@ impl TransactionalProducer {
             let mut ended = self.end(false).await;
             if ended.as_ref().err().and_then(Error::error_code) == Some(ErrorCode::InvalidTxnState)
             {
-                // Nothing was added to the transaction. A new epoch invalidates any request that is
+                // The coordinator has no open transaction, so there is nothing to abort. Discard
+                // the producer ID to get a new epoch below, which invalidates any request that is
                 // still under way.
                 let mut state = shared.state();
                 state.is_transaction_started = false;
@@ -345,12 +348,13 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    /// Sends EndTxn, unless the transaction is empty.
+    /// Sends EndTxn to commit, or to abort if `commits` is false. Sends nothing if the transaction
+    /// is empty.
     async fn end(&self, commits: bool) -> Result<(), Error> {
         let shared = self.shared();
         retry_shared!(shared, |client| {
-            // Read the flag while holding the client, so that no partition is being added
-            // meanwhile.
+            // Read the flag while holding the client's lock. The control task holds the same lock
+            // while it adds a partition.
             if shared.state().is_transaction_started {
                 self.session.end(client, commits).await?;
                 shared.state().is_transaction_started = false;
