@@ -1,4 +1,9 @@
 //! The result of looking up a name during password authentication.
+//!
+//! The broker looks up the name that a client presents, and checks the password or SCRAM proof
+//! against the resulting [`Account`]. An unknown name gets a *decoy*: a made-up salt and iteration
+//! count. Its exchange then looks the same and takes as long as one with a wrong password, so an
+//! attacker cannot tell which users exist.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -28,8 +33,8 @@ pub struct Decoy {
 }
 
 impl Decoy {
-    /// Derives a decoy from the name and the cluster's secret. `shape` gives its iteration count
-    /// and salt format.
+    /// Derives a decoy from the name and the cluster's secret. `shape` gives the iteration count
+    /// and salt format to imitate.
     pub fn new(mechanism: Scram, name: &str, secret: &[u8], shape: &Shape) -> Self {
         const LETTERS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 

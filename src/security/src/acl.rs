@@ -1,4 +1,8 @@
 //! ACL entries and filters (KIP-11, KIP-290).
+//!
+//! An [`Acl`] is one stored rule. An [`AclFilter`] selects the entries that a DescribeAcls or
+//! DeleteAcls request is about. The enumerations have Kafka's wire codes and names. Authorizing an
+//! operation against the entries is done in `acls.rs`.
 
 use std::sync::Arc;
 

@@ -38,7 +38,8 @@ struct Rule {
     permission: Permission,
 }
 
-/// A map from resource type, pattern type and resource name to `T`.
+/// A map from resource type, pattern type and resource name to `T`. The outer array is indexed by
+/// resource type, and the inner array by pattern type.
 #[derive(Clone, Debug)]
 struct ByResource<T>([[Map<Arc<str>, T>; 2]; ResourceType::ALL.len()]);
 
@@ -156,7 +157,8 @@ type PrincipalRules = Arc<ByResource<Arc<[Rule]>>>;
 #[derive(Clone, Debug)]
 pub struct Acls {
     of_principals: Map<Arc<str>, PrincipalRules>,
-    /// The number of ACLs for each resource name, across all principals.
+    /// The number of ACLs for each resource name, across all principals. It shows whether a
+    /// resource has any ACL, for [`AclDecision::NoAclFound`].
     named: ByResource<usize>,
     /// The number of topic ACLs that name each host address.
     topic_hosts: Map<IpAddr, usize>,
@@ -394,7 +396,8 @@ impl Acls {
     }
 
     /// Returns whether the requester may perform the operation on at least one resource of this
-    /// type, that is, whether some ALLOW is not entirely covered by a DENY.
+    /// type, that is, whether some ALLOW is not entirely covered by a DENY. For example, a DENY on
+    /// the prefix `a` covers an ALLOW on the prefix `ab`, but not the other way round.
     pub(crate) fn decide_for_any(
         &self,
         requester: &Requester,

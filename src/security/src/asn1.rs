@@ -1,4 +1,9 @@
-//! Splitting and joining of DER elements (X.690), for code that needs their exact bytes.
+//! Splitting and joining of DER elements (X.690), for the keystore and certificate code that needs
+//! their exact bytes.
+//!
+//! An element is a tag, a length and the content, which may consist of further elements. [`fields`]
+//! and [`Element::children`] take an element apart one level at a time, and [`encode`] builds an
+//! element. The parsing functions return `None` for malformed input or an unexpected tag.
 
 use x509_parser::asn1_rs::{Any, FromDer as _};
 

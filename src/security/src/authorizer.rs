@@ -1,6 +1,11 @@
 //! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer
 //! settings change.
 //!
+//! The *services* are Tailwater's built-in Kafka clients, such as the schema registry and the MQTT
+//! gateway. A service that acts for a client of its own can name that client's address, the
+//! *forwarded address*. An *edge site* is a remote Tailwater installation that forwards its topics
+//! to this cluster, and the sites together are the *fleet*.
+//!
 //! [`CachingAuthorizer::is_allowed`] allows a super user everything. For any other principal, all
 //! of the following must hold:
 //!
@@ -43,8 +48,8 @@ const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
 /// write them controls the sites.
 const FLEET_PREFIX: &str = "_tailwater_fleet_";
 
-/// Returns whether a resource belongs to the services. That includes the topics whose names collide
-/// with theirs.
+/// Returns whether a resource belongs to the services. A topic also counts if its name differs from
+/// a service's topic only in `.` versus `_`.
 pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
     // Kafka treats `.` and `_` as colliding in topic names, so compare with `_` for both.
     let unified = || {
@@ -225,7 +230,8 @@ impl CachingAuthorizer {
             && belongs_to_services(resource, name);
 
         match acls.decide(requester, operation, resource, name) {
-            // A wildcard ACL is not enough here, unless the requester may also create ACLs.
+            // A wildcard ACL is not enough here. The exception is a requester with Alter on the
+            // cluster, who could create the missing ACL anyway.
             AclDecision::Allowed if affects_services => {
                 acls.allows_by_name(requester, operation, resource, name)
                     || Self::decide(

@@ -1,4 +1,8 @@
 //! Escaping of untrusted text for terminals and logs.
+//!
+//! Text from a peer could contain terminal escape sequences, line breaks that forge log lines, or
+//! Unicode bidirectional controls that reorder what is displayed. [`one_line`] replaces all of them
+//! with JSON-style escapes.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,9 @@
 //! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517), a broker's admin
 //! API, a schema registry and an OpenTelemetry collector.
+//!
+//! [`keys`] fetches a JWKS, [`get`] calls the admin API, and [`JsonClient`] posts JSON. All use a
+//! ureq [`agent`] with this crate's TLS configuration, no proxy and a timeout, and all limit the
+//! size of the response.
 
 mod connector;
 

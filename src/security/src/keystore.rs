@@ -196,8 +196,9 @@ impl Keystore {
         key.map_err(|error| self.describe(&error))
     }
 
-    /// Returns what Java's `TrustManagerFactory` trusts: every trusted certificate entry, and of a
-    /// private key entry only the key's own certificate, not the CAs in its chain.
+    /// Returns the certificates that Java's `TrustManagerFactory` trusts. These are all trusted
+    /// certificate entries, and each private key's own certificate. The CAs in a private key's
+    /// chain are not trusted.
     pub(crate) fn trusted_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let Entries {
             keys,

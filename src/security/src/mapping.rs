@@ -1,6 +1,10 @@
 //! `ssl.principal.mapping.rules`: from a certificate's distinguished name to a principal name
 //! (KIP-371).
 //!
+//! [`Mapping::parse`] compiles the rules at startup, and [`Mapping::name_of`] applies the first
+//! matching rule when a client authenticates with a certificate. For example,
+//! `RULE:^CN=(.*?),OU=.*$/$1/L` maps `CN=Alice,OU=dev` to `alice`.
+//!
 //! A rule gives the same name as Kafka's `SslPrincipalMapper`, or is rejected at startup.
 //! `testdata/mapping.jsonl` has Kafka's results.
 

@@ -1,4 +1,7 @@
-//! SASL/OAUTHBEARER messages (RFC 7628).
+//! The first SASL/OAUTHBEARER message (RFC 7628), which carries the client's token.
+//!
+//! A client builds the message with [`client_first_bearer`], and the broker extracts the token with
+//! [`parse_bearer`]. The `oauth` module validates the token. Below, `^A` stands for the byte 0x01.
 
 /// The separator between a message's key-value pairs.
 const SEPARATOR: char = '\u{1}';

@@ -1,4 +1,8 @@
 //! Principals and their roles.
+//!
+//! Authentication gives a connection a [`Principal`]. A *role* is a Tailwater extension: a named
+//! list of users and identity provider groups. An ACL for `Role:NAME` applies to every member, and
+//! [`roles_of`] finds the roles that include a principal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! Quota usage, accounted across all shards.
+//! Quota usage, accounted across all *shards*, the broker's per-core threads.
 //!
-//! Each entity has one [`Bucket`], an atomic counter that all shards update, so a client gains no
-//! extra quota by connecting to several shards. The cost is one compare-and-swap per request, and
-//! only for clients that have a quota.
+//! Each quota entity, such as a user or client ID, has one [`Bucket`] per quota. A bucket is an
+//! atomic counter that all shards update, so a client gains no extra quota by connecting to several
+//! shards. The cost is one compare-and-swap per request, and only for clients that have a quota.
 //!
 //! A bucket stores usage as time. At a quota of 1 MB/s, a request of 3 MB adds 3 s of *debt*, which
 //! shrinks as the clock advances. The client is throttled by the part of the debt that exceeds the

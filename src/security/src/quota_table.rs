@@ -1,5 +1,8 @@
 //! The configured quotas of users, client IDs and IP addresses, with defaults and precedence
 //! (KIP-55, KIP-599, KIP-612).
+//!
+//! [`QuotaTable::of_client`] and [`QuotaTable::of_address`] find the most specific quota that
+//! applies to a connection. The table holds only the limits; `quota.rs` tracks the usage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,7 +122,8 @@ impl QuotaTable {
             return None;
         }
 
-        // Try the entities in Kafka's order of precedence. Each is a user and a client ID.
+        // Try the entities in Kafka's order of precedence. Each is a user and a client ID, and
+        // `None` means that the entity does not have that part.
         let own = |name: &str| Some(EntityName::One(Arc::from(name)));
         let default = || Some(EntityName::Default);
         let candidates = [

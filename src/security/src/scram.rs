@@ -115,7 +115,8 @@ impl Scram {
     }
 }
 
-/// The properties of a credential that an unauthenticated client can observe.
+/// The properties of a credential that an unauthenticated client can observe. The challenge for an
+/// unknown user imitates them, so that it does not reveal which users exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
     /// The PBKDF2 iteration count.
@@ -144,7 +145,7 @@ pub struct Credential {
     pub salt: Arc<[u8]>,
     /// The key that verifies the client's proof.
     pub stored_key: Arc<[u8]>,
-    /// The key with which the server proves to the client that it has the credential.
+    /// The key that the server uses to prove to the client that it has the credential.
     pub server_key: Arc<[u8]>,
     /// The PBKDF2 iteration count.
     pub iterations: i32,
@@ -216,7 +217,7 @@ pub struct ClientFirst {
     pub name: String,
     /// Whether the client authenticates with a delegation token.
     pub by_token: bool,
-    /// The GS2 header, which the client-final message must repeat.
+    /// The GS2 header, which is the leading `n,[a=NAME],`. The client-final message must repeat it.
     header: String,
     /// The message without its GS2 header.
     bare: String,
@@ -363,9 +364,10 @@ impl ServerExchange {
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
 
-        // The message must repeat the GS2 header and the nonce. Kafka's Java client omits the
-        // authorization identity from the header. librdkafka repeats the client's part of the
-        // nonce, and Kafka accepts that.
+        // The message must repeat the GS2 header and the nonce, with two exceptions that Kafka also
+        // accepts. The Java client sends the header `n,,` even if it has named an authorization
+        // identity. librdkafka puts its own nonce in front of the combined nonce, so only the end
+        // is compared.
         let header = decoded(attribute(&mut parts, "c")?)?;
         let is_header = *header == *self.first.header.as_bytes() || *header == *b"n,,";
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {

@@ -1,4 +1,10 @@
 //! The limits on the users of edge sites, which no ACL, role or setting lifts.
+//!
+//! An *edge site* is a remote Tailwater installation that forwards its topics to this cluster, and
+//! the sites together are the *fleet*. *Enrollment* registers a site and generates its user. The
+//! authorizer recognizes such a user by its name ([`site_of_user`]), and denies whatever
+//! `is_grantable` excludes. For example, the user `site.oslo.1a2b3c4d` can be allowed to write only
+//! the topics `sites.oslo.*`, `_tailwater_fleet.oslo.status` and `_tailwater_fleet.oslo.positions`.
 
 use crate::acl::{Operation, ResourceType};
 
@@ -39,6 +45,7 @@ pub(crate) fn is_grantable(
             is_own(DATA_PREFIX)
                 || matches!(after_site(CONTROL_PREFIX), Some(".status" | ".positions"))
         }
+        // A site has one transactional ID, `_tailwater_fleet.SITE`.
         (ResourceType::TransactionalId, Write) => after_site(CONTROL_PREFIX) == Some(""),
         _ => false,
     }

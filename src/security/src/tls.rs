@@ -268,8 +268,8 @@ impl ClientTls {
             }
         };
 
-        // Accept a common name only with a configured truststore, and not with the system's public
-        // CAs.
+        // Fall back to the subject's common name (CN) as the host name only with a configured
+        // truststore, and not with the system's public CAs.
         let hostname_check = match &self.trust {
             _ if self.skips_hostname_check => HostnameCheck::Disabled,
             Some(_) => HostnameCheck::AlternativeNamesOrCommonName,

@@ -1,5 +1,9 @@
 //! Delegation tokens (KIP-48), whose holder can authenticate as the token's owner without the
 //! owner's password.
+//!
+//! The holder authenticates with SCRAM, using the token ID as the user name and the token's HMAC in
+//! Base64 as the password. Neither the HMAC nor the SCRAM credential is stored. A broker derives
+//! both from the ID and the cluster's secret key.
 
 use std::sync::Arc;
 
@@ -45,8 +49,8 @@ impl Token {
         Credential::with_salt(mechanism, &password, &salt, iterations)
     }
 
-    /// Returns the salt and iteration count that a token with this id has, whether or not it
-    /// exists.
+    /// Returns the SCRAM salt and iteration count for this token ID. They are the same whether or
+    /// not the token exists, so a challenge does not reveal which IDs are valid.
     pub fn decoy(id: &str, secret: &str) -> Decoy {
         let mut salt = Self::hmac(&format!("salt of {id}"), secret);
         salt.truncate(24);

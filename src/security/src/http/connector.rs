@@ -1,7 +1,9 @@
 //! HTTPS for ureq with a rustls configuration of our own.
 //!
-//! ureq's TLS settings accept only a list of roots, any of which may issue certificates. A
-//! truststore may also hold a server's own certificate, which must not.
+//! ureq's TLS settings accept only a list of roots, and treat every root as a CA. A truststore may
+//! also hold a server's own certificate, which must not be able to issue certificates.
+//! [`TlsConnector`] therefore replaces ureq's TLS: ureq opens the TCP connection, and the connector
+//! wraps it in a rustls stream that uses this crate's certificate verifier.
 
 use std::fmt;
 use std::io::{Read as _, Write as _};

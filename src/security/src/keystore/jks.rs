@@ -50,6 +50,8 @@ pub(super) fn decrypt_key(
 ) -> Result<PrivateKeyDer<'static>, StoreError> {
     // The `jks` crate indexes its input without checking lengths, so validate and re-encode the
     // structure first.
+    // The closure returns the algorithm's OID and the re-encoded structure, or `None` if the
+    // structure is malformed.
     let checked = || {
         let [algorithm, data] = asn1::fields(encrypted)?[..] else {
             return None;

@@ -1,5 +1,8 @@
-//! PEM (RFC 7468), as lenient about white space as Kafka: a value written with continuation lines
-//! in a properties file arrives as one line.
+//! Parsing of PEM keystores and truststores (RFC 7468).
+//!
+//! [`parse`] splits the text at each `-BEGIN` marker, and decodes each block according to its
+//! label. Like Kafka, it does not rely on line breaks, because a value written with continuation
+//! lines in a properties file arrives as one line.
 
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs1KeyDer, PrivatePkcs8KeyDer, PrivateSec1KeyDer};
 
@@ -11,8 +14,8 @@ use crate::asn1::Element;
 pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     let text = String::from_utf8_lossy(bytes);
 
-    // Remove the comment lines. Keep a value that was joined into one line, because no line break
-    // marks the end of a leading `#` comment in it.
+    // Remove the comment lines, unless the text is a single line. A single line that starts with
+    // `#` may be a comment and the PEM blocks joined together.
     let is_joined = text.lines().nth(1).is_none();
     let lines = text
         .lines()

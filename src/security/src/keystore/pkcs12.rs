@@ -3,9 +3,10 @@
 //! A file has a MAC and a list of *safes*. A safe is either encrypted as a whole or a plain list of
 //! *bags*, and a bag holds a certificate or a key, which may have its own encryption.
 //!
-//! `p12-keystore` does all cryptography, but only for a whole file under one password. Java allows
-//! a separate key password, and reads a truststore without it. So the encrypted keys are taken out
-//! of the file here, and each part is passed to the library as an archive of its own.
+//! The `p12-keystore` library does all cryptography, but only for a whole file (an *archive*) under
+//! one password. Java allows a separate key password, and reads a truststore without that password.
+//! [`parse`] therefore takes the encrypted keys out of the file, and passes the rest to the library
+//! as a new archive. [`decrypt_key`] later wraps one key in an archive of its own.
 
 use p12_keystore::error::Error;
 use p12_keystore::{CertificateBag, Pkcs12Archive};
@@ -197,6 +198,8 @@ fn open(safes: &[&[u8]], bags: &[&[u8]], password: &str) -> Result<Pkcs12Archive
         encode(SEQUENCE, &[DATA, &encode(EXPLICIT_0, &[&payload])])
     };
     let content = data(&[&safes.concat(), &data(bags)]);
+
+    // A PKCS#12 file starts with its version, which is 3.
     let pfx = encode(SEQUENCE, &[&encode(INTEGER, &[&[3]]), &content]);
     Pkcs12Archive::from_pkcs12(&pfx, password)
 }

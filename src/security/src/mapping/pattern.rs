@@ -1,9 +1,10 @@
-//! Patterns of `java.util.regex`, translated for the `regex` crate.
+//! Patterns of `java.util.regex`, translated for the `regex` crate, for
+//! `ssl.principal.mapping.rules`.
 //!
 //! The two syntaxes overlap, but the same text often means something else: `\w`, `\d` and `(?i)`
-//! are ASCII-only in Java, `a*+` is possessive, `\<` is a literal. So nothing is passed through:
-//! each construct is either translated or rejected. The translation assumes input without line
-//! terminators.
+//! are ASCII-only in Java, `a*+` is possessive, `\<` is a literal. So nothing is passed through.
+//! [`Pattern::compile`] parses the Java pattern, and either translates or rejects each construct.
+//! The translation assumes input without line terminators.
 
 use std::fmt::Write as _;
 
@@ -263,8 +264,9 @@ impl<'a> Translator<'a> {
             return Ok(atom);
         };
 
-        // Reject the two constructs below, for which Java's backtracking captures different text
-        // than the `regex` crate.
+        // Reject two constructs that capture different text in Java than in the `regex` crate.
+        // Examples are `(a*)+`, which repeats a group that can be empty, and `(?:(a)b)+`, which
+        // repeats a group of fixed length with a capturing group inside.
         if !is_optional && atom.min == 0 {
             return unsupported("a repeated group that can be empty");
         }

@@ -1,4 +1,11 @@
-//! The replacement of a mapping rule, in the syntax of Java's `Matcher.appendReplacement`.
+//! The replacement part of a rule in `ssl.principal.mapping.rules`, in the syntax of Java's
+//! `Matcher.appendReplacement`.
+//!
+//! `$1` and `${name}` stand for a capturing group, and a backslash escapes the next character.
+//! [`Replacement::parse`] splits the text into literal characters and group references at startup,
+//! and [`Replacement::expand`] fills in the groups for each match. Kafka escapes references to
+//! nonexistent groups before it passes the text to Java, and the parser reproduces the effects of
+//! that step.
 
 use regex::Captures;
 
@@ -21,7 +28,8 @@ impl Replacement {
     pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
         let mut pieces = Vec::new();
         // Kafka treats a reference to a nonexistent group as literal text, but only once per
-        // replacement, and only if the pattern has capturing groups.
+        // replacement, and only if the pattern has capturing groups. With one group, `$1-$2` keeps
+        // the text `$2`, and `$2-$3` is an error.
         let mut allows_missing = !groups.is_empty();
         let mut rest = text;
         while let Some(character) = take_char(&mut rest) {
@@ -67,8 +75,8 @@ fn missing_group(group: &str) -> String {
 /// Consumes the character after a backslash.
 fn take_escaped(rest: &mut &str, group_count: usize) -> Result<Piece, String> {
     let escaped = take_char(rest).ok_or("the replacement ends with a backslash")?;
-    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time,
-    // which turns it back into a group reference.
+    // Reject an escaped reference to a nonexistent group, such as `\$2` with only one group. Kafka
+    // would add a second backslash, and Java would then read `\\$2` as a backslash and a reference.
     if escaped == '$'
         && group_count > 0
         && first_digit(rest)?.is_some_and(|digit| digit > group_count)

@@ -1,4 +1,11 @@
-//! Validation of a token's claims (RFC 7519, section 4.1).
+//! Validation of a bearer token's claims (RFC 7519, section 4.1), which yields the user's principal
+//! and the expiry time.
+//!
+//! The validator calls [`validate_signed`] after it has verified the signature, or
+//! [`validate_unsigned`] if it is configured for unsigned tokens. Kafka applies different rules in
+//! the two cases, so each has its own function. The standard claims are `exp` (expiry), `iat`
+//! (issue time), `nbf` (not valid before), `aud` (audience), `iss` (issuer), `sub` (subject) and
+//! `jti` (token ID).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +46,8 @@ pub(super) fn validate_signed(
         expected.issuer.is_none() || expected.issuer.as_deref() == issuer,
         "the iss claim does not match sasl.oauthbearer.expected.issuer",
     )?;
+
+    // These two claims are only checked for their type.
     claims.string("sub", "the sub claim is not a string")?;
     claims.string("jti", "the jti claim is not a string")?;
 
@@ -88,8 +97,8 @@ pub(super) fn validate_unsigned(
     })
 }
 
-/// Requires one of the expected audiences. A token for another service is invalid even if none is
-/// configured.
+/// Requires one of the expected audiences. If no audience is configured, a token that names an
+/// audience is invalid, because it may be meant for another service.
 fn validate_audience(claims: &Fields, expected: &[String]) -> Result<(), InvalidToken> {
     let Some(audience) = claims.get("aud") else {
         return require(expected.is_empty(), "the token has no aud claim");
@@ -120,8 +129,8 @@ fn principal(name: &str, claims: &Fields, expected: &Expected) -> Result<Princip
     let group = |name: &str| Arc::from(format!("Group:{name}"));
     principal.groups = match claims.get(&expected.groups_claim) {
         Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(group).collect(),
-        // Only scopes are separated by spaces (RFC 8693, section 4.2). "former admins" is one
-        // group.
+        // Split a string at spaces only if the groups come from the scope claim (RFC 8693, section
+        // 4.2). In any other claim, "former admins" is one group.
         Some(Value::String(names)) if expected.groups_claim == expected.scope_claim => {
             names.split(' ').map(group).collect()
         }

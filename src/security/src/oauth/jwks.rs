@@ -1,4 +1,9 @@
 //! An identity provider's public keys (JWKS, RFC 7517), and the choice of the key for a token.
+//!
+//! [`KeySet::parse`] reads the provider's JSON document, in which each key is a *JWK*. For each
+//! token, [`KeySet::select`] picks a key by the token's header, and [`Key::verify`] checks the
+//! signature. The header can name the key by its ID (`kid`), or by a *thumbprint*, which is a hash
+//! of the key's certificate.
 
 use std::ops::RangeInclusive;
 
@@ -75,8 +80,8 @@ impl PublicKey {
     /// type.
     fn parse(jwk: &Value) -> Option<Self> {
         let bytes = |name| decode_base64(text(jwk, name)?);
-        // Strip leading zeros, because providers add a sign byte to integers or drop a coordinate's
-        // leading zeros.
+        // Strip leading zeros to get one form of each number. Some providers add a zero sign byte,
+        // and others drop the leading zeros of a coordinate.
         let integer = |name| {
             let digits = bytes(name)?.into_iter().skip_while(|byte| *byte == 0);
             Some(digits.collect::<Vec<u8>>())

@@ -1,4 +1,8 @@
-//! The compact serialization of a JWT (RFC 7515, section 7.1).
+//! Parsing of a JWT's compact serialization (RFC 7515, section 7.1).
+//!
+//! A token is three Base64 parts joined by dots: a JSON header, JSON claims, and the signature. The
+//! validator calls [`Jwt::parse`] first, on untrusted input, and checks the signature and the
+//! claims afterwards.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,8 @@
 //! The certificates and keys that a listener or a client presents.
+//!
+//! An *identity* is a private key with its certificate chain. [`Identities::load`] builds one from
+//! each usable key in a keystore, by finding the certificate that has the matching public key.
+//! During each handshake, rustls calls `resolve` to pick an identity that suits the peer.
 
 use std::sync::Arc;
 
@@ -141,7 +145,8 @@ fn certify(
 ) -> Option<CertifiedKey> {
     let load = |key| crypto.key_provider.load_private_key(key).ok();
 
-    // An EC key from Java does not load by itself. It is completed from each certificate in turn.
+    // An EC key from Java lacks its public point, and does not load by itself. In that case, try to
+    // complete the key with the point from each certificate.
     let complete = load(key.clone_key());
     chain.iter().enumerate().find_map(|(index, der)| {
         let certificate = parse_certificate(der)?;
@@ -152,6 +157,7 @@ fn certify(
             return None;
         }
 
+        // Move the matching certificate to the front, and keep the order of the others.
         let mut chain = chain.to_vec();
         chain.get_mut(..=index)?.rotate_right(1);
         Some(CertifiedKey::new(chain, signer))

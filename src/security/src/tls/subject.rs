@@ -1,4 +1,8 @@
-//! A certificate's subject as `X500Principal.getName()` formats it (RFC 2253).
+//! A certificate's subject as Java's `X500Principal.getName()` formats it (RFC 2253).
+//!
+//! The broker derives the principal of a TLS client from [`distinguished_name`]. ACLs and mapping
+//! rules that were written for Kafka match only if the text is exactly the same, including the
+//! order of the attributes and their escapes.
 
 use std::fmt::Write as _;
 
@@ -14,8 +18,8 @@ const BMP_STRING: u8 = 0x1e;
 
 /// Formats the subject of a DER certificate as Java does: `CN=alice,OU=dev,O=acme`.
 ///
-/// Returns `None` if the certificate is malformed. That includes invalid UTF-8 and UTF-16, where
-/// Java substitutes U+FFFD and so gives different subjects the same name.
+/// Returns `None` if the certificate is malformed. Invalid UTF-8 and UTF-16 also count as
+/// malformed. Java replaces them with U+FFFD, which would give different subjects the same name.
 pub fn distinguished_name(certificate: &[u8]) -> Option<String> {
     format_name(parse_certificate(certificate)?.subject().as_raw())
 }

@@ -1,5 +1,9 @@
-//! A truststore with the semantics of Java's PKIX trust manager. webpki validates the certificate
-//! paths.
+//! A truststore with the semantics of Java's PKIX trust manager.
+//!
+//! The certificate verifiers call [`Trust::verify`] during each handshake. A peer's certificate is
+//! accepted if it is in the truststore itself, or if webpki finds a valid path from it to an
+//! *anchor*, a trusted certificate that may issue others. This module adds the checks that Java
+//! makes and webpki omits, such as key usage.
 
 use std::sync::Arc;
 
@@ -91,8 +95,9 @@ impl Trust {
             return Err(CertificateError::InvalidPurpose);
         }
 
-        // Let webpki find and validate a path. The adapters make that work for X.509 v1
-        // certificates.
+        // Let webpki find and validate a path. webpki rejects X.509 v1 certificates, so `EndEntity`
+        // presents a v1 certificate to it as v3. The adapters then check the signature against the
+        // original bytes.
         let end_entity = EndEntity::new(der);
         let adapters: Vec<_> = algorithms
             .all

@@ -1,10 +1,12 @@
 //! X.509 v1 end-entity certificates for webpki, which parses only v3.
 //!
 //! A v1 certificate means the same as a v3 certificate without extensions (RFC 5280, section
-//! 4.1.2.1). So webpki gets a copy with the version field added, and validates the path as usual.
-//! When it verifies the issuer's signature of that copy, the signature is verified over the
-//! original bytes instead. CA certificates that a peer sends are never converted: as in Java, a v1
-//! certificate cannot be an intermediate CA.
+//! 4.1.2.1). [`EndEntity::new`] therefore makes a copy with the version field added, and webpki
+//! validates the copy's path as usual. The issuer has signed the original and not the copy, so
+//! [`Adapter`] substitutes the original bytes when webpki verifies that signature.
+//!
+//! CA certificates that a peer sends are never converted: as in Java, a v1 certificate cannot be an
+//! intermediate CA.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,

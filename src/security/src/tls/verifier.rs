@@ -1,4 +1,9 @@
-//! rustls' verifiers of client and server certificates, on top of [`Trust`].
+//! The certificate verifiers that rustls calls during a handshake.
+//!
+//! A listener uses [`ClientVerifier`], and a client uses [`ServerVerifier`], which also checks the
+//! host name. Both let [`Trust`], the truststore, decide whether a certificate is trusted. They
+//! pass each certificate to rustls through [`EndEntity`], which presents an X.509 v1 certificate as
+//! v3, because rustls cannot parse v1.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
@@ -120,8 +125,9 @@ impl ServerCertVerifier for ServerVerifier {
             &self.algorithms,
         )?;
 
-        // Check the host name. The common name does not count below a CA with name constraints,
-        // because webpki has applied those only to the subject alternative names.
+        // Check the host name. A matching common name is enough only if no CA on the path has name
+        // constraints. webpki applies the constraints only to subject alternative names, so a
+        // common name could evade them.
         let needs_alternative_name = match self.hostname_check {
             HostnameCheck::Disabled => false,
             HostnameCheck::AlternativeNames => true,
@@ -173,7 +179,8 @@ impl ServerCertVerifier for ServerVerifier {
 }
 
 /// Compares a DNS name with the most specific common name of a certificate that has no DNS names
-/// (RFC 6125, section 6.4.4). A leading `*.` stands for one label.
+/// (RFC 6125, section 6.4.4). A leading `*.` stands for one label. Returns `None` if the common
+/// name is missing or does not apply, which the caller treats as a mismatch.
 fn common_name_matches(certificate: &[u8], host: &ServerName<'_>) -> Option<bool> {
     let ServerName::DnsName(host) = host else {
         return None;
