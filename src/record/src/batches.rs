@@ -60,6 +60,8 @@ impl Iterator for Batches<'_> {
             return None;
         }
         let read = self.read(rest);
+
+        // Nothing after an invalid batch can be located, so end the iteration.
         if read.is_err() {
             self.bytes = &[];
         }

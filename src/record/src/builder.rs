@@ -1,4 +1,8 @@
-//! Builds record batches, for the broker's internal topics and for tests.
+//! Builds record batches, for the producer, the broker's internal topics and tests.
+//!
+//! [`BatchBuilder::push`] encodes each record at once into an uncompressed buffer, and updates the
+//! header's counts and timestamps. [`BatchBuilder::build`] compresses the buffer, and writes the
+//! header with the length and checksum.
 
 use bytes::Bytes;
 

@@ -59,6 +59,7 @@ fn filler(seed: i32, len: usize) -> Vec<u8> {
         .collect()
 }
 
+/// A record's timestamp, key, value and headers.
 type Owned = (
     i64,
     Option<Vec<u8>>,

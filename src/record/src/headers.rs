@@ -1,4 +1,7 @@
 //! Record headers. Keys may repeat, and their order is preserved.
+//!
+//! The record parser validates the encoded headers once. [`Headers`] then decodes them on demand,
+//! borrowing each key and value from the batch.
 
 use crate::varint::take_varint;
 

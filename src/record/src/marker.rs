@@ -1,5 +1,8 @@
 //! Transaction markers (KIP-98): batches with one control record that commits or aborts a
 //! transaction in a partition.
+//!
+//! [`TxnMarker`] is what a transaction coordinator asks a partition's leader to write.
+//! [`EndTxnMarker`] is the part that the control record stores, and converts to and from the batch.
 
 use bytes::Bytes;
 
@@ -27,9 +30,10 @@ pub struct TxnMarker {
     pub coordinator_epoch: i32,
     /// The client's `transaction.version` (KIP-1228), or 0 if unknown. It is not stored in the log.
     pub transaction_version: i8,
-    /// The offset after the decision in the coordinator's log, which orders the markers of one
-    /// coordinator epoch; 0 for a marker from an administrator or another cluster. It is not stored
-    /// in the log.
+    /// The offset in the coordinator's log that follows the record of the decision to commit or
+    /// abort. A later decision has a higher offset, so a leader can recognize a delayed marker
+    /// within one coordinator epoch. It is 0 for a marker from an administrator or another cluster,
+    /// and is not stored in the log.
     pub decision_end: i64,
 }
 

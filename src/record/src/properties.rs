@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use crate::*;
 
+/// A record's timestamp, key, value and headers.
 type Owned = (
     i64,
     Option<Vec<u8>>,

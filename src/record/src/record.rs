@@ -1,10 +1,12 @@
 //! Record parsing, and iteration over uncompressed records.
 //!
-//! A record is a varint length followed by a body: attributes, timestamp delta, offset delta, key,
-//! value and headers. [`parse`] reads a body through the [`Body`] trait, so one parser handles both
-//! slices, from which it borrows the fields, and streams, of which it buffers nothing. The parser
-//! requires that every length lies within the record, that the header count fits in the remaining
-//! bytes, and that the record ends with its last header.
+//! A record is a varint length followed by a *body*: attributes, timestamp delta, offset delta,
+//! key, value and headers. [`parse`] reads a body through the [`Body`] trait, so one parser serves
+//! two kinds of input. From a slice, it borrows the fields. From a decompression stream, it skips
+//! their bytes without buffering them.
+//!
+//! The parser requires that every length lies within the record, that the header count fits in the
+//! remaining bytes, and that the record ends with its last header.
 
 use crate::error::RecordError;
 use crate::headers::Headers;

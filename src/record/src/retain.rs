@@ -1,11 +1,15 @@
 //! Removes records from a batch for log compaction, preserving the fields that the protocol depends
 //! on.
 //!
-//! The base offset, last offset delta, producer ID and epoch, base sequence, leader epoch and
-//! record offsets are unchanged, so consumers see gaps but no reordering. The max timestamp becomes
-//! that of the retained records. If a delete horizon is set (KIP-534), it replaces the base
-//! timestamp, attribute bit 6 is set, and timestamp deltas are recomputed relative to it. Otherwise
-//! retained records are copied byte for byte.
+//! The log cleaner tells a [`BatchFilter`] for each record whether to retain it, and the filter
+//! recompresses the retained records into a new batch. The base offset, last offset delta, producer
+//! ID and epoch, base sequence, leader epoch and record offsets are unchanged, so consumers see
+//! gaps but no reordering. The max timestamp becomes that of the retained records.
+//!
+//! The *delete horizon* is the time after which the batch's tombstones may be removed (KIP-534). If
+//! the cleaner sets a horizon, it replaces the base timestamp, attribute bit 6 is set, and the
+//! timestamp deltas are recomputed relative to it. Otherwise retained records are copied byte for
+//! byte.
 
 use bytes::Bytes;
 
@@ -185,8 +189,9 @@ fn put_length(out: &mut Vec<u8>, len: usize) {
     put_varlong(out, i64::try_from(len).expect("a record fits its batch"));
 }
 
-/// Returns a copy of the batch without records, as Kafka keeps for a producer's last batch.
-/// Offsets, sequence, epoch and max timestamp are unchanged.
+/// Returns a copy of the batch without records. Like Kafka, compaction keeps such a copy of a
+/// producer's last batch, which preserves the producer's epoch and sequence. The offsets and the
+/// max timestamp are also unchanged.
 #[must_use]
 pub fn emptied(header: &BatchHeader) -> (Bytes, BatchHeader) {
     let mut header = *header;

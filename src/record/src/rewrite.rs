@@ -1,7 +1,11 @@
-//! Applies a topic's configuration to a batch: LogAppendTime timestamps and recompression.
+//! Applies a topic's configuration to a produced batch: LogAppendTime timestamps and recompression.
 //!
-//! Neither changes the bytes of the records. Recompression therefore streams from one codec into
-//! the other, and with LogAppendTime the base timestamp remains the producer's, as in Kafka.
+//! The broker calls [`rewrite`] between validation and the append. Validation has already decided
+//! whether the batch stays as it is, gets a new header, or is recompressed with the topic's codec.
+//!
+//! Neither change affects the uncompressed bytes of the records. Recompression therefore streams
+//! from one codec into the other, and with LogAppendTime the base timestamp remains the producer's,
+//! as in Kafka.
 
 use std::future::ready;
 use std::pin::pin;
@@ -114,6 +118,8 @@ async fn recompress<F: Future<Output = ()>>(
     let bytes_max = rules.batch_bytes_max;
 
     // Connect a decompressor to a compressor that writes after the space for the header.
+    // `Origin::Log` accepts every valid variant of the codec, which is harmless here because the
+    // output is encoded afresh.
     workspace.trim();
     let mut out = Vec::with_capacity(batch.len());
     out.resize(HEADER_BYTES, 0);

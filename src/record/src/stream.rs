@@ -2,8 +2,8 @@
 //!
 //! A [`Decompressor`] yields the records section in chunks, and a record may span several chunks.
 //! [`RecordStream`] returns whole records, and copies a record only if it spans chunks. Validation
-//! needs only a few fields, so it uses [`scan_record`], which skips keys and values without copying
-//! them.
+//! needs only a few fields, so it *scans* each record instead: [`scan_record`] checks the
+//! structure, and skips keys and values without copying them.
 
 use crate::codec::{Codec, Decompressor, Limits, Origin};
 use crate::error::RecordError;
@@ -218,8 +218,9 @@ pub(crate) fn scan_record(
     summarize(&mut Streamed { bytes, left: len }).map_err(|failure| record_error(failure, index))
 }
 
-/// Like [`scan_record`], but assembles a record that spans chunks in memory, and awaits `pause`
-/// between steps.
+/// Like [`scan_record`], but awaits `pause` whenever the decompressor has produced enough output
+/// since the last pause, so that other tasks can run. A record that spans chunks is assembled in
+/// memory.
 pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     bytes: &mut Decompressor<'_>,
     index: u32,
@@ -253,7 +254,8 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     summarize(&mut body.as_slice()).map_err(|failure| record_error(failure, index))
 }
 
-/// Parses the next record, unless it extends beyond the current chunk.
+/// Parses the next record if it lies within the current chunk. Otherwise returns `None` and
+/// consumes nothing.
 #[inline]
 fn scan_within_chunk(
     bytes: &mut Decompressor<'_>,

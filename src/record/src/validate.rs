@@ -1,8 +1,9 @@
 //! Validation of produced batches, following Kafka's `LogValidator`.
 //!
-//! [`validate`] checks the framing and the checksum, then the header's fields, and then each record
-//! as it is decompressed. It changes nothing; its result says which [`Rewrite`] the batch needs
-//! before it is appended.
+//! The broker calls [`validate`] for each partition of a Produce request. It checks the framing and
+//! the checksum, then the header's fields, and then *walks* the records, checking each as it is
+//! decompressed. It changes nothing; its result says which [`Rewrite`] the batch needs before it is
+//! appended.
 //!
 //! Validation is stricter than Kafka's for input that no standard client sends and that could break
 //! consumers. These are rejected with INVALID_RECORD: bytes after the batch, unknown attribute
@@ -135,8 +136,8 @@ pub fn validate(
 }
 
 /// Like [`validate`], but awaits `pause` between decompressed chunks and after many records, so
-/// that a large batch does not block other tasks. It may copy one record, so `rules.limits` should
-/// be moderate.
+/// that a large batch does not block other tasks. It copies a record that spans chunks into memory,
+/// so `rules.limits` should allow only a moderate decompressed size.
 ///
 /// # Errors
 /// As [`validate`].

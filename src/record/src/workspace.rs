@@ -1,9 +1,13 @@
 //! Scratch memory that is reused across batches for validation, reading and rewriting.
+//!
+//! A caller keeps one [`Workspace`] and lends it to each call, so that buffers and zstd contexts
+//! are not allocated for every batch. Each call starts with `trim`, which frees what an unusually
+//! large batch has left behind.
 
 use zstd::zstd_safe::{CCtx, DCtx};
 
-/// Reusable buffers and codec contexts. One per shard is enough, because each user is done with it
-/// on return.
+/// Reusable buffers and codec contexts. One per thread is enough, because no function needs its
+/// contents after returning.
 ///
 /// Nothing is allocated until the first compressed batch. Buffers of up to about 4 MiB are kept for
 /// reuse; larger ones are freed when the next batch starts.
@@ -70,7 +74,7 @@ impl Workspace {
         }
     }
 
-    /// Returns the bytes held between batches, for the shard's memory accounting.
+    /// Returns the bytes held between batches, for the owner's memory accounting.
     pub fn held_bytes(&self) -> usize {
         self.decoding.chunk.capacity()
             + self.decoding.history.capacity()

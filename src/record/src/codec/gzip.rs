@@ -1,8 +1,9 @@
 //! The gzip codec (RFC 1952). Memory use is independent of the input: a 16 KiB output chunk plus
 //! deflate's 32 KiB window and tables.
 //!
-//! This module parses the gzip member framing itself and uses the library only for deflate, because
-//! clients disagree about the framing: librdkafka reads only the first member, Java ignores
+//! Gzip data is a series of *members*, each with a header, a deflate stream, and a trailer with the
+//! checksum and size. This module parses the members itself and uses the library only for deflate,
+//! because clients disagree about the framing: librdkafka reads only the first member, Java ignores
 //! trailing bytes, and Go rejects them. A producer must therefore send exactly one member and
 //! nothing else. Batches already in a log may contain several members.
 
@@ -111,6 +112,8 @@ impl<'a> GzipSource<'a> {
         }
         skip_header(&mut self.rest)?;
         self.checksum = 0;
+
+        // `false` selects a raw deflate stream, without a zlib header.
         self.inflate = Some(Decompress::new(false));
         Ok(())
     }

@@ -1,8 +1,13 @@
 //! The five compression codecs, behind one memory-limited reader and one writer.
 //!
-//! A [`Decompressor`] yields chunks from borrowed buffers, at most
-//! [`Limits::decompressed_bytes_max`] bytes in total. Allocation sizes never rely on lengths
-//! declared in the input; each codec's module documents its memory limit.
+//! A [`Decompressor`] works like `BufRead`: `fill` decompresses the next *chunk* into a reused
+//! buffer, and `consume` advances within it. It yields at most [`Limits::decompressed_bytes_max`]
+//! bytes in total. Allocation sizes never rely on lengths declared in the input; each codec's
+//! module documents its memory limit. A codec's decoder is called its *source*, and its encoder its
+//! *sink*.
+//!
+//! An async caller *pauses* now and then to let other tasks run. A *step* is the work between two
+//! pauses.
 
 mod gzip;
 mod lz4;
@@ -162,9 +167,8 @@ pub struct Limits {
     /// The maximum decompressed size of all records in a batch. Limits CPU time, and memory for
     /// snappy and zstd.
     pub decompressed_bytes_max: u64,
-    /// The maximum size of one compressed batch's record in [`crate::RecordStream`], which
-    /// assembles it in memory. Validation does not buffer records, so this limit does not apply to
-    /// it.
+    /// The largest record that [`crate::RecordStream`] assembles in memory from a compressed batch.
+    /// Validation does not buffer records, so this limit does not apply to validation.
     pub record_bytes_max: usize,
     /// The base-2 logarithm of the largest allowed zstd window. Window memory is only touched as
     /// output fills it.

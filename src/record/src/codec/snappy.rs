@@ -63,9 +63,9 @@ impl<'a> SnappySource<'a> {
         })
     }
 
-    /// Decompresses the next block and returns its length. `bytes_max` is the remaining output
-    /// limit; for a block that declares more, the declared length is returned without
-    /// decompressing.
+    /// Decompresses the next block and returns its length, or 0 at the end of the input.
+    /// `bytes_max` is the remaining output limit. If a block declares more than that, this returns
+    /// the declared length without decompressing, and the caller reports the error.
     pub(super) fn advance(&mut self, bytes_max: u64) -> Result<usize, RecordError> {
         while !self.rest.is_empty() {
             let block = self.take_block()?;

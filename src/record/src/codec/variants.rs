@@ -14,7 +14,10 @@ use crate::workspace::Workspace;
 struct Variant {
     codec: Codec,
     name: &'static str,
+    /// The initials of the implementations that accept the variant: Kafka, the Java client,
+    /// librdkafka, franz-go and aiokafka. `KJLFA` means all of them.
     readers: &'static str,
+    /// What this crate must do with the variant: `accepted`, `log-only` or `rejected`.
     outcome: &'static str,
     payload: Vec<u8>,
 }
@@ -74,6 +77,7 @@ fn read_from_log(batch: &[u8]) -> Result<(), RecordError> {
     Ok(())
 }
 
+/// Checks that each variant of `codec` has the outcome that the table gives.
 fn check(codec: Codec) {
     let mut counts = [0; 3];
     for variant in variants().filter(|variant| variant.codec == codec) {
@@ -99,6 +103,8 @@ fn check(codec: Codec) {
             "{codec}, {name}: accepted although not all clients can read it"
         );
     }
+
+    // Make sure that the table has both accepted and rejected variants of this codec.
     assert!(counts[0] >= 4 && counts[2] >= 10, "{codec}: {counts:?}");
 }
 

@@ -82,8 +82,9 @@ impl<'a> ZstdSource<'a> {
     }
 }
 
-/// Returns whether `frame` has the magic number of zstd 0.1 to 0.7. Any crate in the build can
-/// enable the decoders for those formats, which ignore the window limit.
+/// Returns whether `frame` has the magic number of zstd 0.1 to 0.7. The decoders for those formats
+/// ignore the window limit. They cannot be relied on to be absent, because any crate in the build
+/// can enable them through a Cargo feature.
 fn is_legacy_frame(frame: &[u8]) -> bool {
     matches!(
         frame,
