@@ -1,6 +1,16 @@
 //! The API table: the APIs and versions that the broker advertises and supports, and which versions
-//! are flexible (compact lengths and tagged fields). [`Request`] and [`Response`] are generated
-//! from the table.
+//! are flexible (compact lengths and tagged fields). [`ApiKey`], [`Request`] and [`Response`] are
+//! generated from the table.
+//!
+//! A row such as `Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9` gives the
+//! API key 3 and the versions 0 to 13. These clauses may follow:
+//!
+//! | Clause | Meaning |
+//! |---|---|
+//! | `served from N` | versions below N are advertised, but rejected |
+//! | `read by`, `written by` | a function that replaces the codec of `kafka-protocol` |
+//! | `measured by` | a function that computes the size of the encoded response |
+//! | `throttled never` | the response has no `throttle_time_ms` field |
 //!
 //! The versions are those of Kafka 4.3.0. This module does not depend on the semantics of any API.
 

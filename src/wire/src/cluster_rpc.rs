@@ -1,8 +1,12 @@
 //! The private parts of the protocol between the nodes of a cluster: the connection preamble and
 //! the ClusterRpc API.
 //!
-//! ClusterRpc has one version, with Kafka's non-flexible headers. A request is a payload (`BYTES`),
-//! and a response is an error code (`INT16`) and a payload. Only the control plane interprets
+//! A node that connects to another node first sends an eight-byte *preamble*. It names the *shard*,
+//! the per-core thread of the other node, that is to serve the connection.
+//!
+//! ClusterRpc carries the messages of the *control plane*, which manages the cluster's metadata.
+//! The API has one version, with Kafka's non-flexible headers. A request is a payload (`BYTES`),
+//! and a response is an error code (`INT16`) and a payload. This module does not interpret
 //! payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -34,8 +38,8 @@ pub const FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 64;
 /// The size of the preamble, in bytes.
 pub const PREAMBLE_BYTES: usize = 8;
 
-/// The start of the preamble, which ends with its version. A Kafka broker reads it as an oversized
-/// frame.
+/// The first six bytes of the preamble: `TWCL` and the preamble's 16-bit version. A Kafka broker
+/// reads them as the length of an oversized frame.
 const PREAMBLE_MAGIC: [u8; 6] = *b"TWCL\0\x01";
 
 /// The size of a request frame without its payload: length, request header and payload length.

@@ -1,9 +1,10 @@
-//! The comparison of a SCRAM credential with a password, as private tagged fields of
-//! DescribeUserScramCredentials.
+//! A Tailwater extension that lets an admin client check whether a user has a given password,
+//! without sending the password. It uses private tagged fields of DescribeUserScramCredentials.
 //!
-//! The request carries a candidate for the `StoredKey` of RFC 5802. Each credential in the response
-//! carries its salt, and says whether the candidate equals its key. A client needs the salt to
-//! derive the candidate, so it first sends a request with an empty candidate.
+//! The request carries a *candidate*: the `StoredKey` of RFC 5802 that the client has derived from
+//! the password. Each credential in the response carries its salt, and says whether the candidate
+//! equals its stored key. A client needs the salt to derive the candidate, so it first sends a
+//! request with an empty candidate.
 
 use bytes::Bytes;
 

@@ -111,6 +111,7 @@ fn metadata(version: i16, response: &mut MetadataResponse) {
 
 fn describe_cluster(version: i16, response: &mut DescribeClusterResponse) {
     if version < 1 {
+        // Endpoint type 1 means brokers, and is the field's default.
         response.endpoint_type = 1;
     }
     if version < 2 {

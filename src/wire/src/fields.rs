@@ -1,5 +1,9 @@
-//! Fields that several of this crate's own codecs share: topic references, zero-copy strings and
-//! leader hints.
+//! Fields that the hand-written decoders and encoders of this crate share, such as those of Produce
+//! and Fetch.
+//!
+//! They are topic references (a name or an ID), strings that are slices of the request frame, and
+//! the fields that redirect a client to a partition's current leader (KIP-951). A `lengths`
+//! argument selects fixed-width or compact length prefixes, according to the API version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
@@ -66,7 +70,8 @@ pub struct NodeEndpoint {
 }
 
 /// Reads a nullable string as a slice of `frame`, which must be the buffer being read. As in Kafka,
-/// invalid UTF-8 is replaced by U+FFFD; that copy is charged against the decoded-size limit.
+/// invalid UTF-8 is replaced by U+FFFD. The replacement needs a copy, which counts against the
+/// reader's memory limit.
 #[inline]
 pub(crate) fn read_nullable_str(
     reader: &mut Reader<'_>,

@@ -1,4 +1,9 @@
-//! The traits of `kafka-protocol` for the messages in `tailwater_codec::messages`.
+//! Adapts the messages in `tailwater_codec::messages` to the traits of the `kafka-protocol` crate.
+//!
+//! Tailwater defines the messages of share groups and streams groups itself. The wrapper
+//! [`Flexible`] lets the broker and the client encode, decode and send them with the same generic
+//! code as any other message. It is so named because all their versions are *flexible*, with
+//! compact lengths and tagged fields (KIP-482).
 
 use std::ops::{Deref, DerefMut};
 

@@ -1,9 +1,14 @@
-//! A private tagged field of ApiVersions, with which a service names the client for which it makes
+//! A private tagged field of ApiVersions that lets a proxy name the client for which it makes
 //! requests.
 //!
-//! The broker then allows a request only if the ACLs allow it from both the client's address and
-//! the connection's address. The field cannot add a permission, so its sender need not be trusted.
-//! Other brokers ignore the field (KIP-482).
+//! Tailwater's services, such as its HTTP API, make Kafka requests on behalf of their own clients.
+//! The broker would see only the service's address, so the service sends [`forwarding_request`]
+//! after it has authenticated. The broker then allows a request only if the ACLs allow it from both
+//! the client's address and the connection's address. Its response lists the addresses that the
+//! principal's ACLs name ([`AclHosts`]).
+//!
+//! The field cannot add a permission, so its sender need not be trusted. Other brokers ignore the
+//! field (KIP-482).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,8 @@
 //! Request and response headers.
+//!
+//! The server calls [`RequestFrame::decode`] on each frame to learn the API, the version and where
+//! the body starts. It keeps the [`RequestHeader`] until it responds, because the response's header
+//! and layout depend on it.
 
 use bytes::{BufMut, BytesMut};
 use tailwater_codec::kafka::{LengthEncoding, Reader};
@@ -47,6 +51,8 @@ impl<'a> RequestFrame<'a> {
 
         // The client ID has a 16-bit length in every header version, including the flexible one.
         let client_id = reader.nullable_str_bytes(LengthEncoding::Fixed)?;
+
+        // Skip the header's tagged fields. Returning `false` marks a tag as unknown.
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
@@ -68,6 +74,8 @@ impl RequestHeader {
     pub(crate) fn begin_response(&self, buffer: &mut BytesMut) {
         // Write both fields at once: the upper 32 bits are the length placeholder.
         buffer.put_u64(self.correlation_id.cast_unsigned().into());
+
+        // A flexible header ends with an empty tagged-field section.
         if self.api.response_header_is_flexible(self.version) {
             buffer.put_u8(0);
         }

@@ -1,8 +1,10 @@
-//! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction
-//! version.
+//! Decoding of WriteTxnMarkers requests, which a transaction coordinator sends to partition leaders
+//! to commit or abort a transaction.
 //!
-//! The nodes of a cluster therefore send each other version 1, with a
-//! [private tagged field](FENCING_TAG) in each marker.
+//! The decoder is hand-written, because the `kafka-protocol` crate lacks version 2, which adds the
+//! transaction version. For the same reason, the nodes of a cluster send each other version 1, with
+//! a [private tagged field](FENCING_TAG) in each marker. That field carries the transaction
+//! version, and the values that let a leader reject an outdated marker.
 
 use bytes::{BufMut, Bytes};
 use tailwater_codec::kafka::{LengthEncoding, Reader, Write};
@@ -61,7 +63,8 @@ pub(crate) fn write_txn_markers(
 ) -> Result<WriteTxnMarkersRequest, WireError> {
     let body = prevalidate::check(header.api, header.version, body)?;
     let lengths = LengthEncoding::Compact;
-    // Prevalidation has already limited the decoded size.
+    // Prevalidation has already checked the counts and limited the decoded size. The `count` calls
+    // therefore need only a minimum of 1 byte per element, and charge 0 bytes of memory.
     let mut reader = Reader::new(&body);
     let count = reader.count(lengths, 1, 0)?;
     let mut markers = Vec::with_capacity(count);

@@ -1,8 +1,9 @@
-//! Support for API versions that are one newer than the newest in `kafka-protocol`.
+//! Support for API versions that are one newer than the newest in `kafka-protocol`, such as
+//! ListOffsets 11 and DescribeLogDirs 5.
 //!
 //! Each of these versions has the layout of its predecessor, except for at most one final boolean.
-//! The functions here therefore call `kafka-protocol` with the older version, and remove or insert
-//! that boolean in the encoded bytes.
+//! The API table in `api.rs` therefore uses the functions here, which call `kafka-protocol` with
+//! the older version, and remove or insert that boolean in the encoded bytes.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::{AddRaftVoterRequest, DescribeLogDirsResponse};
@@ -10,8 +11,9 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
 use crate::{Encoded, RequestHeader, WireError, prevalidate, request, response};
 
-/// The tag with which a handler marks a log directory as cordoned (KIP-1066). It is sent as the
-/// field of version 5.
+/// The tag that a handler adds to a log directory to mark it as cordoned, that is, closed to new
+/// partitions (KIP-1066). The `kafka-protocol` struct has no field for this. The tag itself is
+/// never sent: the encoder turns it into the boolean of version 5.
 pub const CORDONED_TAG: i32 = 10_001;
 
 /// Returns `header` with its version lowered to the newest that `kafka-protocol` has for `T`.
@@ -50,8 +52,8 @@ pub(crate) fn decode_add_voter(
     mut body: Bytes,
 ) -> Result<AddRaftVoterRequest, WireError> {
     if header.version > 0 {
-        // A canonical body ends with the boolean and an empty tagged-field section. Replace both
-        // with the empty section, which gives a version 0 body.
+        // Convert the body to version 0. In canonical form it has no unknown tags or trailing
+        // bytes, so it ends with the boolean and an empty tagged-field section. Remove the boolean.
         let mut canonical =
             BytesMut::from(prevalidate::canonical(header.api, header.version, body)?);
         canonical.truncate(canonical.len() - 2);

@@ -1,6 +1,9 @@
-//! OffsetCommit and OffsetFetch request decoding. The `kafka-protocol` crate decodes versions up
-//! to 9. Version 10, which identifies topics by ID, is decoded here into the same `kafka-protocol`
-//! structs.
+//! OffsetCommit and OffsetFetch request decoding.
+//!
+//! The `kafka-protocol` crate decodes versions up to 9 (`by_codec`). Version 10, which identifies
+//! topics by ID, is decoded here into the same `kafka-protocol` structs. In both cases the body is
+//! first *prevalidated*: checked against its schema, so that a false count cannot cause a large
+//! allocation.
 
 use bytes::Bytes;
 use tailwater_codec::kafka::{LengthEncoding, Reader};

@@ -1,4 +1,12 @@
 //! Decoding of request bodies.
+//!
+//! A request can take far more *working memory* to decode and handle than its size on the wire. The
+//! server therefore first calls [`Request::decode_if_small`], which decodes a typical request at
+//! once. For any other request, it reserves the estimated memory and then calls
+//! [`Request::decode`].
+//!
+//! Before `kafka-protocol` sees a body, the body is *prevalidated*: checked against its schema and
+//! against a limit on its decoded size.
 
 use bytes::Bytes;
 use kafka_protocol::protocol::Decodable;
@@ -47,9 +55,12 @@ impl Request {
                     Err(error) => Err(error),
                 };
             }
-            // The payload stays in the frame.
+            // The payload of this private API stays a slice of the frame, so it needs no more
+            // memory.
             ApiKey::ClusterRpc => true,
             _ if body.len() > SMALL_BODY_BYTES_MAX => false,
+            // A Fetch body of this size counts as small without an estimate, so it is read only
+            // once.
             ApiKey::Fetch => true,
             _ => prevalidate::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),
         };

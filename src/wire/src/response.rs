@@ -1,7 +1,8 @@
 //! Encoding of responses into buffers for one vectored write.
 //!
-//! [`encode_response`] clears the fields that the request's version lacks, and then calls the
-//! encoder that the API table names. [`MeasuredResponse`] splits this into two steps, so that the
+//! [`encode_response`] *downgrades* the response, which clears the fields that the request's
+//! version lacks. It then calls the encoder that the API table in `api.rs` names, by default that
+//! of `kafka-protocol` (`by_codec`). [`MeasuredResponse`] splits this into two steps, so that the
 //! caller can reserve memory in between.
 
 use bytes::{Bytes, BytesMut};

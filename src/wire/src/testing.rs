@@ -54,6 +54,7 @@ pub(crate) fn mutate(body: &mut Vec<u8>, rng: &mut TestRng) {
                 let piece = body[at..].to_vec();
                 body.splice(at..at, piece);
             }
+            // Overwrite four bytes with a huge or negative 32-bit count.
             3 => {
                 let count = [
                     [0x7f, 0xff, 0xff, 0xff],
@@ -64,9 +65,11 @@ pub(crate) fn mutate(body: &mut Vec<u8>, rng: &mut TestRng) {
                 let count = count[rng.below(4)];
                 body.splice(at..(at + 4).min(body.len()), count);
             }
+            // Replace one byte with the largest 32-bit varint.
             4 => {
                 body.splice(at..(at + 1).min(body.len()), [0xff, 0xff, 0xff, 0xff, 0x0f]);
             }
+            // Insert a tagged-field section with one unknown field: tag 99, with three bytes.
             5 => {
                 body.splice(at..at, [1, 99, 3, 1, 2, 3]);
             }

@@ -1,4 +1,9 @@
-//! A fetch request, versions 4-18.
+//! The hand-written decoder of Fetch requests, versions 4-18.
+//!
+//! [`FetchRequest::decode`] reads the body in one pass, and gives the fields that the version lacks
+//! their defaults. The body is untrusted. Each `reader.count` call therefore checks an array's
+//! count against the minimum encoded size of its elements, and charges their size in memory against
+//! a limit, before anything is allocated.
 
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
@@ -129,9 +134,11 @@ impl Layout {
 }
 
 impl FetchRequest {
-    /// The tag of Tailwater's empty tagged field in a follower's fetch (version 15+). With this
-    /// field, the response continues after the records that the session has already returned. The
-    /// request's fetch offsets may be lower, and only acknowledge what the follower has stored.
+    /// The tag of Tailwater's empty tagged field in a follower's fetch (version 15+). It marks the
+    /// fetch as *pipelined*: the response continues after the records that the fetch session has
+    /// already returned. The request's fetch offsets then only acknowledge what the follower has
+    /// stored. For example, if the session has returned the offsets up to 199 and the fetch offset
+    /// is 100, the response starts at 200.
     pub const PIPELINED_TAG: u16 = 10_002;
 
     /// Decodes a Fetch request body. `version` must be supported.
@@ -184,7 +191,8 @@ impl FetchRequest {
         Ok(request)
     }
 
-    /// Reads the request's top-level tagged fields into `self`.
+    /// Reads the request's top-level tagged fields into `self`. The closure returns `true` if it
+    /// has read a field's value, and `false` to have the field skipped.
     fn read_tagged(
         &mut self,
         reader: &mut Reader<'_>,

@@ -1,9 +1,13 @@
-//! Estimates the memory that handling a request takes, from its encoded body and without
-//! allocating.
+//! Estimates the *working memory* of a request, which is the memory that handling it takes, from
+//! its encoded body and without allocating.
 //!
-//! An array element of one byte on the wire becomes a decoded structure, an entry in the handler's
-//! work lists and a result in the response. The estimate covers all of these, and is also a measure
-//! of CPU time.
+//! The server calls [`working_bytes`] before it decodes a request, to reserve that memory or to
+//! reject the request. An array element of one byte on the wire becomes a decoded structure, an
+//! entry in the handler's lists and a result in the response. The estimate covers all of these, and
+//! is also a measure of CPU time.
+//!
+//! The function walks through the body along its schema, and *charges* each element and string to
+//! the reader. The reader adds up the charges, and fails once they exceed its limit.
 
 use tailwater_codec::kafka::Reader;
 use tailwater_codec::{DecodeError, MalformedReason};
@@ -51,10 +55,12 @@ pub fn working_bytes(
 
 /// Charges the estimated memory of one field to `reader`.
 ///
-/// Handlers repeat the strings of the enclosing structures for each array element (a topic name in
-/// each partition's error, a group ID in each offset record), so each element also costs
-/// `inherited` bytes. Returns the bytes that this field adds to `inherited` for the following
-/// fields.
+/// Handlers repeat the strings of the enclosing structures for each array element, such as a topic
+/// name in each partition's error. Each element therefore also costs `inherited` bytes. Returns the
+/// bytes that this field adds to `inherited` for the following fields.
+///
+/// For example, a topic name of 200 bytes adds 4 * (200 - 128) = 288 bytes to each of its
+/// partitions.
 fn walk(
     api: ApiKey,
     schema: &Schema,
@@ -112,6 +118,8 @@ fn walk_struct(
     let Some(known) = &fields.tagged else {
         return Ok(());
     };
+
+    // Returning `false` skips an unknown tagged field.
     reader.tagged(|reader, tag| {
         let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
             return Ok(false);

@@ -1,4 +1,8 @@
 //! Generates message bodies from schemas, for tests.
+//!
+//! [`body`] generates a random valid body. It is *canonical*, which means that `kafka-protocol` can
+//! decode it without a rewrite. [`dense`] generates the body with the most array elements for its
+//! size, to test the memory limits.
 
 use bytes::{BufMut, BytesMut};
 use tailwater_codec::kafka::Write;

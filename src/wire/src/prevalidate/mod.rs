@@ -79,7 +79,7 @@ fn check_against_schema(schema: &Schema, body: Bytes) -> Result<Bytes, WireError
     }
 }
 
-/// Like [`check`], but also removes any bytes after the request.
+/// Like [`check`], but always rewrites the body, which also removes any bytes after the request.
 pub(crate) fn canonical(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError> {
     let body = check(api, version, body)?;
     let schema = REQUEST_SCHEMAS

@@ -1,12 +1,17 @@
 //! Parser for the schema notation of `messages.txt` and `responses.txt`.
 //!
+//! These files give the wire layout of each request and response. *Prevalidation* uses the parsed
+//! schemas to check the lengths and counts of an untrusted body before it is decoded. The files are
+//! compiled in and parsed on first use, so a parse error is a bug, which a test catches.
+//!
 //! `## KEY NAME` starts an API, `FIRST-LAST (...)` gives the schema for a range of its versions,
-//! and `#` starts a comment. The files are compiled in, so a parse error is a bug, which a test
-//! catches.
+//! and `#` starts a comment.
 //!
 //! | notation | meaning |
 //! |---|---|
 //! | `(name:i32 other:str)` | a struct with two fields |
+//! | `str`, `cstr` | a string with a fixed-width or a compact length |
+//! | `records`, `crecords` | any bytes with a fixed-width or a compact length |
 //! | `[...]`, `c[...]` | an array with a fixed-width or a compact count |
 //! | `?` after a type | the type is nullable |
 //! | `~`, `~{0=name:i32}` | a tagged-field section, without or with known tags |

@@ -1,8 +1,11 @@
-//! Rewrites a validated message body in canonical form.
+//! Rewrites a validated message body in *canonical form*, the encoding that the `kafka-protocol`
+//! crate expects.
 //!
-//! Strings become valid UTF-8, every null gets the encoding that `kafka-protocol` expects, and
-//! unknown tagged fields are dropped. The result is at most three times the size of the input. Only
-//! bodies from newer or non-conforming clients need rewriting.
+//! Kafka tolerates irregular input that `kafka-protocol` rejects or handles expensively. If
+//! validation has found any, [`canonicalize`] copies the body field by field along its schema.
+//! Strings become valid UTF-8, every null gets its standard encoding, and unknown tagged fields are
+//! dropped. The result is at most three times the size of the input. Only bodies from newer or
+//! non-conforming clients need rewriting.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tailwater_codec::kafka::{Reader, Write, truncate_str};
@@ -50,7 +53,8 @@ fn put(schema: &Schema, reader: &mut Reader<'_>, out: &mut BytesMut) {
 }
 
 fn put_struct(fields: &Struct, reader: &mut Reader<'_>, out: &mut BytesMut) {
-    // Kafka reads any negative presence marker as null. The canonical markers are -1 and 1.
+    // A nullable struct starts with a one-byte presence marker. Kafka reads any negative marker as
+    // null. The canonical markers are -1 and 1.
     if fields.nullable {
         if reader.i8().expect(VALIDATED) < 0 {
             out.put_i8(-1);

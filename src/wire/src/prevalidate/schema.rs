@@ -1,4 +1,10 @@
 //! Message schemas, with the encoded and in-memory sizes of their elements.
+//!
+//! A [`Schema`] is the wire layout of one version of a message, parsed from `messages.txt` or
+//! `responses.txt`. An untrusted body is checked against it before decoding. An array's minimum
+//! encoded element size shows whether a declared count can fit in the body, and its in-memory
+//! element size shows how much decoding would allocate. The table at the end gives the Rust type of
+//! each array's elements in requests.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,11 @@
-//! Validates a message body against its schema and detects whether it is in canonical form.
+//! Validates an untrusted message body against its schema, before the `kafka-protocol` crate
+//! decodes it.
+//!
+//! [`is_canonical`] walks through the body without allocating. It checks every length and count,
+//! and *charges* the memory that decoding would take to the reader, which fails at its limit. It
+//! also detects whether the body is *canonical*: free of the irregularities that Kafka tolerates
+//! and `kafka-protocol` does not, such as invalid UTF-8 or a null length of -2. The caller rewrites
+//! a body that is not canonical.
 
 use tailwater_codec::kafka::{LengthEncoding, Reader};
 use tailwater_codec::{DecodeError, MalformedReason};
@@ -102,7 +109,8 @@ fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, De
 fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let mut canonical = true;
 
-    // Kafka accepts any presence marker, and reads a negative one as null.
+    // A nullable struct starts with a one-byte presence marker. Kafka accepts any marker, and reads
+    // a negative one as null.
     if fields.nullable {
         let marker = reader.i8()?;
         canonical &= matches!(marker, 1 | -1);
@@ -118,7 +126,8 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
     if let Some(known) = &fields.tagged {
         reader.tagged(|reader, tag| {
             let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
-                // Keep a private field. Any other unknown field must be dropped by a rewrite.
+                // A private field of Tailwater may stay. Any other unknown field must be dropped by
+                // a rewrite. In both cases, returning `false` skips the value.
                 if PRIVATE_TAGS.map(u32::from).contains(&tag) {
                     reader.charge(MAP_NODE_BYTES)?;
                 } else {

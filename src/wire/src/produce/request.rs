@@ -1,4 +1,9 @@
-//! A produce request, versions 3-13.
+//! The hand-written decoder of Produce requests, versions 3-13.
+//!
+//! [`ProduceRequest::decode`] reads the body in one pass, and copies no records. The body is
+//! untrusted. Each `reader.count` call therefore checks an array's count against the minimum
+//! encoded size of its elements. It also *charges* their size in memory against the *decoded-size
+//! limit*, which is proportional to the size of the body.
 
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
@@ -41,10 +46,10 @@ pub struct ProducePartition {
     pub records: Option<Bytes>,
 }
 
-/// A type whose size is charged against the decoded-size limit for each partition. The charge
-/// covers the partition's struct and its result, which is held until the response is sent. A
-/// request whose partitions all contain a batch never reaches the limit; one with about 50 empty
-/// partitions does.
+/// A type that exists only for its size, 512 bytes, which is charged against the decoded-size limit
+/// for each partition. The charge covers the partition's struct and its result, which is held until
+/// the response is sent. A request whose partitions all contain a batch never reaches the limit. A
+/// request with about 50 empty partitions does.
 pub(crate) type PartitionCost = [u8; 512];
 
 /// The first Produce version that identifies topics by ID.

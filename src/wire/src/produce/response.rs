@@ -1,4 +1,8 @@
-//! Produce responses, versions 3-13.
+//! The hand-written encoder of Produce responses, versions 3-13.
+//!
+//! [`ProduceResponseWriter`] appends a response to the caller's buffer one topic at a time, so the
+//! caller need not collect the results first. [`ProduceResponse`] is the whole response as a value,
+//! and is encoded with the same writer.
 
 use std::borrow::Borrow;
 

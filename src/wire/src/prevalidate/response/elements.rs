@@ -1,4 +1,8 @@
 //! The size in memory of the array elements in `responses.txt`.
+//!
+//! Before a response is decoded, each array's count is multiplied by this size and checked against
+//! a memory limit. A row gives the API, the path of field names to the array, and the Rust type of
+//! its elements. `own` is the module of the messages that Tailwater defines itself.
 
 use crate::api::ApiKey;
 use crate::messages;

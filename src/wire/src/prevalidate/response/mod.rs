@@ -1,7 +1,10 @@
-//! Decoding of responses, with the same prevalidation as requests.
+//! Decoding of responses, for clients.
 //!
-//! A remote broker is as untrusted as a client. Its responses may reach the decoders of
-//! `kafka-protocol` only through this module. The schemas are in `responses.txt`.
+//! A remote broker is as untrusted as a client, and the `kafka-protocol` crate allocates whatever
+//! an array count declares. Responses must therefore reach its decoders only through [`decode`],
+//! which *prevalidates* them like requests. It checks the body against its schema in
+//! `responses.txt` and against a memory limit. If the body has irregularities such as invalid UTF-8
+//! or unknown tagged fields, it also rewrites the body in *canonical form*, without them.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod by_key;
