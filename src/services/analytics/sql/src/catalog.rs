@@ -5,6 +5,10 @@
 //! column. [`TopicCatalog::retry_with_wider_types`] then *examines* more of the topic, *widens* the
 //! types until they hold everything seen, and restarts the query. The service caches the widened
 //! types for later queries.
+//!
+//! This code runs in the query's worker process, and sends requests to the *service*, its parent. A
+//! *view* is a materialized view, whose rows are the records of a topic. A *continuous* query
+//! keeps running as records arrive. Both have stored columns, which never widen.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -124,6 +128,8 @@ impl TopicCatalog {
             columns: stored.columns()?,
             types: Arc::default(),
             references: Arc::default(),
+            // A view that can change its rows writes each row under a key, so only the latest
+            // record of each key is a row.
             selection: if stored.is_view && !stored.is_append_only {
                 RecordSelection::Latest
             } else {
@@ -139,6 +145,8 @@ impl TopicCatalog {
         topic: &TopicSnapshot,
         sample: &[Record],
     ) -> QueryResult<Option<StoredTable>> {
+        // A view marks its records with a header. Ask the service only if the sample has such a
+        // record, or has no records at all.
         let request = || {
             self.query
                 .service
@@ -172,7 +180,9 @@ impl TopicCatalog {
         Ok(loaded())
     }
 
-    /// Returns a copy for planning, in which the inferred integer columns of `table` are doubles.
+    /// Returns a copy of the catalog in which the inferred integer columns of `table` are doubles.
+    /// The planner uses the copy to test whether a fraction in the topic would change a query's
+    /// meaning.
     pub(crate) fn with_fractions(&self, table: &TopicTable) -> Self {
         let mut tables = lock(&self.tables).clone();
         let columns = TableSchema::for_query(&table.types.with_fractions());
@@ -223,8 +233,9 @@ impl TopicCatalog {
 
         let mut examined = Offsets::new();
 
-        // Add the types that earlier queries have cached. Use the cache only if the sample has
-        // records, which proves that the caller may read the topic.
+        // Add the types that earlier queries have cached: those *declared* by registered schemas,
+        // and those *inferred* from JSON values. Use the cache only if the sample has records,
+        // which proves that the caller may read the topic.
         if !sample.is_empty() {
             let known: EncodedTypes = self
                 .query
@@ -417,7 +428,8 @@ impl TopicCatalog {
 
             reader.assign(partition, range);
             loop {
-                // If the query needs records that cannot be read, it reports that itself.
+                // Stop at the end of the budget, or at a read error. The error can be ignored here:
+                // if the query needs these records, its own scan reports it.
                 let chunk = match reader.next().await {
                     Ok(Some(chunk)) if bytes > 0 => chunk,
                     Ok(None) => break,
@@ -453,7 +465,8 @@ fn unexamined_ranges(table: &TopicTable) -> Vec<(i32, Range<i64>)> {
     table.topic.partitions.iter().filter_map(rest).collect()
 }
 
-/// Returns a topic's key in the service's cache of types. Older brokers have no topic IDs.
+/// Returns a topic's key in the service's cache of types. The key includes the name, because older
+/// brokers have no topic IDs.
 fn cache_key(topic: &TopicSnapshot) -> String {
     format!("{}/{}", topic.name, topic.id)
 }

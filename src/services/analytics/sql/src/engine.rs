@@ -51,7 +51,7 @@ pub(crate) struct QueryEngine {
     followed: Quota<String>,
     threads: usize,
     slots: QuerySlots,
-    /// The queries of each principal whose output has not been dropped.
+    /// The number of [`RunningQuery`]s that each principal holds.
     open: Quota<String>,
     workers: Arc<ProcessPool>,
     types: TypeCache,
@@ -97,7 +97,7 @@ impl<T> RunningQuery<T> {
     }
 }
 
-/// How the conversation with a worker has ended.
+/// The state of a worker after its query has ended, with the query's outcome.
 enum Ending {
     /// The worker is ready for another query.
     Idle(QueryResult<()>),
@@ -134,6 +134,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             }
         }
 
+        // Take a worker. A background query is one of a principal that already runs several, and
+        // its process gets a low priority.
         let worker = engine.workers.take(
             &self.principal,
             slot.as_ref().is_some_and(QuerySlot::is_background),
@@ -223,13 +225,14 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         }
     }
 
-    /// Passes an item on when the client is ready for it. If the client has left, `run` ends the
-    /// query.
+    /// Passes an item on when the client is ready for it. If the client has left, the item is
+    /// dropped, and `run` notices that and ends the query.
     async fn forward<'a>(
         &'a self,
         item: (T, MemoryReservation),
         slot: &mut Option<QuerySlot<'a>>,
     ) -> QueryResult<()> {
+        // Wait briefly for room in the channel to the client.
         let mut room = timeout(PAUSE_DELAY, self.output.reserve())
             .await
             .ok()
@@ -289,6 +292,7 @@ impl QueryEngine {
                 .min(THREADS_PER_QUERY_MAX),
             slots: QuerySlots::new(),
             followed: Quota::new(FOLLOWED_MAX, FOLLOWED_PER_USER_MAX),
+            // This quota only counts. `admit_request` limits it while memory is short.
             open: Quota::new(usize::MAX, usize::MAX),
             workers: ProcessPool::new(config.worker.service),
             types: TypeCache::default(),

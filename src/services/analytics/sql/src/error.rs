@@ -1,4 +1,8 @@
 //! Errors of queries, with their HTTP and PostgreSQL codes.
+//!
+//! Every failure becomes a [`QueryError`], whose [`ErrorKind`] decides the code that a client sees.
+//! The `From` implementations classify the errors of DataFusion and of the other crates, and reword
+//! the messages that would mislead a user.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -47,6 +51,10 @@ pub(crate) enum ErrorKind {
 
 impl ErrorKind {
     /// Returns the HTTP API's `error_code` and PostgreSQL's SQLSTATE.
+    ///
+    /// An `error_code` is an HTTP status followed by two digits that tell its causes apart: 50302
+    /// is status 503, cause 02. `docs/sql.md` lists them. The SQLSTATEs are from "PostgreSQL Error
+    /// Codes" in PostgreSQL's manual.
     pub(crate) fn codes(self) -> (i32, &'static str) {
         match self {
             Self::Protocol => (40001, "08P01"),
@@ -179,8 +187,9 @@ impl From<DataFusionError> for QueryError {
                 );
             }
             DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
-            // This is a type error. Report it as an invalid query, so that the query is retried
-            // with wider types.
+            // The query reads a field of a column that is not a struct. The column's type is
+            // inferred from a sample, so report an invalid query, which is retried after more
+            // records have been examined.
             DataFusionError::Execution(text) if text.starts_with("Cannot access field") => {
                 ErrorKind::InvalidQuery
             }
@@ -200,8 +209,8 @@ impl From<DataFusionError> for QueryError {
 
 /// Corrects the messages of DataFusion that mislead after a common mistake.
 fn reword(kind: ErrorKind, message: &str) -> String {
-    // For a wrong argument type, the text before this reports an internal error and asks for a bug
-    // report.
+    // For a wrong argument type, DataFusion's message starts by reporting an internal error and
+    // asking for a bug report. Keep only the useful part.
     if let Some(start) = message.find("No function matches the given name") {
         return message[start..].replace('\t', "  ");
     }

@@ -116,8 +116,9 @@ struct ExactValues;
 /// A JSON encoder that prints an array's values as PostgreSQL does.
 struct ValueEncoder<'a> {
     values: Vec<Value>,
-    /// Arrow's encoder, which prints the finite values of a float array. A value's text identifies
-    /// a row of a view, so it must not depend on whether the array also has an infinite value.
+    /// Arrow's encoder, which prints the finite values of a float array. An array without NaN or
+    /// infinity is printed by Arrow alone. A finite value must have the same text in both kinds of
+    /// array, because a materialized view identifies its rows by their text.
     finite_floats: Option<NullableEncoder<'a>>,
 }
 
@@ -164,7 +165,8 @@ impl Encoder for ValueEncoder<'_> {
             json = to_json(&Value::Text(json)).0;
         }
 
-        // In valid JSON, line breaks are only whitespace. An event must stay on one line.
+        // Remove line breaks, because the HTTP API's event stream has one JSON document on each
+        // line. In valid JSON, they are only whitespace.
         out.extend(json.bytes().filter(|byte| !matches!(byte, b'\n' | b'\r')));
     }
 }

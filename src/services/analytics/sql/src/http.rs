@@ -36,8 +36,9 @@ use crate::result::ResultRows;
 use crate::views::statement::ViewStatement;
 use crate::worker::Task;
 
-/// A response without events is held back up to this size and time, so that most errors get an
-/// error status. The time must be less than the server's limit for a response head.
+/// The service holds back the start of a response without events up to this size and time, so that
+/// most errors still get an error status. The time must be less than the HTTP server's time limit
+/// for sending the headers.
 const HOLD_BYTES: usize = 64 << 10;
 const HOLD_TIME: Duration = Duration::from_secs(45);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -113,8 +114,8 @@ async fn run_query(
     };
     let mut running = engine.start(caller, options, Task::Query(request)).await?;
 
-    // Hold back the start of the body, so that an early error still gets an error status. Events
-    // can report an error later, so they wait only for the first one.
+    // Hold back the start of the body, so that an early error still gets an error status. A body
+    // with events can report an error at any time, so wait only for its first event.
     let hold_bytes = if has_events { 1 } else { HOLD_BYTES };
     let mut held = Vec::new();
     let deadline = Instant::now() + HOLD_TIME;
@@ -192,8 +193,8 @@ pub(crate) async fn write_result(
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let output = |bytes: Vec<u8>| query.service.output(ByteBuf::from(bytes));
-    // Send an event while rows are held back, so that the service sends the status and starts to
-    // report progress.
+    // `ResultRows` calls this before it waits for the first rows, which can take long. Output an
+    // event then, so that the service sends the HTTP status and starts to report progress.
     let on_hold = || {
         if request.events {
             output(event_line(&QueryEvent::Progress(
@@ -328,6 +329,8 @@ impl ResponseBody {
         let last = loop {
             if Instant::now() >= self.next_progress {
                 self.next_progress = Instant::now() + PROGRESS_INTERVAL;
+
+                // Keep the server from closing the connection as idle while the query computes.
                 self.connection.mark_active();
                 if self.has_events {
                     return Ok(Some(event_line(&QueryEvent::Progress(

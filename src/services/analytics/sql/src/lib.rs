@@ -85,7 +85,8 @@ pub struct SqlConfig {
     pub query_timeout: Duration,
 }
 
-/// The SQL service. It has no threads, and keeps a process only for 30 seconds after a query.
+/// The SQL service. It starts no threads of its own. Each query runs in a worker process, which is
+/// kept for reuse for 30 seconds afterwards.
 pub struct SqlService {
     engine: Arc<QueryEngine>,
     views: Arc<Views>,
@@ -117,7 +118,8 @@ impl SqlService {
         http::router(Arc::clone(&self.engine)).merge(Arc::clone(&self.views).router())
     }
 
-    /// Returns the kind of job `view`, whose workers must use [`open_view`].
+    /// Returns the job type that runs materialized views. The worker processes of these jobs must
+    /// use [`open_view`].
     pub fn views(&self) -> Arc<dyn ProcessorType> {
         self.views.clone()
     }

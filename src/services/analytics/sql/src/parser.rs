@@ -1,4 +1,8 @@
-//! Parsing of SQL text, within a limit on its size.
+//! Parsing of SQL text into a syntax tree, within limits on its size.
+//!
+//! [`parse`] accepts a single read-only statement in PostgreSQL's syntax, and gives each syntax
+//! error a line and a column. It runs in a query's worker process. The service itself only calls
+//! [`tokenize`], to recognize the commands that need no worker.
 
 use std::any::TypeId;
 
@@ -68,8 +72,8 @@ pub(crate) fn parse_generated<T>(
         .map_err(|error| syntax_error(error, Location::empty()))
 }
 
-/// Splits the sign from an operator, as in `a>-1`. PostgreSQL does that unless the operator has an
-/// unusual character.
+/// Splits a trailing sign from an operator: the tokenizer reads `a>-1` as the operator `>-`, but it
+/// means `a > -1`. As in PostgreSQL, this applies only to operators made of `+-*/<>=`.
 fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
     if let Token::CustomBinaryOperator(text) = &token.token
         && let Some(operator) = text.strip_suffix(['+', '-'])
@@ -166,7 +170,8 @@ macro_rules! as_in_postgres {
 }
 
 impl Dialect for QueryDialect {
-    /// Parses `IS DISTINCT FROM`, whose right operand the library would extend over `AND` and `OR`.
+    /// Parses `IS [NOT] DISTINCT FROM`. The parser's own rule would read `a IS DISTINCT FROM b AND
+    /// c` as `a IS DISTINCT FROM (b AND c)`.
     fn parse_infix(
         &self,
         parser: &mut Parser,

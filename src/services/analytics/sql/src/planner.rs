@@ -4,6 +4,9 @@
 //! tables that the statement names. [`QueryPlanner::execute`] then rewrites the syntax tree for the
 //! `dialect`, lets DataFusion plan it, applies the `corrections` to the plan, and starts it. Each
 //! session is a copy of one template, which has the functions and settings.
+//!
+//! Each table is a topic, and its columns are inferred from a sample of the records. To *examine* a
+//! table is to read more of its records, and to widen its columns until they hold these records.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -60,7 +63,8 @@ pub(crate) fn template() -> Result<SessionState> {
     let mut config = SessionConfig::new()
         .with_default_catalog_and_schema(DATABASE, SCHEMA)
         .with_batch_size(BATCH_ROWS)
-        // Scans are parallel already, and small ones stay in offset order this way.
+        // Do not redistribute rows among threads. Scans are parallel already, and this way a small
+        // scan returns its rows in offset order.
         .with_round_robin_repartition(false)
         .with_sort_spill_reservation_bytes(0);
 
@@ -110,8 +114,9 @@ pub(crate) struct QueryPlanner {
 }
 
 impl QueryPlanner {
-    /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as
-    /// far as they are known.
+    /// Parses `sql` and loads its tables. If examining the tables changes their columns, it starts
+    /// over with the new columns. `parameters` are the values of `$1`, `$2` and so on, as far as
+    /// they are known.
     pub(crate) async fn new(
         catalog: &Arc<TopicCatalog>,
         sql: &str,
@@ -125,8 +130,10 @@ impl QueryPlanner {
         }
     }
 
-    /// Examines the tables in which a record that the statement does not read could change its
-    /// meaning. Returns whether any columns changed.
+    /// Examines every table in which a record that the statement never reads could change the
+    /// statement's meaning. For example, in `SELECT n / 2 FROM t LIMIT 1`, a single fraction
+    /// anywhere in the topic makes `n` a double, so that the division no longer rounds. Returns
+    /// whether any columns changed.
     async fn examine_tables(&self, sql: &str, parameters: &[ScalarValue]) -> QueryResult<bool> {
         let catalog = &self.catalog;
         let references = Arc::clone(&lock(&self.catalog.references));
@@ -138,8 +145,9 @@ impl QueryPlanner {
             return Ok(false);
         };
 
-        // First, examine the tables in which a new field would hide an outer column or change a
-        // natural join.
+        // First, examine the tables in which a new field would change what a name refers to. A
+        // subquery's own column hides an outer column of the same name, and a natural join compares
+        // all columns that its tables share.
         let remedy =
             "name the table of each outer column in a subquery, and use USING in place of NATURAL";
         let mut is_wider = catalog
@@ -176,12 +184,14 @@ impl QueryPlanner {
         matches!(self.statement, Statement::Query(_))
     }
 
-    /// Like [`QueryPlanner::new`], without looking for further columns.
+    /// Like [`QueryPlanner::new`], but uses the columns that the catalog has, without examining any
+    /// table.
     pub(crate) async fn with_known_columns(
         catalog: &Arc<TopicCatalog>,
         sql: &str,
         parameters: &[ScalarValue],
     ) -> QueryResult<Self> {
+        // Some drivers send a catalog query that DataFusion cannot plan. Replace its text.
         let sql = pg_catalog::substitute(sql);
         let mut statement = parser::parse(sql)?;
         corrections::check_clauses(&statement)?;
@@ -254,8 +264,9 @@ impl QueryPlanner {
             .execute_and_check(plan, state.config_options(), |_, _| {})?)
     }
 
-    /// Adds a position to an error of an invalid statement that has none. See [`position`] for the
-    /// method.
+    /// Adds a position to an error of an invalid statement, if the error has none. It replaces one
+    /// operation after another with `NULL`, and blames the first whose removal makes the statement
+    /// valid.
     async fn locate<T>(
         &self,
         result: QueryResult<T>,
@@ -436,6 +447,8 @@ pub(crate) async fn plan_rewritten(
         return Ok(describe(&table.schema)?);
     }
     let plan = dialect::rewrite_plan(plan)?;
+
+    // As-of joins were planned as marked left joins. Replace them with their real plan.
     let plan = streaming::as_of::replace_marked(plan)?;
     Ok(corrections::correct_plan(plan)?)
 }
@@ -512,8 +525,8 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
     Ok(context)
 }
 
-/// The first position of each table name in a statement. DataFusion's own list also has the names
-/// of table functions.
+/// The first position of each table name in a statement. Unlike DataFusion's own list of table
+/// references, it leaves out table functions such as `latest(..)`.
 #[derive(Default)]
 struct TableLocations {
     tables: BTreeMap<TableReference, Location>,

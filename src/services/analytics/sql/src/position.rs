@@ -1,7 +1,9 @@
 //! Positions for the planning errors that DataFusion reports without one, such as type errors.
 //!
-//! The expression at fault is the first one whose replacement with `NULL` makes the statement
-//! valid.
+//! The planner replaces one *operation* (any expression but a name or a literal) at a time with
+//! `NULL`, and plans the statement again. The first replacement that makes the statement valid
+//! shows the expression at fault. For example, `SELECT a, b + true FROM t` becomes valid without `b
+//! + true`.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,8 @@
 //! The state that all parts of one query share.
+//!
+//! Each query runs in a worker process, which creates one [`QueryContext`] for it. The planner, the
+//! scans of topics and the writer of the result all hold that context. Through it they reach Kafka,
+//! the query's memory pool, and the *service*, which is the parent process.
 
 use std::fmt;
 use std::sync::atomic::AtomicUsize;
@@ -17,8 +21,8 @@ use crate::catalog::Misfit;
 use crate::error::QueryResult;
 use crate::worker::ServiceChannel;
 
-/// The rows in a batch. It is below DataFusion's default, because a join can copy a large value
-/// into each of them.
+/// The rows in a batch. It is below DataFusion's default to save memory, because a join can copy
+/// one large value into every row of a batch.
 pub(crate) const BATCH_ROWS: usize = 1024;
 
 /// The settings that a client chooses.
@@ -41,10 +45,12 @@ pub(crate) struct QueryContext {
     pub(crate) threads: usize,
     pub(crate) memory: Arc<dyn MemoryPool>,
     pub(crate) memory_bytes: usize,
-    /// The number of readers in the plan so far. Each has its own Kafka client.
+    /// The number of parallel topic readers that the plan's scans have created so far. Each has its
+    /// own Kafka client.
     pub(crate) readers: AtomicUsize,
     pub(crate) statistics: Mutex<QueryStatistics>,
-    /// The first record that a reader has found to need wider types.
+    /// The first record that a reader has found not to fit its table's inferred column types. The
+    /// query then restarts with wider types.
     pub(crate) misfit: Mutex<Option<Misfit>>,
 }
 

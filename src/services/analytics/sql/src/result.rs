@@ -1,8 +1,11 @@
-//! The rows of a result, in batches of limited size.
+//! The rows of a query's result, in batches of limited size.
 //!
-//! A query that meets a record which its columns cannot hold restarts with wider types (see
-//! `catalog`). That is possible only until the first row has been sent, so [`ResultRows::start`]
-//! holds the first rows back for a while.
+//! The HTTP and PostgreSQL front ends both run a query through [`ResultRows`], in the worker
+//! process. It cuts DataFusion's batches into *slices* of about 1 MiB, and applies the row limit.
+//!
+//! A table's column types are inferred from a sample. A query that meets a record which they cannot
+//! hold restarts with wider types (see `catalog`). That is possible only until the first row has
+//! been sent, so [`ResultRows::start`] holds the first rows back for a while.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -115,6 +118,8 @@ impl ResultRows {
             None => match self.next_slice().await {
                 Ok(next) => next.map(|(slice, _)| slice),
                 Err(error) => {
+                    // Rows have been sent, so the query cannot restart. If a record needed wider
+                    // types, cache these types for the next query.
                     self.batches = None;
                     return Err(self.catalog.prepare_next_query(error).await);
                 }
@@ -139,6 +144,7 @@ impl ResultRows {
             }
         }
 
+        // A row beyond the limit exists, so the result is truncated.
         if self.rows_left == 0 {
             lock(&self.catalog.query.statistics).is_truncated = true;
             return Ok(None);

@@ -1,14 +1,15 @@
 //! The ways in which a record outside a topic's sample can change what a valid statement means.
 //!
 //! A table's columns are inferred from a sample, so another record may have a new field, or a
-//! fraction in an integer column. There are two cases:
+//! fraction in an integer column. [`FieldReferences`] collects what a statement depends on. A
+//! *bare* name is one without a table, such as `n` instead of `t.n`. There are two cases:
 //!
 //! - A new field adds a column to `*`, makes a bare name in a join ambiguous, or takes precedence
 //!   over an alias in `GROUP BY`. The result changes only if the query reads that record, so the
 //!   scans look for such fields.
 //! - A new field hides an outer column of the same name in a subquery, or adds a condition to a
 //!   natural join. A fraction makes `/` stop rounding. These changes affect all rows, so the
-//!   planner examines the whole topic first.
+//!   planner first *examines* the whole topic: it reads all records to find their types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -53,8 +54,8 @@ impl Visitor for FieldReferences {
     fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         self.depth -= 1;
 
-        // An alias takes precedence over a field if it is a whole item of ORDER BY, so do not count
-        // that use of the name.
+        // In `SELECT a + 1 AS b ... ORDER BY b`, `b` means the alias even if a field `b` turns up.
+        // So do not count that use of the name.
         if let Some(select) = query.body.as_select()
             && let Some(order_by) = &query.order_by
             && let OrderByKind::Expressions(keys) = &order_by.kind
@@ -107,8 +108,8 @@ impl Visitor for FieldReferences {
 impl FieldReferences {
     /// Collects the references of a statement.
     pub(crate) fn of(statement: &Statement) -> Self {
-        // The search also finds the word inside a literal, which only causes a needless
-        // examination.
+        // Searching the text also finds NATURAL inside a string literal. That is harmless: the
+        // topics are then examined without need.
         let mut found = Self {
             has_natural_join: statement.to_string().contains(" NATURAL "),
             ..Self::default()
@@ -122,8 +123,11 @@ impl FieldReferences {
         self.has_natural_join || self.has_division || !self.names_in_subqueries.is_empty()
     }
 
-    /// Returns an error message if the statement may read one of the `unchanged` fields, for which
-    /// a change event has only a placeholder.
+    /// Returns an error message if the statement may read one of the `unchanged` fields.
+    ///
+    /// In a change event from PostgreSQL, a large value that an update leaves unchanged is replaced
+    /// with a placeholder. A query must not return the placeholder as data. The event has the row
+    /// in its field `after`, which may be inside `payload`.
     pub(crate) fn omitted_value(&self, unchanged: &[String]) -> Option<String> {
         let is_named = |name: &str| self.last_names.contains(&name.to_lowercase());
         let reads_whole_row = self.has_wildcard || is_named("after") || is_named("payload");
@@ -146,7 +150,9 @@ impl FieldReferences {
             .cloned()
     }
 
-    /// Returns the tables of the statement's plan whose fields must all be known.
+    /// Returns the tables that must be examined completely, because a new field in them would
+    /// change what a name refers to. For example, in `SELECT (SELECT max(x) FROM u WHERE y = id)
+    /// FROM t`, `id` means `t.id` only as long as `u` has no field `id`.
     pub(crate) fn shadowing_tables(&self, plan: &LogicalPlan) -> Result<Vec<TopicTable>> {
         if self.has_natural_join {
             return tables_of(plan);
@@ -203,7 +209,8 @@ pub(crate) fn count_integer_divisions(plan: &LogicalPlan) -> Result<usize> {
     Ok(count)
 }
 
-/// Returns the tables of which a plan may return a row before it has read all records.
+/// Returns the tables that a plan may not have read completely when it returns its first row. For
+/// any other table, the scan itself finds a record with a fraction in time to restart the query.
 pub(crate) fn partly_read_tables(
     plan: &LogicalPlan,
     optimized: Option<&LogicalPlan>,
@@ -213,8 +220,8 @@ pub(crate) fn partly_read_tables(
         find_drained_scans(optimized, false, &mut drained)?;
     }
 
-    // The list has one entry for each scan. Remove one entry for each drained scan, so that a table
-    // remains if any of its scans may stop early.
+    // `tables` has one entry for each scan. Remove one entry for each scan that reads its whole
+    // topic first, so that a table remains if any of its scans may stop early.
     let mut tables = tables_of(plan)?;
     for scan in drained {
         if let Some(index) = tables

@@ -1,12 +1,15 @@
-//! The size of values once they are copied. Arrow's own sizes count buffers, which many values can
-//! share.
+//! Estimates of the size of a result's rows, by which the result is cut into slices for the client.
+//!
+//! Arrow's own sizes count whole buffers, which many values can share. [`row_bytes`] instead counts
+//! the bytes that one row takes once its values are copied out for encoding.
 
 use std::ops::Range;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, OffsetSizeTrait};
 use datafusion::arrow::datatypes::DataType;
 
-/// The size of an offset, and the least that any value counts as.
+/// The size that every value counts as, in addition to its variable-length content. It stands for a
+/// number or for an offset.
 const SLOT_BYTES: usize = 8;
 
 /// Returns the size of one row.
@@ -19,7 +22,7 @@ pub(crate) fn row_bytes(columns: &[ArrayRef], row: usize) -> usize {
 
 /// Returns the size of the values in `rows`.
 fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
-    // The low 32 bits of a view are the length of its value.
+    // A view array describes each value with 128 bits, of which the low 32 are the value's length.
     let viewed = |views: &[u128]| {
         views[rows.clone()]
             .iter()
@@ -42,8 +45,9 @@ fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
             array.as_map().entries(),
             span(array.as_map().offsets(), &rows),
         ),
-        // JSON repeats the field names in each row. Count an eighth of their length, because
-        // escaping can expand text by about that factor.
+        // JSON repeats the field names in each row, so count them too. Escaping can make other text
+        // about eight times as long as it counts here, so names count at the same eighth of their
+        // length.
         DataType::Struct(fields) => fields
             .iter()
             .zip(array.as_struct().columns())

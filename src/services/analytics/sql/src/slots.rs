@@ -14,11 +14,12 @@ use tokio::time::timeout;
 
 use crate::error::{ErrorKind, QueryResult};
 
-/// With this many running queries, only a principal that has none can start one.
+/// Once this many queries run in total, a principal can start a query only if it has none running.
 const SHARED_MAX: i64 = 16;
 const RUNNING_MAX: usize = 64;
 const RUNNING_PER_USER_MAX: usize = 8;
-/// A principal's queries beyond this number have the lowest priority.
+/// A principal's queries beyond this number are *background* queries, whose processes have the
+/// lowest CPU priority.
 const FOREGROUND_PER_USER_MAX: usize = 2;
 const PAUSED_MAX: usize = 64;
 const PAUSED_PER_USER_MAX: usize = 32;
@@ -55,6 +56,7 @@ impl QuerySlot<'_> {
 
 impl Drop for QuerySlot<'_> {
     fn drop(&mut self) {
+        // Release the permit before waking the waiters, so that they can take it.
         self.permit = None;
         self.slots.running.dec();
         self.slots.freed.notify_waiters();
@@ -88,6 +90,8 @@ impl QuerySlots {
             // Subscribe before trying, so that a slot freed in between is not missed.
             let freed = self.freed.notified();
             let permit = self.permits.try_acquire(principal.to_owned());
+
+            // Keep the permit only if it is the principal's first, or if the shared limit has room.
             let permit = permit
                 .filter(|permit| permit.units_of_key() == 1 || self.running.get() < SHARED_MAX);
             if permit.is_some() {
@@ -101,8 +105,8 @@ impl QuerySlots {
         }
     }
 
-    /// Counts a query without a slot as paused until `resumed` completes, and then gives it a slot
-    /// again.
+    /// Counts a query that has given up its slot as paused until `resumed` completes, and then
+    /// gives it a slot again.
     ///
     /// # Errors
     /// There are too many paused queries, and this is the oldest of the principal that has the

@@ -1,5 +1,8 @@
-//! A cache of the types that queries have found beyond the samples of topics. It saves the next
-//! query a restart.
+//! A cache of the column types that queries have found in topics.
+//!
+//! A query infers its columns from a sample of each topic. If a later record needs wider types, the
+//! query must restart. Its worker process then stores the wider types in this cache, which lives in
+//! the service's process, so that the next query starts with them.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -12,7 +15,8 @@ use tokio::time::Instant;
 
 const BYTES_MAX: usize = 32 << 20;
 const ENTRIES_MAX: usize = 4096;
-/// After this time, the record that widened a type may be gone.
+/// How long an entry is used. It expires because the record that widened a type may have been
+/// deleted.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A topic's types, each with the offsets that it covers, as CBOR that only workers decode. An

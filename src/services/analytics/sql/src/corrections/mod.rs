@@ -26,7 +26,8 @@ use datafusion::sql::sqlparser::ast::{
 
 use crate::error::{ErrorKind, QueryResult};
 
-/// The name that the column of an `IN`, `ANY` or `ALL` subquery gets. No outer column has it.
+/// The name that the column of an `IN`, `ANY` or `ALL` subquery gets. The `#` keeps it apart from
+/// the outer query's columns.
 const COMPARED: &str = "#compared";
 
 /// Rejects the clauses that DataFusion accepts but ignores or evaluates incorrectly.
@@ -46,7 +47,8 @@ impl Visitor for UnsupportedClauses {
     type Break = String;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<String> {
-        // Reject a random CTE that is used twice, because each use would get different values.
+        // Reject a WITH query that calls `random()` and is read twice. Each read would get
+        // different values.
         for cte in query.with.iter().flat_map(|with| &with.cte_tables) {
             if is_random(&cte.query) && count_references(query, &cte.alias.name) > 1 {
                 return ControlFlow::Break(format!(
@@ -76,6 +78,8 @@ impl Visitor for UnsupportedClauses {
     }
 
     fn pre_visit_expr(&mut self, expr: &ast::Expr) -> ControlFlow<String> {
+        // Reject a whole row as an argument, as in `f(t.*)`, and a fraction before a unit, as in
+        // `INTERVAL '1.5' DAY`.
         let is_row = |argument: &_| {
             matches!(
                 argument,
@@ -98,8 +102,8 @@ impl Visitor for UnsupportedClauses {
         }
     }
 
-    /// Rejects the outer joins whose shared column DataFusion can take from the side that has no
-    /// row.
+    /// Rejects some outer joins with `USING (n)` or `NATURAL`. DataFusion can take the shared
+    /// column `n` from the side that has no matching row, and so return null for it.
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<String> {
         use JoinConstraint::{Natural, Using};
         use JoinOperator::{FullOuter, Left, LeftOuter, Right, RightOuter};
@@ -207,6 +211,7 @@ pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
 ///
 /// A null result becomes false, which is the same to a filter.
 pub(crate) fn guard(filter: Expr) -> Result<Expr> {
+    // Only a function call can fail. In this dialect, casts and arithmetic are calls too.
     let can_fail = |test: &Expr| {
         test.exists(|node| Ok(matches!(node, Expr::ScalarFunction(_))))
             .unwrap_or(true)
@@ -242,8 +247,9 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut sources = BTreeMap::<TableReference, Vec<Arc<dyn TableSource>>>::new();
     let corrected = plan.transform_up_with_subqueries(|node| {
         if let LogicalPlan::TableScan(scan) = &node {
-            // Scans are compared by name, and all calls of a table function have the same one. A
-            // subquery on `latest('a')` would be reused for `latest('b')`.
+            // Give each further call of a table function its own name, by appending `#2`, `#3` and
+            // so on. DataFusion compares scans by name, and all calls of a function have the same
+            // name. So it would reuse a subquery on `latest('a')` for `latest('b')`.
             let earlier = sources.entry(scan.table_name.clone()).or_default();
             earlier.push(Arc::clone(&scan.source));
             if !Arc::ptr_eq(&earlier[0], &scan.source) {
@@ -255,6 +261,8 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
             }
         }
 
+        // Correct the node itself, and then the IN, ANY and ALL in its expressions. Keep each
+        // expression's name, by which parent nodes refer to it.
         let node = nodes::correct(node)?;
         let names = NamePreserver::new(&node);
         let is_filter = matches!(node, LogicalPlan::Filter(_));
@@ -272,8 +280,9 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(corrected.data)
 }
 
-/// Corrects each conjunct of a filter, except a plain `NOT IN`, for which DataFusion has a correct
-/// and faster join.
+/// Corrects each `AND`-separated condition of a filter. A condition `column [NOT] IN (subquery)`
+/// stays as it is if the subquery is not correlated, because DataFusion has a correct and faster
+/// join for it.
 fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
     match &filter {
         Expr::BinaryExpr(binary) if binary.op == Operator::And => {
@@ -288,8 +297,9 @@ fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
     }
 }
 
-/// Corrects `IN`, `ANY` and `ALL`. `null_is_false` is whether a null result has the same effect as
-/// false.
+/// Corrects the handling of nulls and of column names in `IN`, `ANY` and `ALL`. `null_is_false` is
+/// whether a null result has the same effect as false. That holds in a filter, under any number of
+/// `AND`s and `OR`s, but not under `NOT` or in a select list.
 fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     let is_and_or = matches!(
         expr,
@@ -301,8 +311,8 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     let expr = expr.map_children(|child| correct_expr(child, null_is_false && is_and_or))?;
     expr.transform_data(|expr| {
         Ok(Transformed::yes(match expr {
-            // DataFusion moves the left operand into the subquery, where a column of the same name
-            // would capture it.
+            // In `n < ANY (SELECT n FROM t)`, DataFusion moves the left `n` into the subquery,
+            // where it would mean the subquery's own `n`. So rename the subquery's column.
             Expr::SetComparison(mut comparison) => {
                 check_correlation(&comparison.subquery)?;
                 rename_column(&mut comparison.subquery)?;
@@ -327,8 +337,8 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     })
 }
 
-/// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were
-/// no nulls.
+/// Rewrites `x IN (1, NULL)` as `CASE WHEN x IS NOT NULL THEN x IN (1) OR NULL ELSE NULL END`. The
+/// optimizer merges lists as if neither `x` nor an item could be null.
 fn null_aware_list(mut test: InList) -> Result<Expr> {
     let is_negated = test.negated;
     let is_known = test.expr.clone().is_not_null();
@@ -353,8 +363,13 @@ fn is_null(item: &Expr) -> bool {
     item.as_literal().is_some_and(ScalarValue::is_null)
 }
 
-/// Adds the cases in which `IN (subquery)` is null. DataFusion's mark join returns only true or
-/// false.
+/// Adds the cases in which `x IN (subquery)` is null. DataFusion computes the test with a join that
+/// returns only true or false. The result is:
+///
+/// ```text
+///   (x IN (subquery)) IS TRUE
+///   OR (EXISTS (a null in the subquery) OR x IS NULL AND EXISTS (subquery)) AND NULL
+/// ```
 fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
     let is_negated = std::mem::take(&mut test.negated);
     check_correlation(&test.subquery)?;
@@ -389,7 +404,9 @@ fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
     Ok(if is_negated { !result } else { result })
 }
 
-/// Rejects a subquery that would have other rows once DataFusion has converted it to a join.
+/// Rejects a correlated subquery that has `OFFSET`, or an aggregate without `GROUP BY`. DataFusion
+/// converts a correlated subquery to a join, which would change the rows of these. For example,
+/// `EXISTS (SELECT count(*) FROM u WHERE u.n = t.n)` is always true, but the join needs a match.
 fn check_correlation(subquery: &Subquery) -> Result<()> {
     let is_affected = subquery.subquery.exists(|node| {
         let changes_rows = match node {

@@ -1,7 +1,12 @@
-//! Corrections of single nodes of a plan.
+//! Workarounds for DataFusion bugs that each concern a single node of a logical plan.
 //!
-//! Each correction keeps DataFusion's optimizer from drawing a false conclusion, often by wrapping
-//! an expression in [`opaque`]. A node that has no correction is rejected.
+//! `correct_plan` calls [`correct`] for every node of a query's plan, from the leaves up, before
+//! the optimizer runs. Most nodes need nothing. A node that would give a wrong result is rewritten
+//! to an equivalent form that avoids the bug. If there is no such form, the query is rejected.
+//!
+//! Many workarounds *hide* an expression by wrapping it in [`opaque`]. That function returns its
+//! first argument unchanged, but the optimizer cannot see through the call, and so cannot apply the
+//! faulty rule. Each comment below shows a query that needs its workaround.
 
 use std::sync::Arc;
 
@@ -19,8 +24,9 @@ use crate::dialect::opaque;
 pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
     check(&node)?;
     match &mut node {
-        // Plan DISTINCT as an aggregate. The optimizer would drop a DISTINCT whose columns were
-        // unique before a join.
+        // Plan DISTINCT as a GROUP BY of all columns. The optimizer drops a DISTINCT whose columns
+        // were unique, even if a join has since repeated their values:
+        //   SELECT DISTINCT s.id FROM (SELECT id FROM t GROUP BY id) s JOIN t ON t.id = s.id
         LogicalPlan::Distinct(Distinct::All(input)) => {
             let keys = input
                 .schema()
@@ -31,8 +37,11 @@ pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
             return Aggregate::try_new(Arc::clone(input), keys, Vec::new())
                 .map(LogicalPlan::Aggregate);
         }
-        // Wrap the first term in a subquery. Otherwise the optimizer would prune the columns that
-        // only the recursion needs.
+        // Wrap the term before UNION in a subquery, and select its columns under their old names.
+        // (`#first` is just an alias for that subquery.) Otherwise the optimizer would remove a
+        // column that only the recursion reads, such as `n` here:
+        //   WITH RECURSIVE r(n, k) AS (SELECT 1, 10 UNION ALL SELECT n + 1, n * 2 FROM r ...)
+        //   SELECT k FROM r
         LogicalPlan::RecursiveQuery(recursive) => {
             let subquery =
                 LogicalPlanBuilder::from(Arc::clone(&recursive.static_term)).alias("#first")?;
@@ -48,6 +57,8 @@ pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
         _ => {}
     }
 
+    // Correct the node's expressions. Keep their names, because parent nodes refer to the node's
+    // columns by these names.
     let names = NamePreserver::new(&node);
     let corrected = node.map_expressions(|expr| {
         let name = names.save(&expr);
@@ -60,6 +71,8 @@ pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
 
 /// Rejects the nodes that DataFusion evaluates incorrectly and that have no workaround.
 fn check(node: &LogicalPlan) -> Result<()> {
+    // Recognizes a cast of a double to a decimal, which DataFusion adds to give a column of VALUES
+    // a single type.
     let rounds_double = |expr: &Expr| {
         let Expr::Cast(cast) = expr else { return false };
         cast.field.data_type().is_decimal()
@@ -89,8 +102,8 @@ fn is_correlated(plan: &LogicalPlan) -> bool {
         && (plan.contains_outer_reference() || plan.inputs().into_iter().any(is_correlated))
 }
 
-/// Hides that columns are unique, which the optimizer would still believe after `unnest` has
-/// repeated them.
+/// Returns `plan` with its unique columns hidden. `unnest` repeats a row once for each element of
+/// its list, but the optimizer would still take such a column for unique afterwards.
 fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
     let keys = plan.schema().functional_dependencies();
     let rows = LogicalPlanBuilder::from(Arc::clone(plan));
@@ -109,8 +122,9 @@ fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
     rows.project(columns)?.build()
 }
 
-/// Returns whether a window frame can be empty for a row between two rows whose frames are not.
-/// DataFusion's aggregates then keep the values of the earlier frame.
+/// Returns whether a window frame can be empty for a row in the middle of its partition. For
+/// example, `RANGE BETWEEN 1 PRECEDING AND 1 PRECEDING` over the values 1, 2, 5, 6 is empty for 5.
+/// DataFusion's aggregates would then wrongly keep the values of the previous frame.
 fn can_have_gaps(frame: &WindowFrame) -> bool {
     use WindowFrameBound::{Following, Preceding};
     // A null offset stands for UNBOUNDED.
@@ -136,8 +150,8 @@ fn has_one_row(plan: &LogicalPlan) -> bool {
 fn correct_operands(mut expr: Expr) -> Result<Expr> {
     let varies = |operand: &Expr| operand.any_column_refs() || operand.contains_outer();
     match &mut expr {
-        // Keep IS DISTINCT FROM from becoming a join key, which would make nulls equal in the
-        // neighbouring joins too.
+        // Hide `a.x IS NOT DISTINCT FROM b.x`, so that it does not become a join key. As a key, it
+        // would make nulls equal in the keys of the neighbouring joins too.
         Expr::BinaryExpr(binary)
             if matches!(
                 binary.op,
@@ -147,8 +161,8 @@ fn correct_operands(mut expr: Expr) -> Result<Expr> {
         {
             return Ok(opaque(vec![expr]));
         }
-        // Expand the list into comparisons. DataFusion would take a CASE in the list for a
-        // constant.
+        // Turn `x IN (a, b)` into `x = a OR x = b` if an item depends on the row. DataFusion would
+        // take the CASE in `3 IN (CASE WHEN id = 1 THEN 7 ELSE qty END, 7)` for a constant.
         Expr::InList(in_list) if in_list.list.iter().any(varies) => {
             let tests = in_list
                 .list
@@ -157,16 +171,17 @@ fn correct_operands(mut expr: Expr) -> Result<Expr> {
             let test = tests.fold(lit(false), Expr::or);
             return Ok(if in_list.negated { !test } else { test });
         }
-        // Compare with the subquery's only value. A join would lose the row that an aggregate of no
-        // rows has.
+        // Turn `0 IN (SELECT count(*) FROM c WHERE c.id = o.id)` into `0 = (SELECT ...)`. The
+        // subquery always returns one row, even if nothing matches. DataFusion would run IN as a
+        // join, which has no row in that case, and so would never find the count 0.
         Expr::InSubquery(test) if !test.negated && has_one_row(&test.subquery.subquery) => {
             return Ok(Expr::eq(
                 *test.expr.clone(),
                 Expr::ScalarSubquery(test.subquery.clone()),
             ));
         }
-        // Hide the operand of NOT IN. The optimizer would copy other conditions on it to the
-        // subquery, and so remove the subquery's nulls.
+        // Hide `id` in `id NOT IN (SELECT x FROM t) AND id > 2`. The optimizer would add `x > 2` to
+        // the subquery. That removes the subquery's nulls, which must keep NOT IN from being true.
         Expr::InSubquery(test) if test.negated => {
             *test.expr = opaque(vec![std::mem::take(&mut test.expr)])
         }
@@ -175,15 +190,18 @@ fn correct_operands(mut expr: Expr) -> Result<Expr> {
                 "a bounded RANGE frame without the current row; use ROWS or GROUPS"
             );
         }
-        // Hide the sort keys. If the input is sorted in the opposite order, DataFusion would
-        // aggregate it backwards.
+        // Hide the sort keys. In `array_agg(id) OVER (ORDER BY id), row_number() OVER (ORDER BY id
+        // DESC)`, DataFusion would sort only once and run one window backwards, which can reverse
+        // the array. The second argument of `opaque` is the key's direction. Its value is unused:
+        // it only makes the ascending and the descending key different expressions.
         Expr::WindowFunction(call) => {
             for key in &mut call.params.order_by {
                 key.expr = opaque(vec![std::mem::take(&mut key.expr), lit(key.asc)]);
             }
         }
-        // Guard the operand with the FILTER. It would otherwise be evaluated, and could fail, for
-        // the excluded rows.
+        // Turn `sum(10 / qty) FILTER (WHERE qty <> 0)` into `sum(CASE WHEN qty <> 0 THEN 10 / qty
+        // END) FILTER (...)`. DataFusion evaluates the operand for the excluded rows too, where it
+        // could fail. (Operators such as `/` are scalar functions in this dialect.)
         Expr::AggregateFunction(call) => {
             if let (Some(filter), [operand @ Expr::ScalarFunction(_), ..]) =
                 (&call.params.filter, &mut call.params.args[..])

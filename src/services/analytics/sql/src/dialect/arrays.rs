@@ -1,4 +1,7 @@
 //! The array functions in which DataFusion treats nulls differently than PostgreSQL.
+//!
+//! [`define`] registers each as a Rust closure that is called for every row. A name that starts
+//! with `#` is an internal function: the planner generates its calls in place of other syntax.
 
 use std::mem::discriminant;
 use std::rc::Rc;
@@ -35,7 +38,8 @@ fn count_contained(items: &[Value], array: &[Value]) -> Result<usize> {
     Ok(count)
 }
 
-/// Implements `array_remove`, to which a null equals a null.
+/// Implements `array_remove(array, element)`. Unlike `=`, it takes two nulls for equal, so it can
+/// remove nulls. A null array gives `None`, which is SQL's null.
 fn remove(arguments: &[Value]) -> Result<Option<Array>> {
     let (items, removed) = match arguments {
         [Value::Null, _] => return Ok(None),
@@ -80,7 +84,10 @@ fn percentile(values: Rc<[Value]>, fraction: f64) -> Result<Option<f64>> {
 }
 
 pub(super) fn define(functions: &mut Functions) {
+    // `percentile_cont(f) WITHIN GROUP (ORDER BY x)` is planned as `#percentile(array_agg(x), f)`.
     functions.add("#percentile", percentile);
+
+    // Contains, is contained in, and overlaps.
     functions.add("@>", |a: Array, b: Array| {
         count_contained(&b, &a).map(|count| count == b.len())
     });
@@ -91,7 +98,7 @@ pub(super) fn define(functions: &mut Functions) {
         count_contained(&a, &b).map(|count| count > 0)
     });
 
-    // `items[first:last]`, whose bounds count from 1 and are inclusive.
+    // `items[first:last]` is planned as `#slice`. Its bounds count from 1 and are inclusive.
     functions.add("#slice", |items: Array, first: i64, last: i64| {
         let items = items
             .iter()

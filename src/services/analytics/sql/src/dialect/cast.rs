@@ -1,8 +1,12 @@
 //! Casts between types, with PostgreSQL's input formats, rounding and range checks.
 //!
-//! [`cast`] has two steps. [`convert`] changes the value's family of types, for example from text
-//! to an integer. `fit` then rounds the value for the exact type, such as `smallint` or `numeric(5,
+//! A *family* ([`Type`]) is a group of Arrow types with the same kind of value, such as all integer
+//! types. [`cast`] has two steps. [`convert`] changes the value's family, for example from text to
+//! an integer. `fit` then rounds the value for the exact type, such as `smallint` or `numeric(5,
 //! 2)`, and checks its range.
+//!
+//! The *content* of a JSON scalar is the SQL value that it stands for: the text `a` for `"a"`, or
+//! the number 1 for `1`.
 
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -42,6 +46,7 @@ pub(crate) fn cast(value: Value, to: &DataType) -> Result<Value> {
                 .map(|element| cast(element.clone(), item.data_type()));
             return Ok(Value::Array(items.collect::<Result<_>>()?));
         }
+        // A JSON array becomes an SQL array of the contents of its items.
         (Value::Json(Json(text)), Type::Array, DataType::List(item))
             if json::items(&text).is_some() =>
         {
@@ -91,8 +96,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
             }
             return Ok(Value::Real(narrow));
         }
-        // Use a single NaN, and turn -0 into 0 by adding 0. Arrow would order these values apart
-        // from their equals.
+        // Use a single NaN, and turn -0 into 0 by adding 0. Arrow compares the bits of floats, so
+        // it would take two NaNs, or -0 and 0, for different values.
         (&Value::Float(number), _) => {
             return Ok(Value::Float(if number.is_nan() {
                 f64::NAN
@@ -104,6 +109,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
             Value::Numeric(number),
             &(DataType::Decimal128(precision, scale) | DataType::Decimal256(precision, scale)),
         ) => {
+            // A `numeric` without a declared scale is stored with `FREE_SCALE` decimal places. Fail
+            // if rounding to these places leaves too few digits of a tiny number.
             let rounded = number.with_scale_round(scale.into(), RoundingMode::HalfUp);
             if scale == FREE_SCALE
                 && rounded.digits() < SIGNIFICANT_DIGITS_MIN
@@ -132,8 +139,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
     Ok(value)
 }
 
-/// Converts a value to a family of types, as for an argument. JSON becomes its content, which must
-/// suit the family.
+/// Converts a value to a family of types. This is the implicit conversion of a function's argument.
+/// JSON becomes its content, which must suit the family.
 pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
     use Value as V;
     let converted = match (&value, to) {

@@ -1,9 +1,17 @@
 //! Rewrites of the clauses that DataFusion lacks or misreads: `FETCH`, `WINDOW`, `WITH RECURSIVE`
 //! and functions in `FROM`.
 //!
-//! [`rewrite`] visits the statement once. It turns `FETCH` into `LIMIT`, copies each named window
-//! into the calls that use it, turns set-returning functions into `unnest` of an array, and lets
-//! `names` name each query's columns.
+//! [`rewrite`] visits the syntax tree once, before DataFusion plans it. It also lets `names` name
+//! each query's columns. The main rewrites are:
+//!
+//! ```text
+//!   FETCH FIRST 5 ROWS ONLY                    =>  LIMIT 5
+//!   sum(x) OVER w ... WINDOW w AS (ORDER BY y) =>  sum(x) OVER (ORDER BY y)
+//!   FROM string_to_table(s, ',') t             =>  FROM unnest(string_to_array(s, ',')) t(t)
+//! ```
+//!
+//! The last is a *set-returning* function, which is PostgreSQL's term for a function that returns
+//! rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -37,8 +45,9 @@ struct ClauseRewriter {
     windows: Vec<BTreeMap<String, WindowSpec>>,
     /// The number of subqueries in `FROM` that have been given an alias.
     unnamed_tables: usize,
-    /// Whether the statement uses the name `value`. If so, a set-returning function's column gets
-    /// that name instead of the function's alias.
+    /// Whether the statement uses the name `value`. In PostgreSQL, the column of
+    /// `json_array_elements(x) e` can be called both `value` and `e`. Here it can have only one
+    /// name, so it is `value` if the statement uses that name anywhere.
     mentions_value: bool,
 }
 
@@ -98,6 +107,7 @@ impl VisitorMut for ClauseRewriter {
     }
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
+        // Replace a reference to a named window with the window's definition.
         if let Expr::Function(function) = expr
             && let Some(window) = function.over.take()
         {
@@ -149,8 +159,9 @@ impl ClauseRewriter {
         Ok(window)
     }
 
-    /// Names the column of a set-returning function, and returns the `unnest` that replaces it, if
-    /// any.
+    /// Names the column of a set-returning function in `FROM`, and returns the `unnest` that
+    /// replaces the call. Returns `None` if `table` is anything else, or if DataFusion can run the
+    /// call itself.
     fn rewrite_function(&self, table: &mut TableFactor) -> Option<TableFactor> {
         let (TableFactor::Table {
             name,
@@ -177,8 +188,8 @@ impl ClauseRewriter {
             _ => rows_as_array(&name, &operands)?,
         };
 
-        // Name the column, unless the alias does. `prepare_unnests` names the remaining columns of
-        // `unnest`.
+        // Name the column, unless the alias has a list of columns, as in `t(x)`. A column that gets
+        // no name here is named later by `prepare_unnests`.
         let named = alias.get_or_insert_with(|| table_alias(&name));
         let is_series = name == "generate_series";
         let may_be_value = name.contains("array_elements") || is_series && named.name.value == name;
@@ -247,8 +258,8 @@ fn replace_fetch(query: &mut Query) {
     }
 }
 
-/// Renames the columns of the first term of `r(a, b) AS (... UNION ...)` to `a` and `b`, because
-/// the recursive term takes the names from there.
+/// Renames the columns of the query before `UNION` in `r(a, b) AS (... UNION ...)` to `a` and `b`.
+/// DataFusion takes the names for the recursive reference to `r` from that query.
 fn name_first_term(cte: &mut Cte) {
     if let SetExpr::SetOperation { left, .. } = &mut *cte.query.body
         && let SetExpr::Select(select) = &mut **left

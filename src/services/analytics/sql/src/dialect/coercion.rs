@@ -6,9 +6,17 @@
 //! text.
 //!
 //! [`coerce`] visits each node of the plan from the leaves up. `target_type` chooses the common
-//! type, and each operand of another type is wrapped in a call of [`COERCE`]. Before they are
-//! compared, intervals are replaced with their length (`#span`) and JSON values with a canonical
-//! text (`#normalized`).
+//! type, and each operand of another type is wrapped in a call of [`COERCE`]. Functions whose names
+//! start with `#` are internal to this dialect. Before a comparison, `#span` replaces an interval
+//! with its length, and `#normalized` replaces a JSON value with a canonical text.
+//!
+//! Local terms:
+//!
+//! - A *family* ([`Type`]) is a group of Arrow types with the same kind of value, such as all
+//!   integer types.
+//! - JSON is *explicit* if the query has asked for it, with `::json`, `->` or a JSON function. Any
+//!   other JSON comes from a field whose type differs between records. Such a value stands for its
+//!   *content*: the JSON string `"a"` equals the text `'a'`.
 
 use std::sync::Arc;
 
@@ -81,6 +89,7 @@ fn coerce_node(original: &LogicalPlan) -> Result<LogicalPlan> {
                 scope.group(key);
             }
         }
+        // DISTINCT has no key expressions, so normalize its JSON columns in a projection below it.
         LogicalPlan::Distinct(Distinct::All(input))
             if input
                 .schema()
@@ -116,8 +125,8 @@ fn project(input: &Arc<LogicalPlan>, columns: Vec<Expr>) -> Result<Arc<LogicalPl
 }
 
 /// Returns the type to which operands must be converted, or `None` if DataFusion's choice is right.
-/// `has_text_column` is whether an operand is text from the data, whose form cannot be known in
-/// advance.
+/// `has_text_column` is whether an operand is text that comes from records, and not from a literal.
+/// Such text can have any form, so the type must hold the widest form.
 fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
     // Leave operands of a single type, and structs, maps and nested lists, to DataFusion.
     let mut known = types.iter().filter(|data_type| !data_type.is_null());
@@ -157,6 +166,7 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
         // The text may have a time and a UTC offset.
         Type::Date | Type::Timestamp if has_text_column => Type::Timestamptz.data_type(),
         // If all operands are integers or decimals, the largest scale holds them exactly.
+        // `families` is sorted, and JSON and text come before `Int`.
         Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
         other => other.data_type(),
     })
@@ -173,7 +183,9 @@ fn reads_data(expr: &Expr) -> bool {
     expr.exists(is_data).unwrap_or(true)
 }
 
-/// Rejects a recursive term whose numbers DataFusion would round to the types of the first term.
+/// Rejects a recursive query in which the part after `UNION` yields more decimal places than the
+/// part before it. DataFusion would round them away: in `SELECT 100 UNION ALL SELECT v * 1.055 FROM
+/// r`, it casts `v * 1.055` to an integer.
 fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
     let scope = Scope(merge_schema(&term.inputs()));
     let places = |data_type: &DataType| match data_type {
@@ -254,15 +266,15 @@ impl Scope {
         Ok(())
     }
 
-    /// Converts operands to their common type. Returns that type, or the first operand type that is
-    /// not null if no conversion is needed.
+    /// Converts operands to their common type, and returns that type. If no conversion is needed,
+    /// returns the type of the first operand that is not null.
     fn unify(&self, operands: &mut [&mut Expr]) -> Result<Option<DataType>> {
         let types = Vec::from_iter(operands.iter().map(|operand| self.type_of(operand)));
         let typed = || operands.iter().zip(&types);
         let has_text_column =
             typed().any(|(operand, data_type)| data_type.is_string() && reads_data(operand));
 
-        // Beside JSON that the query has asked for, a text literal is JSON too.
+        // Next to explicit JSON, parse a text literal as JSON too, as in `coalesce(x->'a', '{}')`.
         let has_plain_text = typed().any(|(operand, data_type)| {
             Type::of(data_type) == Type::Text && operand.any_column_refs()
         });
@@ -290,8 +302,9 @@ impl Scope {
         Ok(Some(target))
     }
 
-    /// Marks the JSON operands of `expr` as explicit if an input of `node` has computed them as
-    /// explicit JSON. See `explicit_json`.
+    /// Wraps each JSON operand of `expr` in a cast to JSON if the operand refers to a column that
+    /// an input of `node` has computed as explicit JSON. Later steps can then recognize explicit
+    /// JSON from the expression alone.
     fn mark_explicit_json(&self, expr: Expr, node: &LogicalPlan) -> Result<Expr> {
         if matches!(expr, Expr::Alias(_)) {
             return Ok(expr);
@@ -319,7 +332,8 @@ impl Scope {
         *expr = invoke(name, vec![std::mem::take(expr)]);
     }
 
-    /// Normalizes a key of a group, and keeps its name.
+    /// Normalizes a `GROUP BY` key that is JSON, and keeps its name. `interval_keys` handles the
+    /// keys that are intervals.
     fn group(&self, key: &mut Expr) {
         let name = NamePreserver::new_for_projection().save(key);
         if self.type_of(key) == JSON {
@@ -335,6 +349,8 @@ impl Scope {
             .partition(|operand| self.type_of(operand) == JSON);
 
         // Compare as JSON only if every other operand is a constant that is meant as JSON text.
+        // That holds next to explicit JSON (`x::jsonb = '{"a": 1}'`), and for a literal that starts
+        // with a double quote (`x = '"a"'`). Otherwise compare the content.
         let is_explicit = json.iter().any(|operand| is_explicit_json(operand));
         let is_json_text = |operand: &Expr| {
             let is_quoted = operand
@@ -461,8 +477,8 @@ impl Scope {
         let name = call.func.name();
         let params = &mut call.params;
 
-        // `count` does not return its arguments, so only it can use their normalized form for
-        // DISTINCT.
+        // Normalize the arguments of `count(DISTINCT x)`, so that equal values count once. Other
+        // aggregates return their arguments, so normalizing would change their results.
         if name == "count" && params.distinct {
             for argument in &mut params.args {
                 self.normalize(argument);
@@ -496,8 +512,10 @@ impl Scope {
     fn coerce_window(&self, call: &mut WindowFunction) -> Result<()> {
         let params = &mut call.params;
         match (call.fun.name(), &mut params.args[..]) {
+            // The default of `lag(value, offset, default)` is an alternative to the value.
             ("lag" | "lead", [value, _, default]) => drop(self.unify(&mut [value, default])?),
-            // The start of the frame moves, so values leave the aggregate. See `sliding`.
+            // If the start of the frame moves, DataFusion subtracts the values that leave the
+            // frame, which accumulates rounding errors. `sliding` has aggregates that avoid this.
             (name, [operand])
                 if !params.window_frame.start_bound.is_unbounded() && !params.distinct =>
             {
@@ -525,8 +543,8 @@ impl Scope {
             return Ok(());
         };
 
-        // Let an outer reference stand in for the subquery's column, because it has a type in any
-        // scope.
+        // The subquery's column has no type in this scope. So convert a stand-in for it: an outer
+        // reference, which carries its own type.
         let placeholder =
             Expr::OuterReferenceColumn(Arc::clone(subquery.schema().field(0)), column.clone());
         let mut converted = placeholder.clone();
@@ -546,9 +564,9 @@ impl Scope {
         Ok(())
     }
 
-    /// Honours the UTC offset in text from the data when a call combines that text with a date or a
-    /// timestamp without a zone. A direct conversion would ignore the offset, so the conversion
-    /// goes through `timestamptz`.
+    /// Honours the UTC offset in text from records when a call combines that text with a date or a
+    /// timestamp without a zone. A direct conversion of `2024-01-31T23:00:00-05:00` would ignore
+    /// the offset. So the conversion goes through `timestamptz`, which gives February 1 in UTC.
     fn keep_offsets(&self, call: &mut ScalarFunction) -> Result<()> {
         let types = Vec::from_iter(call.args.iter().map(|argument| self.type_of(argument)));
         let is_local = |family: Type| matches!(family, Type::Date | Type::Timestamp);
@@ -599,8 +617,9 @@ impl Scope {
             return not_impl_err!("multidimensional arrays; use json_build_array");
         }
 
-        // If a field of mixed types is turned into text, it is unclear whether its strings should
-        // keep their quotes. `#no_string` fails on a string, and tells the user how to choose.
+        // Guard the conversion to text of JSON that is not explicit. For the string `"a"`, the user
+        // could want `a` or `"a"`. `#no_string` fails on a string, and tells the user how to
+        // choose.
         let makes_text = match (name, &call.args[..]) {
             (CAST | TRY_CAST, [_, to]) => Type::of(&self.type_of(to)) == Type::Text,
             _ => matches!(name, "concat" | "concat_ws" | "format"),

@@ -1,13 +1,20 @@
-//! The functions whose types depend on the types of their arguments: casts, the operands of
-//! aggregates, `ANY` and `ALL`.
+//! The internal functions whose result types depend on the types of their arguments: casts, the
+//! operands of aggregates, `ANY` and `ALL`.
 //!
-//! The rewrites in `syntax` generate their calls:
+//! Users do not write these functions, whose names start with `#`. The rewrites in `syntax`
+//! generate their calls:
 //!
 //! ```text
 //!   x::integer      =>  #cast(x, NULL::integer)
 //!   sum(x)          =>  #aggregated(sum(#summand(x)))
 //!   x < ANY(array)  =>  #any(x, array, '<')
 //! ```
+//!
+//! `Conversion` implements all but the last kind. It chooses a result type during planning, and
+//! then casts its first argument to that type. `Quantifier` implements `ANY` and `ALL`.
+//!
+//! A *family* ([`Type`]) is a group of Arrow types with the same kind of value, such as all integer
+//! types.
 
 use std::cmp::Ordering;
 
@@ -28,13 +35,15 @@ use super::value::{FREE_SCALE, Type, Value, checked_cast};
 pub(crate) const CAST: &str = "#cast";
 /// Like [`CAST`], but returns null if the conversion fails.
 pub(super) const TRY_CAST: &str = "#try_cast";
-/// Like [`CAST`], but JSON becomes its content.
+/// Like [`CAST`], but a JSON scalar is first replaced with the value that it holds. So the JSON
+/// string `"a"` becomes the text `a`, without quotes.
 pub(crate) const COERCE: &str = "#coerce";
 /// Widens the operand of `sum`, so that the sum cannot overflow.
 pub(super) const SUMMAND: &str = "#summand";
 /// Widens the operand of `avg`, so that the average has enough decimal places.
 pub(super) const AVERAGED: &str = "#averaged";
-/// Prepares the operand of `min` and `max`.
+/// Prepares the operand of `min` and `max`: rejects JSON, and turns an interval into a duration,
+/// which compares by length.
 pub(super) const ORDERED: &str = "#ordered";
 /// Converts the result of `sum`, `avg`, `min` or `max` back from the operand's widened type.
 pub(super) const AGGREGATED: &str = "#aggregated";
@@ -47,7 +56,8 @@ pub(super) const ANY: &str = "#any";
 /// Like [`ANY`], but the comparison must hold for every element.
 pub(super) const ALL: &str = "#all";
 
-/// The digits of the operands of sums. Arrow's sums wrap around, so they need room to spare.
+/// The decimal digits to which the operands of sums are widened. Arrow's sums wrap around on
+/// overflow, so they need more than the 38 digits of a result.
 const WIDE_PRECISION: u8 = 60;
 
 pub(super) fn functions() -> impl Iterator<Item = (&'static str, ScalarUDF)> {
@@ -114,6 +124,8 @@ impl ScalarUDFImpl for Conversion {
             }
             (CAST | TRY_CAST | COERCE, [_, to]) | (OPAQUE, [to, ..]) => to.clone(),
             (ORDERED, [from]) if holds_json(from) => return unordered_json(),
+            // Intervals are aggregated as durations. Integers and decimals get more digits, and
+            // `FREE_SCALE` is the number of decimal places of a plain `numeric`.
             (SUMMAND | AVERAGED | ORDERED, [Interval(_)]) => Duration(TimeUnit::Microsecond),
             (SUMMAND, [Int64 | UInt64]) => Decimal128(20, 0),
             (SUMMAND, [Decimal128(_, scale)]) => Decimal256(WIDE_PRECISION, *scale),
@@ -165,7 +177,7 @@ impl ScalarUDFImpl for Conversion {
             return Ok(call.args[0].clone());
         }
 
-        // Arrow is faster where nothing is rounded.
+        // Use Arrow's cast, which is faster than converting row by row, where nothing is rounded.
         let is_widening = matches!(self.0, SUMMAND | AVERAGED) && from.is_numeric();
         if let ColumnarValue::Array(array) = &call.args[0]
             && (is_widening || from.is_integer() && to.is_numeric() && self.0 != TRY_CAST)
@@ -191,7 +203,7 @@ struct Quantifier(&'static str);
 
 /// Returns the family in which values of two families are compared.
 pub(super) fn common_type(left: Type, right: Type) -> Option<Type> {
-    // The order of `Type` puts the family that gives way first.
+    // `Type` is ordered so that the smaller family is converted to the larger.
     match (left.min(right), left.max(right)) {
         (same, other) if same == other => Some(same),
         // A JSON number may have a fraction.

@@ -1,13 +1,17 @@
-//! Expressions that are defined by other SQL: comparisons of rows, set-returning functions and some
-//! aggregates.
+//! Expressions that are defined by other SQL: comparisons of rows, set-returning functions (which
+//! return rows) and some aggregates.
 //!
-//! [`rewrite`] replaces each such expression with its definition, for example:
+//! [`rewrite`] replaces each such expression in the syntax tree with its definition, before
+//! DataFusion plans the statement. For example:
 //!
 //! ```text
 //!   (a, b) < (c, d)         =>  a < c OR a = c AND b < d
 //!   string_to_table(s, ',') =>  unnest(string_to_array(s, ','))
 //!   json_agg(x)             =>  to_json(array_agg(to_json(x)))
 //! ```
+//!
+//! Most definitions are SQL templates, in which `$1`, `$2` and so on stand for the operands. A name
+//! that starts with `#`, such as `"#elements"`, is an internal function of this dialect.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +23,8 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::syntax::{call, function_name, normalized, operands, template};
 
-/// The name of DataFusion's function that returns a series as an array.
+/// The alias under which this dialect registers DataFusion's `generate_series`, which returns a
+/// series as an array.
 pub(super) const SERIES: &str = "#series";
 
 pub(super) fn rewrite(statement: &mut Statement) {
@@ -80,6 +85,7 @@ fn expand(expr: &mut Expr) -> Option<Expr> {
             op: UnaryOperator::Minus,
             expr,
         } => negate_base(expr),
+        // Text is always compared by its bytes, which is what the collation "C" asks for.
         Expr::Collate { expr, collation } if collation.to_string() == "\"C\"" => {
             Some(*expr.clone())
         }
@@ -154,16 +160,19 @@ fn compare_rows(left: &[Expr], op: &BinaryOperator, right: &[Expr]) -> Option<Ex
     }
 }
 
-/// Returns whether the step of a series is evidently an interval.
+/// Returns whether the step of `generate_series` looks like an interval, as `INTERVAL '1 day'` and
+/// `'1 day'` do. Types are not known yet, so this goes by the text.
 pub(super) fn is_interval(step: &Expr) -> bool {
     let text = step.to_string();
     text.contains("INTERVAL") || text.starts_with('\'') && text.contains(' ')
 }
 
-/// Returns an array of the rows of a call, if its function returns a set.
+/// Returns an expression for an array that has one element for each row of a set-returning
+/// function. Returns `None` for any other function.
 pub(super) fn rows_as_array(name: &str, operands: &[&mut Expr]) -> Option<Expr> {
     let all = || operands.iter().map(|operand| Expr::clone(operand));
     let sql = match (name.replacen("jsonb_", "json_", 1).as_str(), operands) {
+        // `LargeUtf8` is the Arrow type that stands for JSON.
         ("json_array_elements", [_]) => r##"arrow_cast("#elements"($1::json), 'List(LargeUtf8)')"##,
         ("json_array_elements_text", [_]) => r##""#elements_text"($1::json)"##,
         ("json_object_keys", [_]) => r##""#object_keys"($1::json)"##,
@@ -212,8 +221,8 @@ fn is_whole_value(expr: &Expr) -> bool {
     name.is_some_and(|name| normalized(name) == "_value")
 }
 
-/// Returns the definition of a function call. Some calls only get other arguments, which are
-/// changed in place.
+/// Returns the definition of a function call, or `None` if the call stays. A call that stays may
+/// still have its arguments changed in place.
 fn expand_call(function: &mut Function) -> Option<Expr> {
     let name = function_name(function)?;
     let FunctionArguments::List(list) = &mut function.args else {
@@ -224,8 +233,9 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         return Some(call("unnest", [array]));
     }
 
-    // Read `_value` as JSON in the functions that build JSON. It has the type text only because it
-    // need not be JSON, and as a JSON string it would have no members.
+    // Read `_value` as JSON in the functions that build JSON. The column has the type text, because
+    // a record need not be JSON. Without the cast, `to_json(_value)` would return one quoted string
+    // instead of an object.
     let builds_json = matches!(
         &*name.replace("jsonb", "json"),
         "to_json" | "json_agg" | "json_build_array" | "json_build_object"
@@ -239,7 +249,8 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         }
     }
 
-    // PostgreSQL finds distinct values by sorting them, and queries rely on that order.
+    // Give `array_agg(DISTINCT x)` and its like an `ORDER BY x`. PostgreSQL finds distinct values
+    // by sorting them, and queries rely on that order.
     if name.ends_with("_agg")
         && list.duplicate_treatment == Some(DuplicateTreatment::Distinct)
         && list.clauses.is_empty()
@@ -276,8 +287,9 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         return Some(call("#percentile", [Expr::Function(values), fraction]));
     }
 
-    // A register has the value that was written last. The value itself breaks ties, so that the
-    // order of the records cannot.
+    // `crdt_register` is a last-writer-wins register: it returns the value with the latest time.
+    // The replica and then the value itself break ties, so that the result does not depend on the
+    // order of the records.
     if let ("crdt_register", [value, time, replica]) = (name.as_str(), &operands[..])
         && function.filter.is_none()
         && function.over.is_none()
@@ -302,7 +314,8 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         "json_agg" | "jsonb_agg" => call("to_json", [renamed("array_agg")]),
         "variance" => renamed("var_samp"),
         "every" => renamed("bool_and"),
-        // For a frame of nulls, DataFusion repeats the minimum of the frame before it.
+        // Turn `min(x) OVER w` into `CASE WHEN count(x) OVER w > 0 THEN min(x) OVER w END`. If a
+        // frame has only nulls, DataFusion would repeat the minimum of the previous frame.
         "min" if function.over.is_some() => template(
             "CASE WHEN $1 > 0 THEN $2 END",
             [&renamed("count"), &renamed("min")],

@@ -5,6 +5,9 @@
 //! JSON only because no other type holds them all, so it stands for its content: the string `"a"`
 //! equals the text `'a'`, and subscripts count from 1 as for an array. The types do not show the
 //! difference, so this module looks at where an expression comes from.
+//!
+//! Functions whose names start with `#` and a letter are internal: the planner generates their
+//! calls. For example, it plans `x[1]` on a field of mixed types as `#field(x, #from_one(1))`.
 
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, TableType, lit};
@@ -47,6 +50,8 @@ fn is_explicit(expr: &Expr, inputs: &[&LogicalPlan]) -> bool {
             "coalesce" | "#normalized" | "arrow_cast" | "array_element" | "make_array" => {
                 any_is_explicit(&call.args)
             }
+            // These functions return explicit JSON. `#present` wraps `->` on a struct, and
+            // `#elements` implements `json_array_elements`.
             name => {
                 matches!(name, "->" | "#>" | "#present" | "#elements" | CAST)
                     || name.contains("json")
@@ -66,15 +71,18 @@ fn is_explicit_column(plan: &LogicalPlan, index: usize) -> bool {
     match plan {
         LogicalPlan::Projection(projection) => is_explicit_at(&projection.expr, index),
         LogicalPlan::Aggregate(aggregate) => {
+            // An aggregate's output has the group keys first, and then the aggregates.
             let first_aggregate = plan.schema().fields().len() - aggregate.aggr_expr.len();
             match index.checked_sub(first_aggregate) {
                 Some(index) => is_explicit_at(&aggregate.aggr_expr, index),
                 None => is_explicit_at(&aggregate.group_expr, index),
             }
         }
-        // The rows of a recursive query's previous step.
+        // A temporary table holds the rows of a recursive query's previous step. Its columns count
+        // as explicit, whereas a topic's columns never do.
         LogicalPlan::TableScan(scan) => scan.source.table_type() == TableType::Temporary,
         LogicalPlan::Values(rows) => rows.values.iter().any(|row| is_explicit_at(row, index)),
+        // A window's output has the input's columns first, and then the window functions.
         LogicalPlan::Window(window) if index >= window.input.schema().fields().len() => {
             is_explicit_at(
                 &window.window_expr,
@@ -103,8 +111,8 @@ pub(super) fn mark_operand(operand: Expr, inputs: &[&LogicalPlan]) -> Result<Exp
     Ok(operand)
 }
 
-/// Makes a subscript count from 0, as in PostgreSQL, if its operand has turned out to be explicit
-/// JSON.
+/// Turns `#field(x, #from_one(i))` into `x -> i` if `x` has turned out to be explicit JSON. The
+/// subscript then counts from 0, as it does for JSON in PostgreSQL.
 pub(super) fn correct_subscript(expr: &mut Expr) {
     if let Expr::ScalarFunction(call) = expr
         && let ("#field", [parent, key]) = (call.name(), &call.args[..])

@@ -10,6 +10,10 @@
 //! For a call, `Function::resolve` chooses the overload whose arguments are cheapest to convert.
 //! [`map_rows`] then turns the Arrow arrays into [`Value`]s, evaluates each row, and builds the
 //! result array.
+//!
+//! A parameter accepts a whole *family* of Arrow types ([`Type`]): `i64` stands for all integer
+//! types, for example. A name that starts with `#` and a letter is an internal function, whose
+//! calls only the planner generates.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -183,8 +187,8 @@ impl Overload {
     }
 }
 
-/// A closure whose parameter and result types make an [`Overload`]. The result is null if an
-/// argument is.
+/// A closure whose parameter and result types make an [`Overload`]. If any argument is null, the
+/// closure is not called and the result is null.
 pub(crate) trait Body<Arguments> {
     fn into_overload(self) -> Overload;
 }
@@ -271,6 +275,7 @@ impl Function {
             return Ok(overload);
         }
 
+        // No overload fits. Word the error as PostgreSQL does, without the `#` of an internal name.
         let name = self.name.trim_start_matches('#');
         let is_operator = !name.starts_with(char::is_alphabetic);
         let types = Vec::from_iter(types.iter().map(type_name));
@@ -331,6 +336,7 @@ impl ScalarUDFImpl for Function {
             // The session's zone is UTC, so one overload serves timestamps with and without a zone.
             // The result has a zone if an argument may have one.
             Type::Timestamp if has_zoned_argument() => Type::Timestamptz.data_type(),
+            // An array function returns the same type of array as its first argument.
             Type::Array if Type::of(&types[0]) == Type::Array => types[0].clone(),
             other => other.data_type(),
         })
@@ -341,9 +347,10 @@ impl ScalarUDFImpl for Function {
         let overload = self.resolve(&types)?;
         let result = call.return_type();
 
-        // Honour a UTC offset in text, except where PostgreSQL ignores it: in the cast `date(..)`,
-        // and in a literal beside a time without a zone. Other text beside such a time has already
-        // been converted by `coercion`.
+        // Decide whether text that becomes a date or a timestamp is shifted by its UTC offset, as
+        // in `'2024-01-31 23:00-05'`. PostgreSQL ignores the offset in two cases: in the cast
+        // `date(..)`, and in a literal next to a date or timestamp without a zone. Text from
+        // records is not affected by the second case, because `coercion` has already converted it.
         let has_local_time = types
             .iter()
             .any(|data_type| matches!(Type::of(data_type), Type::Date | Type::Timestamp));

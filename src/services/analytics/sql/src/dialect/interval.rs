@@ -1,4 +1,8 @@
-//! Intervals, with PostgreSQL's arithmetic and text form.
+//! SQL intervals, with PostgreSQL's arithmetic and text form.
+//!
+//! An [`Interval`] keeps months, days and microseconds apart, because their lengths depend on the
+//! date that they are added to. In the text `1 year 2 days 03:04:05`, the last part is called the
+//! *clock*.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -44,7 +48,7 @@ impl Interval {
         }
     }
 
-    /// Returns an interval of whole days and the rest.
+    /// Splits microseconds into whole days and the remaining microseconds.
     pub(super) fn from_micros(micros: i64) -> Option<Self> {
         let days = (micros / MICROS_PER_DAY).try_into().ok()?;
         Some(Self::new(0, days, micros % MICROS_PER_DAY))
@@ -116,8 +120,9 @@ impl Interval {
         ))
     }
 
-    /// Multiplies or divides each field. Fractions of months become days, and fractions of days
-    /// become time.
+    /// Multiplies or divides the interval, by calling `apply` on each field. Fractions of months
+    /// become days, and fractions of days become time. For example, half of `1 mon 1 day` is `15
+    /// days 12:00:00`.
     pub(super) fn scale(self, apply: impl Fn(f64) -> f64) -> Option<Self> {
         let to_micro = |value: f64| (value * 1e6).round_ties_even() / 1e6;
         let months = apply(self.months.into());
@@ -149,7 +154,7 @@ impl Interval {
 
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A positive field has a sign if the one before it is negative.
+        // A positive field gets a `+` if the previous field is negative, as in `-1 days +02:00:00`.
         let mut separator = "";
         let mut plus = "";
         for (count, unit) in [

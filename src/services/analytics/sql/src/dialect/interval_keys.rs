@@ -1,4 +1,16 @@
-//! `GROUP BY` and `DISTINCT` on intervals, which DataFusion would compare field by field.
+//! `GROUP BY` and `DISTINCT` on intervals.
+//!
+//! In PostgreSQL, `1 day` equals `24 hours`. DataFusion compares an interval's months, days and
+//! nanoseconds separately, so it would put the two in different groups. `coercion` therefore calls
+//! [`group_by_length`] for each node of a plan, which makes this rewrite:
+//!
+//! ```text
+//!   SELECT i, count(*) ... GROUP BY i  =>  SELECT first_value(i), count(*) ... GROUP BY #span(i)
+//! ```
+//!
+//! `#span` is an internal SQL function (defined in `times`) that returns an interval's length in
+//! seconds. Generated functions and columns have a leading `#` to keep them apart from users'
+//! names.
 
 use std::sync::Arc;
 
@@ -14,6 +26,7 @@ use super::function::invoke;
 /// Makes a node group by the lengths of its interval keys, so that `1 day` and `24 hours` form one
 /// group. Each group shows one of its intervals as it was written.
 pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
+    // Treat DISTINCT as a GROUP BY of all columns, without aggregates.
     let (input, mut keys, mut aggregates) = match &node {
         LogicalPlan::Aggregate(aggregate) => (
             &aggregate.input,
@@ -54,9 +67,12 @@ pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
         }
     }
 
+    // If no aggregate was added, the node has no interval key and stays as it is.
     if aggregates.len() == original_aggregates {
         return Ok(node);
     }
+
+    // The projection restores the node's original columns.
     let grouped = LogicalPlan::Aggregate(Aggregate::try_new(Arc::clone(input), keys, aggregates)?);
     LogicalPlanBuilder::from(grouped).project(outputs)?.build()
 }

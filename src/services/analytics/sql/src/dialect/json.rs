@@ -1,8 +1,19 @@
-//! The operators and functions for JSON.
+//! PostgreSQL's operators and functions for JSON.
 //!
-//! A JSON value is kept as its text. Each operator scans that text and returns slices of it, so
-//! members keep their original form. Text that is not valid JSON has no members, so a query can
-//! skip such records.
+//! [`define`] registers each of them as a Rust closure, which is called for every row. A JSON value
+//! is kept as its text. Each operator scans that text and returns slices of it, so members keep
+//! their original form. Text that is not valid JSON has no members, so a query can skip such
+//! records.
+//!
+//! Two kinds of names start with `#`:
+//!
+//! - `#>` and `#>>` are PostgreSQL's own path operators, which users write.
+//! - `#` followed by a word, such as `#field`, is an *internal* function. Users do not write it.
+//!   The planner generates its calls in place of other syntax, which its comment shows.
+//!
+//! A value can be JSON for two reasons: the query has asked for JSON, or the value is from a *mixed
+//! field*. That is a field whose type differs between records, so that only a JSON column can hold
+//! it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,7 +29,8 @@ pub(crate) fn is_valid(text: &str) -> bool {
     serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
 }
 
-/// Returns the content of a string, a number, a boolean or null.
+/// Returns the content of a string, a number, a boolean or null. Returns `None` for an object or an
+/// array.
 pub(super) fn scalar(json: &Json) -> Option<Value> {
     match json.0.trim_ascii() {
         "null" => Some(Value::Null),
@@ -40,6 +52,9 @@ pub(crate) fn from_value(value: &Value) -> Json {
         Value::Int(_) | Value::Numeric(_) | Value::Json(_) => value.to_string(),
         // NaN and the infinities are not JSON numbers, so they become strings below.
         Value::Real(_) | Value::Float(_) if is_valid(&value.to_string()) => value.to_string(),
+        // PostgreSQL writes timestamps in JSON as ISO 8601. The ordinary text `2024-01-31
+        // 10:00:00+00` gets a `T` for its space, and `:00` for the minutes of its UTC offset:
+        // `2024-01-31T10:00:00+00:00`.
         Value::Timestamp(_) => quoted(value.to_string().replace(' ', "T")),
         Value::Timestamptz(_) => quoted(value.to_string().replace(' ', "T") + ":00"),
         Value::Array(items) => format!(
@@ -74,8 +89,9 @@ fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     found
 }
 
-/// Implements `x.name`. As with a struct, it is an error if the name has lost its capitals for lack
-/// of quotes.
+/// Implements `x.name` for a mixed field. A missing member gives null, with one exception. SQL
+/// turns the unquoted `x.userId` into `x.userid`. If the object has `userId` instead, the user has
+/// forgotten the quotes, so this fails as it would for a struct.
 fn field(json: Json, name: Text) -> Result<Option<Json>> {
     let found = member(&json.0, &name);
     if found.is_none()
@@ -128,8 +144,8 @@ fn as_json(found: Option<&str>) -> Option<Json> {
     found.map(|text| Json(text.into()))
 }
 
-/// Returns what `->>` makes of a value: the content of a string, no value for null, and otherwise
-/// the JSON text.
+/// Converts a value to text as `->>` does. A string loses its quotes, JSON's `null` becomes SQL's
+/// null, and any other value keeps its JSON text.
 fn as_text(found: Option<&str>) -> Option<Text> {
     let mut parser = Jiter::new(found?.as_bytes());
     match parser.peek().ok()? {
@@ -164,8 +180,12 @@ fn type_name(json: Json) -> Option<String> {
     Some(name.to_owned())
 }
 
+/// Registers all operators and functions of this module. A name that is added several times has an
+/// overload for each list of argument types. A result of `None` is SQL's null.
 pub(super) fn define(functions: &mut Functions) {
-    // Converts a subscript that counts from 1 to an index that counts from 0.
+    // On a mixed field, `x.name` is planned as `#field(x, 'name')`, and `x[1]` as `#field(x,
+    // #from_one(1))`. Such a subscript counts from 1, as for an SQL array, and `#from_one` converts
+    // it to an index that counts from 0.
     functions.add("#from_one", |index: i64| (index > 0).then(|| index - 1));
 
     functions.add("->", |json: Json, name: Text| {
@@ -181,6 +201,8 @@ pub(super) fn define(functions: &mut Functions) {
     functions.add("->>", |json: Json, index: i64| {
         as_text(item(&json.0, index))
     });
+
+    // The path operators, as in `x #> '{a,0}'`.
     functions.add("#>", |json: Json, path: Rc<[Value]>| {
         as_json(at_path(&json.0, &path))
     });
@@ -246,8 +268,8 @@ fn object(members: impl Iterator<Item = (String, Text)>) -> Text {
     format!("{{{}}}", Vec::from_iter(members.map(member)).join(",")).into()
 }
 
-/// Returns a text that is the same for equal values, whatever their spaces, escapes, zeros and
-/// order of members.
+/// Returns a canonical text, which is the same for equal values. For example, `{"b": 1.0, "a": 2}`
+/// and `{"a":2,"b":1}` both give `{"a":2,"b":1}`.
 fn normalized(json: &str) -> Option<Text> {
     if let Some(members) = members(json) {
         let members = members
@@ -271,7 +293,8 @@ fn normalized(json: &str) -> Option<Text> {
     Some(from_value(&value).0)
 }
 
-/// Implements `@>` below the top level.
+/// Implements `whole @> part`, without the special case for the top level. An object must contain
+/// each member of `part`, an array must contain each of its items, and scalars must be equal.
 fn contains(whole: &str, part: &str) -> bool {
     if let (Some(_), Some(wanted)) = (members(whole), members(part)) {
         wanted
@@ -298,6 +321,7 @@ fn is_string(json: &str) -> bool {
     json.trim_ascii_start().starts_with('"')
 }
 
+/// Registers the tests for equality, containment and keys.
 fn define_comparisons(functions: &mut Functions) {
     let normalize = |json: Json| {
         let text = normalized(&json.0).filter(|_| is_valid(&json.0));
@@ -308,8 +332,12 @@ fn define_comparisons(functions: &mut Functions) {
             )
         })
     };
+
+    // The planner wraps JSON operands of `=`, `GROUP BY` and joins in `#normalized`, so that
+    // DataFusion can compare them as text.
     functions.add("#normalized", normalize);
 
+    // `a @> b` and `b <@ a` are planned as `#contains(a, b)`, unless an operand is an SQL array.
     functions.add("#contains", move |whole: Json, part: Json| -> Result<_> {
         let part = normalize(part)?;
 
@@ -318,6 +346,7 @@ fn define_comparisons(functions: &mut Functions) {
         Ok(is_element || contains(&whole.0, &part.0))
     });
 
+    // `?` tests one key, `?|` whether any key of an array exists, and `?&` whether all do.
     let found = |json: &Json, names: &[Value]| {
         let names = names.iter().filter(|name| **name != Value::Null);
         Vec::from_iter(names.map(|name| has_key(json, &name.to_string())))
@@ -341,8 +370,10 @@ fn elements(json: &Json, text: fn(&str) -> Option<Text>) -> Result<Rc<[Value]>> 
         .collect())
 }
 
-/// Passes on any JSON value but a string, of which it is unclear whether its text should have
-/// quotes.
+/// Fails if `json` is a string, and returns any other value unchanged.
+///
+/// This guards the conversion of a mixed field to text, as in `x::text`. For the string `"a"`, the
+/// user could want `a` or `"a"`, so the error says how to ask for each.
 fn reject_string(json: Json) -> Result<Json> {
     if is_string(&json.0) {
         return exec_err!(
@@ -354,13 +385,18 @@ fn reject_string(json: Json) -> Result<Json> {
     Ok(json)
 }
 
+/// Registers the functions that convert between JSON and other types.
 fn define_conversions(functions: &mut Functions) {
-    // A struct has all its fields, so a null in its JSON form stands for a missing member.
+    // `s->'a'` on a struct is planned as `#present(s->'a')`, which turns JSON's `null` into SQL's
+    // null. A struct has a null for each field that its record lacks, and `->` must return SQL's
+    // null for a missing member.
     functions.add("#present", |json: Json| {
         (&*json.0 != "null").then_some(json)
     });
     functions.add("#no_string", reject_string);
 
+    // `json_array_elements`, `json_array_elements_text` and `json_object_keys` return several rows.
+    // They are planned as `unnest` of the arrays that these three functions return.
     functions.add("#elements", |json: Json| {
         elements(&json, |item| Some(item.into()))
     });
@@ -377,6 +413,8 @@ fn define_conversions(functions: &mut Functions) {
     for name in ["json_build_array", "jsonb_build_array"] {
         functions.add_variadic(name, |items| from_value(&Value::Array(items.into())));
     }
+
+    // The arguments alternate between names and values.
     for name in ["json_build_object", "jsonb_build_object"] {
         functions.add_variadic(name, |arguments| match arguments.as_chunks() {
             (pairs, []) if pairs.iter().all(|[name, _]| *name != Value::Null) => {

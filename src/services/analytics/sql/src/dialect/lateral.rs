@@ -1,7 +1,11 @@
 //! `FROM t, unnest(t.tags)`, which DataFusion plans as a lateral join that it cannot execute.
 //!
-//! The join is replaced with a plan that adds the list to the left side as a column, and unnests
-//! that column.
+//! [`replace_unnest_joins`] finds such joins in the logical plan. It replaces each with a plan that
+//! adds the list to the left side as a column, and unnests that column:
+//!
+//! ```text
+//!   FROM t, unnest(t.tags) u  =>  FROM (SELECT t.*, unnest(t.tags) AS u FROM t)
+//! ```
 
 use std::sync::Arc;
 
@@ -10,7 +14,7 @@ use datafusion::common::{Column, JoinType, Result, UnnestOptions};
 use datafusion::functions_nested::expr_fn::array_length;
 use datafusion::logical_expr::{Expr, Join, LogicalPlan, LogicalPlanBuilder, lit, when};
 
-/// The temporary name of the unnested column.
+/// The temporary name of the unnested column. The `#` keeps it apart from the user's columns.
 const ELEMENT: &str = "#element";
 
 /// Replaces each join whose right side only unnests a list from its left side.
@@ -26,6 +30,7 @@ pub(super) fn replace_unnest_joins(plan: LogicalPlan) -> Result<LogicalPlan> {
 
 /// Returns the argument of a plan that only unnests one list and renames the result.
 fn unnested_list(plan: &LogicalPlan) -> Option<Expr> {
+    // Returns the expression and the input of a projection that has a single expression.
     let only_expr = |plan: &LogicalPlan| match plan {
         LogicalPlan::Projection(projection) if projection.expr.len() == 1 => Some((
             projection.expr[0].clone().unalias_nested().data,
@@ -53,6 +58,8 @@ fn unnested_list(plan: &LogicalPlan) -> Option<Expr> {
 
 /// Returns the replacement of a join, or `None` if it is not a supported join with `unnest`.
 fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
+    // Only an inner join or a `LEFT JOIN ... ON true` can be replaced, and only if the list comes
+    // from the left side.
     let is_unconditional = join
         .filter
         .as_ref()
@@ -74,8 +81,8 @@ fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
         other => Ok(Transformed::no(other)),
     })?;
 
-    // A left join keeps the rows whose list is null or empty. `unnest` can keep only the former, so
-    // turn an empty list into null.
+    // A left join keeps the rows whose list is null or empty. `unnest` has an option to keep null
+    // lists but not empty lists, so turn an empty list into null.
     let is_outer = join.join_type == JoinType::Left;
     let list = if is_outer {
         when(
@@ -87,6 +94,7 @@ fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
         resolved.data
     };
 
+    // Add the list as a column, unnest it, and give it the name of the right side's only column.
     let left = || join.left.schema().columns().into_iter().map(Expr::Column);
     let element = Column::from_name(ELEMENT);
     let named = join.right.schema().columns().swap_remove(0);

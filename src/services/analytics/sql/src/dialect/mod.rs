@@ -73,8 +73,8 @@ pub(crate) fn install(state: SessionState) -> SessionState {
         Arc::unwrap_or_clone(gen_series_udf()).with_aliases([expansions::SERIES]),
     ));
 
-    // Remove the rule that drops constant keys from GROUP BY. It makes a group even if there are no
-    // rows.
+    // Remove the rule that drops constant keys from GROUP BY. Without any key left, the query would
+    // return one row even if its input is empty.
     let optimizer = builder.optimizer().get_or_insert_default();
     optimizer
         .rules

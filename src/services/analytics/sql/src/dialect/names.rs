@@ -47,8 +47,8 @@ pub(super) fn mentioned(node: &impl Visit) -> BTreeSet<String> {
     names
 }
 
-/// Returns the name of a select item without an alias: PostgreSQL's, or the item's text where that
-/// is `?column?`.
+/// Returns the name of a select item without an alias. It is the name that PostgreSQL would choose.
+/// Where PostgreSQL would say `?column?`, it is the item's text instead.
 fn implicit_name(expr: &Expr) -> String {
     let name = match expr {
         Expr::Identifier(name) => Some(normalized(name)),
@@ -112,8 +112,9 @@ impl OutputColumns {
     }
 }
 
-/// Names the columns of a query, and resolves its sort keys. Only the outermost query may keep a
-/// hidden name in place of a unique name.
+/// Names the columns of a query, and points its sort keys at them. A subquery whose names had to be
+/// hidden is wrapped in a `SELECT` that restores them. The outermost query needs no wrapper,
+/// because [`output_name`] restores the names of the result.
 pub(super) fn resolve(query: &mut Query, is_outermost: bool) -> Result<()> {
     let SetExpr::Select(select) = &mut *query.body else {
         return resolve_operands(&mut query.body);
@@ -161,7 +162,8 @@ fn resolve_select(
     replace_distinct_on(select, keys, &columns)?;
     resolve_grouping_sets(select, &columns);
 
-    // Find the item that each key stands for. The names within all other keys mean input columns.
+    // Find each key's *target*: the index of the select item that the key stands for. A key without
+    // a target is an expression, and the names within it mean input columns.
     let mut targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.index)));
     let mut inputs = BTreeSet::new();
     for (key, target) in keys.iter().zip(&targets) {
@@ -170,6 +172,8 @@ fn resolve_select(
         }
     }
 
+    // Give each item its alias. Meanwhile build `restored`, the select list of the enclosing
+    // SELECT, in case one is needed.
     let has_wildcard = columns.0.iter().any(Option::is_none);
     let mut taken = BTreeSet::new();
     let mut restored = Vec::new();
@@ -179,8 +183,9 @@ fn resolve_select(
         let is_implicit = matches!(item, SelectItem::UnnamedExpr(_));
         let is_input = matches!(&expr, Expr::Identifier(column) if normalized(column) == name);
 
-        // Hide the name if another column may have it too, or if it would shadow an input that a
-        // key needs.
+        // Hide the name if another column may have it too, as in `SELECT a, a` or `SELECT *, a`.
+        // Also hide it if it would shadow an input column that a sort key needs, as in `SELECT -a
+        // AS a ... ORDER BY a + 1`.
         let is_duplicate = !taken.insert(name.clone());
         let may_repeat = is_duplicate || has_wildcard && is_implicit && is_outermost;
         let shadows_input = !is_input && inputs.contains(&name);
@@ -259,8 +264,8 @@ fn select_remaining_keys(
     select.projection.len() > original_len
 }
 
-/// Replaces the positions in `ROLLUP`, `CUBE` and `GROUPING SETS`, which DataFusion takes for
-/// constants.
+/// Replaces a position such as the 1 in `ROLLUP (1)` with its select item, and likewise in `CUBE`
+/// and `GROUPING SETS`. DataFusion would take the position for a constant.
 fn resolve_grouping_sets(select: &mut Select, columns: &OutputColumns) {
     let GroupByExpr::Expressions(items, _) = &mut select.group_by else {
         return;

@@ -1,4 +1,8 @@
-//! Arithmetic that fails instead of overflowing, and PostgreSQL's rounding.
+//! Arithmetic that fails instead of overflowing, and PostgreSQL's rounding and number formatting.
+//!
+//! [`define`] registers each operator and function as a Rust closure that is called for every row.
+//! A name that is added several times has an overload for each list of argument types. `FREE_SCALE`
+//! is the number of decimal places of a `numeric` that is declared without a scale.
 
 use bigdecimal::{BigDecimal, RoundingMode, Zero as _};
 use datafusion::arrow::datatypes::DataType;
@@ -11,8 +15,8 @@ use super::value::{FREE_SCALE, Text, Type, out_of_range};
 /// The most digits before or after the point to which a number can be rounded.
 const DIGITS_MAX: i64 = 400;
 
-/// Returns the type of a function's integer or numeric result. Arrow needs a scale for the whole
-/// column.
+/// Returns the Arrow type of a function's integer or numeric result. In PostgreSQL each numeric
+/// value has its own scale, but Arrow needs one scale for the whole column before any row is seen.
 pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> DataType {
     let is_narrow = |argument: &DataType| {
         matches!(
@@ -40,7 +44,7 @@ pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> D
         ("/", _) => FREE_SCALE,
         _ if is_arithmetic => scales.iter().copied().max().unwrap_or(0),
         ("round" | "trunc" | "ceil" | "ceiling" | "floor" | "sign", [_]) | ("div", _) => 0,
-        // `syntax` adds the third argument if the second is a constant.
+        // For `round(x, 2)`, the `syntax` module adds a third argument: a numeric with the scale 2.
         ("round" | "trunc", [_, _, scale]) => *scale,
         _ => FREE_SCALE,
     };
@@ -144,7 +148,8 @@ impl<'a> NumberPattern<'a> {
     }
 }
 
-/// Implements `to_char` for numbers.
+/// Implements `to_char` for numbers. For example, 1234.5 with the pattern `FM9,990.00` gives
+/// `1,234.50`.
 fn to_char(number: &BigDecimal, pattern: &str) -> Result<String> {
     let pattern = NumberPattern::parse(pattern)?;
     let scale = pattern.fraction.len();
@@ -271,6 +276,7 @@ fn define_arithmetic(functions: &mut Functions) {
     functions.add("/", |a: Numeric, b: Numeric| divisor(b).map(|b| a / b));
     functions.add("/", |a: f64, b: f64| finite(a / divisor(b)?, &[a, b]));
 
+    // In PostgreSQL, `#` is bitwise exclusive or.
     functions.add("#", |a: i64, b: i64| a ^ b);
     functions.add("div", |a: Numeric, b: Numeric| {
         divisor(b).map(|b| (&a - &a % &b) / b)
@@ -295,8 +301,9 @@ fn define_arithmetic(functions: &mut Functions) {
 }
 
 fn define_rounding(functions: &mut Functions) {
-    // `round` takes a double that is halfway to the even neighbour, and such a numeric away from
-    // zero.
+    // Each rule has a name, the mode for a numeric, and the function for a double. As in
+    // PostgreSQL, `round(2.5)` is 3 for a numeric but 2 for a double, whose ties go to the even
+    // neighbour.
     let rules = [
         (
             "round",
@@ -314,8 +321,9 @@ fn define_rounding(functions: &mut Functions) {
         functions.add(name, move |a: BigDecimal| to_digits(&a, 0, mode));
     }
 
-    // `round` and `trunc` also take a number of digits. `syntax` may add a third argument, whose
-    // type carries the result's scale.
+    // `round` and `trunc`, the first two rules, also take a number of digits. If that number is a
+    // constant, the `syntax` module adds a third argument. Its value is unused: its type tells
+    // [`result_type`] the result's scale.
     for &(name, mode, _) in &rules[..2] {
         // PostgreSQL has no such function for doubles. This one rounds their shortest decimal form.
         let of_float = move |a: f64, digits: i64| {

@@ -1,7 +1,13 @@
 //! The planning of operators, subscripts and type names.
 //!
 //! DataFusion asks [`OperatorPlanner`] and [`PostgresTypes`] before it applies its own rules. An
-//! operator is planned as a call of this dialect's function with the operator's name.
+//! operator is planned as a call of this dialect's function with the operator's name, so `a + b`
+//! becomes `"+"(a, b)`.
+//!
+//! A name that starts with `#` and a letter, such as `#field`, is an internal function that users
+//! do not write. (`#>` and `#>>` are PostgreSQL's own operators.) JSON is *explicit* if the query
+//! has asked for it, with `::json`, `->` or a JSON function. Any other JSON comes from a field
+//! whose type differs between records.
 
 use std::sync::Arc;
 
@@ -45,6 +51,7 @@ impl ExprPlanner for OperatorPlanner {
         // or an array.
         let name = expr.op.to_string();
         match (name.as_str(), &types) {
+            // Without an array operand, `@>` and `<@` are the containment tests of JSON.
             ("@>", _) if !has_array => return planned("#contains", vec![expr.left, expr.right]),
             ("<@", _) if !has_array => return planned("#contains", vec![expr.right, expr.left]),
             ("||", [JSON, JSON]) => {
@@ -56,6 +63,8 @@ impl ExprPlanner for OperatorPlanner {
                      _value->'column' {name} ..."
                 );
             }
+            // A struct has a null for each field that its record lacks. `#present` turns that JSON
+            // null into SQL's null, which is what `->` returns for a missing member.
             ("->" | "#>", [DataType::Struct(_), _]) => {
                 return planned("#present", vec![invoke(&name, vec![expr.left, expr.right])]);
             }
@@ -76,8 +85,8 @@ impl ExprPlanner for OperatorPlanner {
         })
     }
 
-    /// Lets names and subscripts reach into JSON. Subscripts below 1 find nothing, where DataFusion
-    /// counts from the end.
+    /// Plans `x.name`, `x[i]` and `x[a:b]` for JSON and lists. As in PostgreSQL, a list's subscript
+    /// below 1 finds nothing. DataFusion would count a negative subscript from the end.
     fn plan_field_access(
         &self,
         access: RawFieldAccessExpr,
@@ -91,6 +100,8 @@ impl ExprPlanner for OperatorPlanner {
         let parent = access.expr.clone();
         Ok(PlannerResult::Planned(
             match (parent.get_type(schema), &access.field_access) {
+                // `#field` is like `->`, but fails if the user has forgotten to quote a name with
+                // capitals.
                 (Ok(JSON), GetFieldAccess::NamedStructField { name }) => {
                     let function = if is_explicit_json(&parent) {
                         "->"
@@ -102,7 +113,9 @@ impl ExprPlanner for OperatorPlanner {
                 (Ok(JSON), GetFieldAccess::ListIndex { key }) if is_explicit_json(&parent) => {
                     invoke("->", vec![parent, *key.clone()])
                 }
-                // A field is a list or JSON depending on its values, so both count from 1.
+                // Count from 1 in JSON that is not explicit. The same field is a list or JSON
+                // depending on the topic's records, and `x[1]` must mean the same in both cases.
+                // `#from_one` subtracts 1.
                 (Ok(JSON), GetFieldAccess::ListIndex { key }) => invoke(
                     "#field",
                     vec![parent, invoke("#from_one", vec![*key.clone()])],
@@ -110,8 +123,8 @@ impl ExprPlanner for OperatorPlanner {
                 (Ok(DataType::List(_)), GetFieldAccess::ListIndex { key }) => {
                     array_element(parent, at_least(key, 0))
                 }
-                // Use our own slices where possible. DataFusion's null slices have a hidden
-                // element, which `array_append` would expose.
+                // Use this dialect's `#slice` where possible. When DataFusion's slice is null, it
+                // still has a hidden element, which `array_append` would expose.
                 (
                     Ok(list),
                     GetFieldAccess::ListRange {
@@ -179,6 +192,7 @@ pub(super) struct PostgresTypes;
 impl TypePlanner for PostgresTypes {
     fn plan_type_field(&self, sql_type: &SqlType) -> Result<Option<FieldRef>> {
         let data_type = match sql_type {
+            // `float(p)` is a real for up to 24 bits of precision.
             SqlType::Float(ExactNumberInfo::Precision(..=24)) => DataType::Float32,
             SqlType::Float(_) => DataType::Float64,
             SqlType::Numeric(ExactNumberInfo::None) | SqlType::Decimal(ExactNumberInfo::None) => {
@@ -186,6 +200,7 @@ impl TypePlanner for PostgresTypes {
             }
             SqlType::JSON | SqlType::JSONB => JSON,
             SqlType::CharacterVarying(_) => DataType::Utf8,
+            // Times have microseconds, so only the default precision, 6, is supported.
             SqlType::Timestamp(
                 None | Some(6),
                 TimezoneInfo::None | TimezoneInfo::WithoutTimeZone,

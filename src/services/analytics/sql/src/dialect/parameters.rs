@@ -1,4 +1,8 @@
-//! The types of a statement's parameters, from the places where they are used.
+//! Inference of the types of a statement's parameters (`$1`, `$2` and so on) from their uses.
+//!
+//! A PostgreSQL client may prepare a statement without declaring the types, and then ask for them
+//! with `Describe`. [`infer_parameter_types`] walks the statement's plan and takes each type from
+//! the parameter's context. For example, in `WHERE price > $1`, `$1` gets the type of `price`.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +54,8 @@ fn expected_types<'a>(expr: &'a Expr, schema: &DFSchema) -> Vec<(&'a Expr, DataT
             return Vec::new();
         };
 
-        // A sum's type has no decimal places, but the value that it is compared with may.
+        // Use a plain `numeric` for any decimal. For example, `sum(n)` has no decimal places, but
+        // the parameter in `sum(n) > $1` may have some.
         if known.is_decimal() {
             known = Type::Numeric.data_type();
         }
@@ -67,7 +72,7 @@ fn expected_types<'a>(expr: &'a Expr, schema: &DFSchema) -> Vec<(&'a Expr, DataT
             let results = case.when_then_expr.iter().map(|(_, then)| &**then);
             alike(results.chain(case.else_expr.as_deref()).collect())
         }
-        // DataFusion infers these from comparisons.
+        // DataFusion has already given a type to some placeholders in comparisons.
         Expr::Placeholder(_) => vec![(expr, type_of(expr))],
         Expr::Cast(cast) => vec![(&cast.expr, type_of(expr))],
         Expr::ScalarFunction(call) => {

@@ -36,7 +36,8 @@ pub(super) type Groups = Vec<Option<Range<usize>>>;
 pub(super) struct Pattern {
     regex: Regex,
     root: Subexpression,
-    /// Why the groups cannot be found, although the matches can.
+    /// The reason why the pattern's groups are unsupported, if they are. Whole matches can still be
+    /// found.
     groups_error: Option<String>,
 }
 
@@ -79,8 +80,8 @@ impl Pattern {
         self.regex.is_match(text)
     }
 
-    /// Returns the matches in order. Unlike the crate, PostgreSQL finds an empty match right after
-    /// another one.
+    /// Returns the matches in order. As in PostgreSQL, and unlike in the `regex` crate, an empty
+    /// match can directly follow another match.
     pub(super) fn matches(&self, text: &str) -> impl Iterator<Item = Range<usize>> {
         let mut from = Some(0);
         std::iter::from_fn(move || {
@@ -156,8 +157,9 @@ impl Subexpression {
         Some(range.end) == self.end_of_match(text, range, true)
     }
 
-    /// Returns the preferred end of a match of at least `len_min` bytes, after which `rest` matches
-    /// the remainder of `range`.
+    /// Finds where this subexpression ends and `rest` begins, when the two together must match all
+    /// of `range`. This subexpression takes at least `len_min` bytes. Of several possible
+    /// positions, a greedy subexpression takes the last, and any other takes the first.
     fn split(&self, rest: &Self, text: &str, range: Range<usize>, len_min: usize) -> Option<usize> {
         let mut ends = range.start + len_min..=self.end_of_match(text, range.clone(), true)?;
         let fits = |&at: &usize| {
@@ -203,6 +205,8 @@ impl Subexpression {
                 {
                     range.start = at;
                 }
+
+                // An empty remainder counts as a repetition only if the item is greedy.
                 if (item.is_greedy || !range.is_empty()) && item.matches_all(text, range.clone()) {
                     item.assign(text, range, groups);
                 }
@@ -230,7 +234,8 @@ fn has_group(ast: &Ast) -> bool {
     )
 }
 
-/// Returns whether an expression prefers its longest match, if it has a preference.
+/// Returns whether an expression prefers its longest match. Returns `None` if it has no preference,
+/// as for literal text.
 fn is_greedy(ast: &Ast) -> Option<bool> {
     match ast {
         Ast::Alternation(_) => Some(true),
@@ -251,6 +256,8 @@ struct Compiler {
 impl Compiler {
     /// Builds the matcher for the text of a subexpression. Without a preference, it is greedy.
     fn build(&self, pattern: &str, is_greedy: Option<bool>, parts: Parts) -> Result<Subexpression> {
+        // `MatchKind::All` makes the search continue to the longest match, instead of stopping at
+        // the first alternative that matches.
         let matcher = PikeVM::builder()
             .configure(PikeVM::config().match_kind(MatchKind::All))
             .thompson(thompson::Config::new().which_captures(WhichCaptures::Implicit))
@@ -320,7 +327,7 @@ impl Compiler {
         use RepetitionRange::{AtLeast, Bounded, Exactly};
         let item = self.compile(&repetition.ast)?;
 
-        // Find the bounds of the repetitions before the last one.
+        // Find the bounds of the repetitions before the last, as the text between `{` and `}`.
         let earlier = match repetition.op.kind {
             RepetitionKind::ZeroOrMore | RepetitionKind::Range(AtLeast(0)) => {
                 return Ok(Parts::Repeated(item));

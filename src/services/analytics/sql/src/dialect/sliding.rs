@@ -1,7 +1,9 @@
-//! Aggregates of doubles over a moving window frame.
+//! Aggregates of doubles over a moving window frame, such as `sum(x) OVER (ROWS 1 PRECEDING)`.
 //!
-//! DataFusion subtracts the values that leave the frame, so a large one leaves its rounding error
-//! in all later results. Like PostgreSQL, this computes each frame from its values.
+//! DataFusion keeps a running total and subtracts each value that leaves the frame. After a large
+//! value has left, its rounding error stays in all later results. So `coercion` swaps in the
+//! aggregate that [`replacement`] returns. Like PostgreSQL, that aggregate keeps the frame's values
+//! and computes each result from scratch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,9 @@
 //! The string functions and pattern matching in which DataFusion differs from PostgreSQL.
+//!
+//! [`define`] registers each function and operator as a Rust closure that is called for every row.
+//! A name that is added several times has an overload for each list of argument types. Regular
+//! expressions are translated to the syntax of the `regex` crate, and each thread caches the
+//! compiled patterns.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -98,7 +103,8 @@ fn translate(pattern: &str) -> Result<String> {
     }))
 }
 
-/// Returns the regular expression for a pattern of `SIMILAR TO`.
+/// Converts a pattern of `SIMILAR TO` to a regular expression. For example, `a%.b` becomes
+/// `^(?:a.*\.b)$`.
 fn similar_to(pattern: &str, escape: &str) -> String {
     let mut regex = "^(?:".to_owned();
     let mut characters = pattern.chars();
@@ -122,7 +128,8 @@ fn similar_to(pattern: &str, escape: &str) -> String {
     regex + ")$"
 }
 
-/// Returns a pattern of `LIKE` with the backslash in place of another escape character.
+/// Converts the pattern of `LIKE pattern ESCAPE escape` to a pattern whose escape character is the
+/// backslash.
 fn like_escape(pattern: &str, escape: &str) -> String {
     let mut converted = String::new();
     let mut characters = pattern.chars();
@@ -237,7 +244,7 @@ fn split(text: Text, pattern: Text) -> Result<Rc<[Value]>> {
 }
 
 /// Returns `count` characters from position `start`, which counts from 1. Positions before the text
-/// count too, but have no characters.
+/// count too, but have no characters: `substring('abc', 0, 2)` is `a`.
 fn substring(text: &str, start: i64, count: i64) -> Result<String> {
     if count < 0 {
         return exec_err!("negative substring length not allowed");
@@ -251,7 +258,8 @@ fn substring(text: &str, start: i64, count: i64) -> Result<String> {
         .collect())
 }
 
-/// Changes the case of a character, unless that would take several.
+/// Converts a character to upper or lower case. A character whose upper case is several characters,
+/// such as `ß`, stays as it is.
 fn change_case(character: char, is_upper: bool) -> char {
     let changed = if !is_upper {
         character.to_lowercase().next()
@@ -353,6 +361,8 @@ pub(super) fn define(functions: &mut Functions) {
     functions.add("lower", |a: Text| {
         String::from_iter(a.chars().map(|character| change_case(character, false)))
     });
+
+    // Capitalize each character that does not follow a letter or a digit.
     functions.add("initcap", |a: Text| {
         let pairs = [' '].into_iter().chain(a.chars()).zip(a.chars());
         String::from_iter(
@@ -388,6 +398,7 @@ pub(super) fn define(functions: &mut Functions) {
 }
 
 fn define_patterns(functions: &mut Functions) {
+    // Each entry has the name, the flags, and whether the result is true for a match.
     for (name, flags, expected) in [
         ("~", "", true),
         ("~*", "i", true),
@@ -411,6 +422,8 @@ fn define_patterns(functions: &mut Functions) {
         let position = |found: Range<usize>| a[..found.start].chars().count() as i64 + 1;
         regex(&pattern, "").map(|regex| regex.matches(&a).next().map_or(0, position))
     });
+
+    // Users do not write `#similar_to`. The planner generates it for `a SIMILAR TO pattern`.
     functions.add("#similar_to", |a: Text, pattern: Text, escape: Text| {
         regex(&similar_to(&pattern, &escape), "").map(|regex| regex.is_match(&a))
     });

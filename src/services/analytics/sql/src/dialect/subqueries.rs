@@ -1,12 +1,16 @@
-//! Subqueries that DataFusion can execute only as aggregates, and aggregates of sorted subqueries.
+//! Rewrites of subqueries in a logical plan, before it is optimized.
 //!
-//! [`aggregate`] makes these rewrites:
+//! DataFusion can execute some subqueries only if they are aggregates. It also ignores the order of
+//! a sorted subquery that an aggregate reads, which PostgreSQL keeps. So [`aggregate`] makes these
+//! rewrites:
 //!
 //! ```text
 //!   SELECT EXISTS (SELECT ...)         =>  SELECT (SELECT count(1) ...) > 0
 //!   (SELECT x ... WHERE <correlated>)  =>  (SELECT array_agg(x) ... WHERE <correlated>)[1]
 //!   array_agg(x) FROM (... ORDER BY y) =>  array_agg(x ORDER BY y)
 //! ```
+//!
+//! A subquery is *correlated* if it uses a column of the outer query.
 
 use std::sync::Arc;
 
@@ -22,7 +26,8 @@ use datafusion::logical_expr::{
 
 use super::function::invoke;
 
-/// The name of the array that collects a scalar subquery's values.
+/// The name of the array that collects a scalar subquery's values. The `#` keeps it apart from the
+/// user's columns.
 const VALUES: &str = "#values";
 
 /// Rewrites `EXISTS` outside of filters, and correlated scalar subqueries that have no aggregate.
@@ -30,6 +35,8 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
     let rewritten = plan.transform_up_with_subqueries(|node| {
         let names = NamePreserver::new(&node);
         let is_projection = matches!(node, LogicalPlan::Projection(_));
+
+        // The rows that the node's aggregates or window functions read, which may be sorted.
         let input = match &node {
             LogicalPlan::Aggregate(aggregate) => Some(Arc::clone(&aggregate.input)),
             LogicalPlan::Window(window) => Some(Arc::clone(&window.input)),
@@ -53,7 +60,9 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
                     call.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
                     Ok(Transformed::yes(Expr::AggregateFunction(call)))
                 }
-                // `DISTINCT ON` numbers the rows of each group, and keeps the first.
+                // `DISTINCT ON` has been rewritten to `row_number() OVER (PARTITION BY ...) = 1`.
+                // If it has no order of its own, it must keep each group's first row in the input's
+                // order.
                 Expr::WindowFunction(mut call)
                     if call.fun.name() == "row_number"
                         && !call.params.partition_by.is_empty()
@@ -115,8 +124,8 @@ fn below_limit(plan: &LogicalPlan) -> Option<&LogicalPlan> {
     }
 }
 
-/// Returns whether the correlated part of a subquery has no step that depends on several rows,
-/// apart from a final `LIMIT 1`.
+/// Returns whether a subquery is simple enough for these rewrites: apart from a final `LIMIT 1`, no
+/// aggregate, `DISTINCT`, limit or window in it depends on the outer query.
 fn is_plain(subquery: &Subquery) -> Result<bool> {
     use LogicalPlan::{Aggregate, Distinct, Limit, Window};
     let plan = below_limit(&subquery.subquery).unwrap_or(&subquery.subquery);
@@ -132,6 +141,8 @@ fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
             .unwrap_or(&subquery.subquery)
             .clone(),
     );
+
+    // Without a correlation, the first row decides.
     if subquery.outer_ref_columns.is_empty() {
         rows = rows.limit(0, Some(1))?;
     }
@@ -148,8 +159,8 @@ fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
     })
 }
 
-/// Collects a subquery's values in an array. The result is the first, and without `LIMIT 1` there
-/// must be no other.
+/// Turns `(SELECT x ...)` into `(SELECT array_agg(x) ...)[1]`. Unless the subquery had `LIMIT 1`, a
+/// second element is an error, as a second row is in PostgreSQL.
 fn only_value(subquery: Subquery) -> Result<Expr> {
     let limited = below_limit(&subquery.subquery);
     let mut rows = limited.unwrap_or(&subquery.subquery);
@@ -159,7 +170,8 @@ fn only_value(subquery: Subquery) -> Result<Expr> {
 
     // Move the subquery's ORDER BY into the aggregate, so that the first element is the right one.
     let mut values = array_agg(column.clone().into());
-    // This projection only removes the sort keys.
+    // Skip a projection directly above the sort. It only removes the sort keys, which the aggregate
+    // needs.
     if let LogicalPlan::Projection(projection) = rows
         && matches!(*projection.input, LogicalPlan::Sort(_))
     {

@@ -1,8 +1,19 @@
 //! Rewrites of casts and special forms as function calls, and helpers for building a syntax tree.
 //!
-//! [`rewrite_expressions`] visits each expression after its operands. It replaces syntax such as
-//! `x::integer`, `EXTRACT(year FROM x)` and `x SIMILAR TO y` with calls of this dialect's
-//! functions, so that DataFusion's own implementations are not used.
+//! [`rewrite_expressions`] visits each expression after its operands, before DataFusion plans the
+//! statement. It replaces syntax with calls of this dialect's functions, so that DataFusion's own
+//! implementations are not used. Names that start with `#` are internal functions, which users do
+//! not write:
+//!
+//! ```text
+//!   x::integer             =>  #cast(x, NULL::integer)
+//!   EXTRACT(year FROM x)   =>  extract('year', x)
+//!   x SIMILAR TO y         =>  #similar_to(x, y, '\')
+//!   sum(x)                 =>  #aggregated(sum(#summand(x)))
+//! ```
+//!
+//! In the last, `#summand` widens the operand so that the sum cannot overflow, and `#aggregated`
+//! converts the result back.
 
 use std::mem::replace;
 use std::ops::ControlFlow;
@@ -128,7 +139,8 @@ fn cast(function: &str, expr: Expr, data_type: &DataType) -> Expr {
     }
 }
 
-/// Returns whether a type is one of `pg_catalog`'s, whose casts its library handles.
+/// Returns whether a type belongs to PostgreSQL's system catalog, such as `regclass` or `oid`. The
+/// crate `datafusion_pg_catalog` handles casts to these types.
 fn is_catalog_type(data_type: &DataType) -> bool {
     use datafusion::sql::sqlparser::ast::ArrayElemTypeDef::SquareBracket;
     match data_type {
@@ -149,8 +161,8 @@ pub(super) fn function_name(function: &Function) -> Option<String> {
     function.name.0.last()?.as_ident().map(normalized)
 }
 
-/// Returns the replacement of an expression whose operands have been rewritten, or changes it in
-/// place.
+/// Returns the replacement of an expression whose operands have been rewritten. Returns `None` if
+/// the expression stays, possibly after a change in place.
 fn rewrite(expr: &mut Expr) -> Option<Expr> {
     Some(match expr {
         Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_) | Expr::Cast { .. } => {
@@ -291,7 +303,8 @@ fn rewrite_literal_or_cast(expr: &mut Expr) -> Option<Expr> {
 
 /// Prepares the steps of `root.a[1].b[2:]` for DataFusion.
 fn rewrite_access_chain(root: &Expr, access_chain: &mut [AccessExpr]) {
-    // DataFusion takes the leading names for a column, and needs the other names as strings.
+    // Leave the leading names alone, because DataFusion takes them for a column. It needs the later
+    // names as strings: `t.a[1].b` becomes `t.a[1].'b'`.
     let is_name = |access: &AccessExpr| matches!(access, AccessExpr::Dot(Expr::Identifier(_)));
     let has_column = matches!(root, Expr::Identifier(_));
     for access in access_chain
@@ -336,8 +349,9 @@ fn decimal_literal(text: &str) -> Option<Expr> {
     Some(cast(CAST, string(text), &whole_number))
 }
 
-/// Turns the intervals in a frame's bounds back into literals, the only form that DataFusion
-/// accepts there.
+/// Turns the intervals in a window frame's bounds back into literals, as in `RANGE INTERVAL '2
+/// seconds' PRECEDING`. They have already been rewritten as casts, but DataFusion accepts only a
+/// literal there.
 fn restore_intervals(frame: &mut WindowFrame) {
     for bound in frame.end_bound.iter_mut().chain([&mut frame.start_bound]) {
         if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
@@ -384,7 +398,8 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
         }
         ("avg", [operand]) => **operand = call(AVERAGED, [take(operand)]),
         ("min" | "max", [operand]) => **operand = call(ORDERED, [take(operand)]),
-        // DataFusion's result has the Arrow type that stands for JSON here, so cast it to text.
+        // DataFusion's `string_agg` returns `LargeUtf8`, which this dialect would take for JSON. So
+        // cast the result to text.
         ("string_agg", _) => {
             return Some(native_cast(
                 Expr::Function(function.clone()),
@@ -401,8 +416,8 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
                 }),
             ],
         ) => {
-            // A function's result type can depend only on the types of its arguments. Pass a
-            // constant number of digits as the scale of a third argument.
+            // The result of `round(x, 2)` must have the scale 2, but a result type can depend only
+            // on the types of the arguments. So add the third argument `0::numeric(38, 2)`.
             let scale = digits
                 .parse()
                 .ok()
@@ -421,8 +436,9 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
     Some(call(AGGREGATED, [Expr::Function(function.clone())]))
 }
 
-/// Gives integer constants and lengths 32 bits, as PostgreSQL does. That decides whether their sum
-/// is an integer or a `numeric`.
+/// Casts integer constants and the results of length functions to 32 bits, which is their type in
+/// PostgreSQL. The width matters to `sum`: a sum of 32-bit integers is an integer, but a sum of
+/// 64-bit integers is a `numeric`, and the two divide differently.
 fn narrow_integer_literals(operand: &mut Expr) {
     match operand {
         Expr::Value(ValueWithSpan {

@@ -39,7 +39,8 @@ const FIELDS: [(&str, usize); 27] = [
     ("TZ", 0),
     ("OF", 0),
 ];
-/// PostgreSQL's other fields that begin like a supported one.
+/// PostgreSQL's unsupported fields that begin like a supported field. They are rejected, so that
+/// `SSSS` is not read as `SS` twice.
 const UNSUPPORTED: [&str; 3] = ["SSSS", "IDDD", "TZH"];
 const WEEKDAYS: [&str; 7] = [
     "Sunday",
@@ -125,7 +126,8 @@ fn month_name(number: u32) -> &'static str {
     Month::try_from(number as u8).map_or("", |month| month.name())
 }
 
-/// Implements `to_char`, whose result is null for an empty pattern.
+/// Implements `to_char`, whose result is null for an empty pattern. `has_zone` is whether `time` is
+/// a `timestamptz`, for which the field `TZ` is `UTC` and not empty.
 pub(super) fn format(time: NaiveDateTime, has_zone: bool, pattern: &str) -> Result<Option<String>> {
     if pattern.is_empty() {
         return Ok(None);
@@ -254,6 +256,7 @@ fn parse_tokens(mut rest: &str, tokens: &[Token<'_>]) -> Option<ParsedTime> {
             "AM" | "PM" if part.eq_ignore_ascii_case("am") => is_afternoon = false,
             "AM" | "PM" if part.eq_ignore_ascii_case("pm") => is_afternoon = true,
             "YYYY" => year = number?,
+            // As in PostgreSQL, a two-digit year is in 1970 to 2069.
             "YY" => year = number? + if number? < 70 { 2000 } else { 1900 },
             "MM" => month = number?,
             "DD" => day = number?,
@@ -271,6 +274,7 @@ fn parse_tokens(mut rest: &str, tokens: &[Token<'_>]) -> Option<ParsedTime> {
         rest = after;
     }
 
+    // Reject remaining text, and `PM` without a field for the 12-hour clock.
     if !rest.is_empty() || is_afternoon && !is_twelve_hour {
         return None;
     }

@@ -1,5 +1,9 @@
-//! Dates and times: their input formats, arithmetic, fields and time zones. The session's zone is
-//! always UTC.
+//! PostgreSQL's dates and times: their input formats, arithmetic, fields and time zones.
+//!
+//! [`define`] registers each operator and function as a Rust closure that is called for every row.
+//! A name that is added several times has an overload for each list of argument types.
+//! `NaiveDateTime` is SQL's `timestamp`, and `DateTime<Utc>` is `timestamptz`. The session's zone
+//! is always UTC.
 
 use std::sync::LazyLock;
 
@@ -78,6 +82,8 @@ pub(super) fn parse_time(text: &str) -> Option<NaiveTime> {
 /// Parses an ISO 8601 date with an optional time and zone.
 pub(super) fn parse_timestamp(text: &str) -> Option<ParsedTime> {
     let found = TIMESTAMP.captures(text)?;
+
+    // The month and the day each have two possible groups, two apart: with and without separators.
     let field = |index: usize| {
         found
             .get(index)
@@ -103,6 +109,8 @@ pub(super) fn parse_timestamp(text: &str) -> Option<ParsedTime> {
 /// Parses `+HH[[:]MM]` as seconds.
 pub(super) fn parse_offset(text: &str) -> Option<i32> {
     let found = OFFSET.captures(text)?;
+
+    // The hours and the minutes each have two possible groups, two apart.
     let field = |index: usize| {
         found
             .get(index)
@@ -113,8 +121,8 @@ pub(super) fn parse_offset(text: &str) -> Option<i32> {
     Some(if &found[1] == "-" { -seconds } else { seconds })
 }
 
-/// Returns UTC or a zone such as `Europe/Oslo`. Abbreviations such as `CET` mean different things
-/// to different systems.
+/// Returns UTC or a zone such as `Europe/Oslo`. Rejects abbreviations such as `CET`, because they
+/// mean different things to different systems.
 fn named_zone(name: &str) -> Option<Tz> {
     if ["UTC", "GMT", "Z"]
         .iter()
@@ -126,7 +134,8 @@ fn named_zone(name: &str) -> Option<Tz> {
     }
 }
 
-/// Returns the zone in `AT TIME ZONE`, where an offset counts westwards, as in POSIX.
+/// Parses the zone in `AT TIME ZONE`. As in POSIX, an offset there counts westwards: `UTC+1` is one
+/// hour behind UTC.
 fn zone(name: &str) -> Result<Tz> {
     let offset = name.trim_start_matches("UTC");
     // Reject `+0100`, which in POSIX would be a hundred hours.
@@ -214,7 +223,8 @@ fn interval_field(name: &str, interval: Interval) -> Result<BigDecimal> {
         "year" => years.into(),
         "month" => (interval.months % 12).into(),
         "day" => interval.days.into(),
-        // A year has 365.25 days here, which is 5.25 more than its months.
+        // PostgreSQL counts 365.25 days for each whole year. `span_micros` counts 12 months of 30
+        // days, so add 5.25 (21/4) days for each year.
         "epoch" => from_micros(
             interval.span_micros() + i128::from(years) * i128::from(MICROS_PER_DAY / 4 * 21),
             6,
@@ -278,7 +288,9 @@ pub(super) fn define(functions: &mut Functions) {
     define_fields(functions);
     define_conversions(functions);
 
-    // The length of a streaming window, in microseconds.
+    // `#length` and `#span` are internal functions: only the planner generates their calls.
+    // `#length` checks the length of a window of `tumble`, `hop` or `session`, and returns it in
+    // microseconds.
     functions.add("#length", |length: Interval| {
         match i64::try_from(length.span_micros()) {
             Ok(micros @ 1..) if length.months == 0 => Ok(micros),
@@ -288,7 +300,7 @@ pub(super) fn define(functions: &mut Functions) {
         }
     });
 
-    // The length of an interval in seconds, by which intervals are compared.
+    // `#span` returns an interval's length in seconds. Intervals are compared and grouped by it.
     functions.add("#span", |interval: Interval| {
         from_micros(interval.span_micros(), 6)
     });
@@ -332,7 +344,8 @@ fn define_fields(functions: &mut Functions) {
         |name: Text, instant: DateTime<Utc>, within: Text| -> Result<_> {
             let zone = zone(&within)?;
             let truncated = truncate(&name, to_local(instant, zone))?;
-            // Within a day the offset stays, even in the hour that is repeated.
+            // A unit below a day keeps the instant's UTC offset, even in the hour that repeats when
+            // daylight saving time ends. `clock_field` succeeds for these units.
             Ok(match clock_field(&unit(&name), 0) {
                 Ok(_) => instant - (to_local(instant, zone) - truncated),
                 Err(_) => from_local(truncated, zone),
@@ -368,6 +381,7 @@ fn define_conversions(functions: &mut Functions) {
         time_patterns::parse(&text, &pattern).map(|parsed| parsed.local.date())
     });
 
+    // The flag is whether the value has a zone. PostgreSQL formats a date as a `timestamptz`.
     functions.add("to_char", |instant: DateTime<Utc>, pattern: Text| {
         time_patterns::format(instant.naive_utc(), true, &pattern)
     });

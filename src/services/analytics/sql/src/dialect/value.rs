@@ -30,7 +30,8 @@ use tailwater_table::JSON;
 use super::interval::Interval;
 use crate::formats::to_json_text;
 
-/// The scale that stands for `numeric` without a scale. Its trailing zeros are not shown.
+/// The decimal places with which a `numeric` without a declared scale is stored. A value of this
+/// scale is shown without its trailing zeros.
 pub(super) const FREE_SCALE: i8 = 18;
 /// The type `numeric`. It holds every 64-bit integer.
 pub(crate) const NUMERIC: DataType = DataType::Decimal128(38, FREE_SCALE);
@@ -62,8 +63,8 @@ pub(crate) enum Value {
     Array(Rc<[Self]>),
 }
 
-/// A family of Arrow types whose values are the same kind of [`Value`]. The order matters to
-/// `conversions::common_type`.
+/// A family of Arrow types whose values are the same kind of [`Value`]. The order matters: when two
+/// families meet, `conversions::common_type` converts the earlier to the later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Type {
     Null,
@@ -259,6 +260,7 @@ impl Value {
                     .map(|cell| or_null(cell.map(|text| Self::Text(text.into()))))
                     .collect())
             }
+            // `JSON` is Arrow's `LargeUtf8`, which these tables use for nothing else.
             JSON => {
                 let texts = array.as_string::<i64>().iter();
                 Ok(texts

@@ -1,4 +1,9 @@
 //! The views of `information_schema` (ISO/IEC 9075-11), with the columns that clients use.
+//!
+//! When a query names such a view, the planner calls [`view`] to build it in memory from the list
+//! of the caller's topics. Topics have no constraints, so the views about them are empty. Each
+//! view's columns are written as names separated by spaces, with the suffix `:int` for an integer
+//! column.
 
 use std::sync::Arc;
 
@@ -99,6 +104,7 @@ pub(super) fn standard_name(pg_type: &Type) -> &str {
         "time" => "time without time zone",
         "timestamp" => "timestamp without time zone",
         "timestamptz" => "timestamp with time zone",
+        // PostgreSQL names an array type after its element, with a leading underscore.
         name if name.starts_with('_') => "ARRAY",
         name => name,
     }

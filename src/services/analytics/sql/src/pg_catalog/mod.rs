@@ -127,8 +127,8 @@ fn with_array_columns(schema: &Schema) -> SchemaRef {
     )))
 }
 
-/// Returns each table's object ID. Clients pass it from one query to the next, so it is derived
-/// from the name.
+/// Returns each table's object ID (OID). Clients pass an ID from one query to the next, but no
+/// catalog is kept between queries. So the ID is a hash of the table's name.
 fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
     const FIRST: u64 = 1 << 29;
     let mut taken = BTreeSet::new();
@@ -215,8 +215,9 @@ pub(crate) fn is_catalog_query(statement: &Statement) -> bool {
     found.is_break()
 }
 
-/// Returns conditions on `pg_class`. Every table whose columns `statement` can list satisfies at
-/// least one of them.
+/// Returns SQL conditions on `pg_class` that select the tables whose columns `statement` can list.
+/// For example, a query of `information_schema.columns` with `WHERE table_name = 'orders'` gives
+/// `relname = 'orders'`. Without such a filter, the condition is `true`.
 ///
 /// Finding a table's columns means sampling its topic, which `\d orders` should not do for every
 /// topic.
@@ -248,8 +249,8 @@ impl Visitor for ColumnListings {
             |table| matches!(table, TableFactor::Table { name, .. } if lists_columns(name)),
         );
 
-        // In a self-join, a condition may be about another table than the one whose columns are
-        // listed, so use none.
+        // Use the filter only if exactly one table here lists columns. With two, as in a self-join,
+        // the filter may restrict only one of them.
         let condition = match &select.selection {
             Some(filter) if listings.count() == 1 => table_condition(filter),
             _ => None,

@@ -1,5 +1,9 @@
-//! The functions that clients use to inspect a database, and rewrites of their queries that
-//! DataFusion cannot plan.
+//! Compatibility with the queries by which PostgreSQL drivers and tools inspect a database.
+//!
+//! Clients such as asyncpg, SQLAlchemy and Grafana send fixed queries of `pg_catalog` that
+//! DataFusion cannot plan. Before planning, [`substitute`] replaces one such query as a whole, and
+//! [`rewrite`] replaces parts of others with equivalent SQL. [`define_functions`] adds the
+//! functions that these queries call.
 
 use std::ops::ControlFlow;
 
@@ -24,7 +28,8 @@ const NULL_FUNCTIONS: [&str; 5] = [
     "pg_get_indexdef",
     "pg_get_serial_sequence",
 ];
-/// The tables to which no column of a topic refers.
+/// The system tables for defaults, collations and sequences. A topic's columns have none of these,
+/// so a lookup in these tables is always null.
 const UNREFERENCED_TABLES: [&str; 3] = ["pg_attrdef", "pg_collation", "pg_sequence"];
 /// PostgreSQL's built-in types have lower object IDs.
 const BUILT_IN_OIDS_END: u32 = 10_000;
@@ -62,6 +67,8 @@ pub(crate) fn rewrite(statement: &mut Statement) {
     });
 }
 
+/// Returns the replacement of an expression. Returns `None` if the expression stays, possibly after
+/// a change in place.
 fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
     let null = |data_type| Expr::Cast {
         kind: CastKind::Cast,
@@ -72,7 +79,8 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
     };
 
     Some(match expr {
-        // The JDBC driver qualifies its operators.
+        // The JDBC driver writes `=` as `OPERATOR(pg_catalog.=)`, and `LIKE` as
+        // `OPERATOR(pg_catalog.~~)`.
         Expr::BinaryOp {
             left,
             op: BinaryOperator::PGCustomBinaryOperator(name),
@@ -112,8 +120,9 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
             list: vec![Expr::value(Literal::SingleQuotedString(SCHEMA.to_owned()))],
             negated: *negated,
         },
-        // SQLAlchemy looks up the details of each column. DataFusion correlates only subqueries
-        // with an aggregate.
+        // SQLAlchemy looks up the details of each column with subqueries that refer to the outer
+        // `pg_attribute`. DataFusion supports such a correlated subquery only if it has an
+        // aggregate, so replace the subquery with null or add an aggregate.
         Expr::Subquery(subquery) => {
             let SetExpr::Select(select) = &mut *subquery.body else {
                 return None;
@@ -165,6 +174,8 @@ pub(crate) fn define_functions(functions: &mut Functions) {
             }
         },
     );
+
+    // `set_config` changes nothing, and returns the setting's fixed value.
     functions.add(
         "set_config",
         |name: Text, _: Text, _: bool| -> Result<String> {
@@ -180,7 +191,8 @@ pub(crate) fn define_functions(functions: &mut Functions) {
             .map(|pg_type| i64::from(pg_type.oid()))
     });
 
-    // A caller sees only the tables that it may read.
+    // A caller sees only the tables that it may read. So it has the privileges for reading on every
+    // table that it can ask about, and no others.
     for name in [
         "has_table_privilege",
         "has_any_column_privilege",
@@ -194,7 +206,8 @@ pub(crate) fn define_functions(functions: &mut Functions) {
         });
     }
 
-    // Clients apply these to the rows of `pg_index`, which has none.
+    // Clients call these two functions on the rows of `pg_index`, which is always empty. So the
+    // functions must exist for planning, but are never evaluated there.
     functions.add("generate_subscripts", |_: Value, _: i64| -> Result<i64> {
         not_impl_err!("generate_subscripts")
     });

@@ -1,7 +1,9 @@
-//! Splitting of SQL text into statements, and recognition of the statements that concern only the
-//! session.
+//! Splitting of a PostgreSQL client's SQL text into statements, and recognition of the statements
+//! that concern only the session, such as `BEGIN` and `SET`.
 //!
-//! This module works on tokens, because the parser may run only in a query's worker process.
+//! The session calls [`split`] for each `Query` and `Parse` message. It works on tokens and builds
+//! no syntax tree. Parsing is left to a query's worker process, so that hostile SQL cannot crash
+//! the service.
 
 use std::sync::Arc;
 
@@ -26,7 +28,8 @@ pub(super) enum Command {
     /// Ends the failed state of a transaction. There is nothing to undo.
     RollbackToSavepoint,
     CloseAll,
-    /// A command that changes nothing in a read-only session, with its tag.
+    /// A command that changes nothing in a read-only session, with the tag of its `CommandComplete`
+    /// message.
     WithoutEffect(&'static str),
     /// Changes a setting, or resets it if there is no value.
     Set(String, Option<String>),
@@ -129,6 +132,8 @@ fn classify(tokens: &[TokenWithSpan]) -> Command {
         ["release", _] | ["release", "savepoint", _] => Command::WithoutEffect("RELEASE"),
         ["unlisten", _] => Command::WithoutEffect("UNLISTEN"),
         ["close", "all"] => Command::CloseAll,
+        // Transactions have no modes to set. Treat this as the reset of a fixed setting, which does
+        // nothing.
         ["set", "transaction", ..] | ["set", "session", "characteristics", ..] => {
             Command::Set("transaction_isolation".to_owned(), None)
         }

@@ -165,6 +165,8 @@ impl PostgresServer {
             // Protect the connection from eviction. A session has state, so its client could not
             // simply reconnect.
             permit.set_busy(true);
+
+            // Count the connection against the user's share of the connections.
             permit.assign(&caller)?;
 
             let settings = Settings::new(&startup.parameters)?;
@@ -251,6 +253,7 @@ impl PostgresServer {
 
         // If the client asks for a newer protocol or for extensions, tell it that only plain 3.0 is
         // supported.
+        // The names of protocol extensions start with `_pq_.`.
         let extensions: Vec<_> = startup
             .parameters
             .keys()
@@ -280,6 +283,8 @@ impl PostgresServer {
 
     /// Gives the session its key for cancel requests.
     fn register(&self, socket: &mut MessageSocket) -> QueryResult<()> {
+        // There is no process for each session, so the "process ID" is a random number that is not
+        // negative.
         let pid = i32::from_be_bytes(random_bytes()) & i32::MAX;
         let secret = i32::from_be_bytes(random_bytes());
 

@@ -33,7 +33,8 @@ pub(super) type Fields = Arc<Vec<FieldInfo>>;
 pub(super) struct PreparedStatement {
     pub(super) text: StatementText,
     pub(super) parameter_types: Vec<Option<Type>>,
-    /// The column types that the client has been told. It may decode later results by them.
+    /// The OIDs of the result's column types, as the client was last told them. The client may
+    /// decode later results by these types without asking again.
     pub(super) described_types: Option<Vec<u32>>,
 }
 
@@ -193,11 +194,14 @@ impl StatementTask {
         catalog: &Arc<TopicCatalog>,
     ) -> QueryResult<StatementDescription> {
         let mut types = decode_types(self.type_oids.clone());
+
+        // Without values, `decode_parameters` returns a null of each parameter's type.
         let planner =
             QueryPlanner::new(catalog, &self.sql, &decode_parameters(&types, &[], &[])?).await?;
 
-        // Infer the missing types from a plan with placeholders. Not every valid statement has such
-        // a plan, and its parameters are then text.
+        // Infer the missing types from a plan in which the parameters stay placeholders. DataFusion
+        // cannot plan every valid statement that way. If it fails, the types stay unknown, and the
+        // parameters are treated as text.
         if types.contains(&None)
             && let Ok(plan) = planner.plan(&[]).await
         {
@@ -207,8 +211,9 @@ impl StatementTask {
                     continue;
                 }
                 *pg_type = if self.sql.contains(&format!("${number}::oid[]")) {
-                    // In plans, object IDs are integers. If told that, asyncpg would look up the
-                    // integer array type with this same query.
+                    // Report `oid[]`, although the plan has an array of integers. asyncpg uses such
+                    // a parameter in its query that looks up unknown types. If told `int4[]`, it
+                    // would look up that type by running the same query again.
                     Some(Type::OID_ARRAY)
                 } else {
                     inferred.get(&format!("${number}")).map(column_type)

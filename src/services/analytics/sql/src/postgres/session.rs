@@ -4,6 +4,9 @@
 //! steps: `open` starts it and creates a portal, and `execute` sends the portal's rows or applies
 //! its command. The simple protocol takes both steps for each statement of a `Query` message. The
 //! extended protocol takes them at `Bind` and at `Execute`.
+//!
+//! A *portal* is PostgreSQL's term for a statement with its parameters and its unsent rows. The
+//! unnamed statement and the unnamed portal are stored under the empty name.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,8 +43,8 @@ const STATEMENTS_BYTES_MAX: usize = 4 << 20;
 const PORTALS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 256;
 
-/// The state of a session. Transactions only determine how long portals live: each query sees the
-/// current offsets.
+/// The state of a session. A transaction gives no isolation: each query sees its topics' current
+/// offsets. It only keeps portals open until it ends.
 pub(super) struct Session<'a> {
     engine: &'a Arc<QueryEngine>,
     caller: &'a Caller,
@@ -140,8 +143,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Reads the next message. An open portal counts as a running query, so the session may not
-    /// idle past its time limit.
+    /// Reads the next message. The query of an open portal is still running, so fail if the client
+    /// stays idle beyond that query's time limit.
     async fn read_message(&mut self) -> QueryResult<Request> {
         let running = self
             .portals
@@ -186,6 +189,7 @@ impl<'a> Session<'a> {
         self.socket.flush().await
     }
 
+    /// Queues a warning. `01000` is the SQLSTATE of a generic warning.
     fn warn(&mut self, message: String) -> QueryResult<()> {
         self.socket.queue(NoticeResponse::from(ErrorInfo::new(
             "WARNING".to_owned(),
@@ -242,6 +246,8 @@ impl<'a> Session<'a> {
                     .remove(&name)
                     .ok_or_else(|| unknown("portal", &name))?;
                 self.check_described_types(&mut portal)?;
+
+                // A limit of 0 means all rows.
                 let rows_max = if execute.max_rows > 0 {
                     execute.max_rows as usize
                 } else {

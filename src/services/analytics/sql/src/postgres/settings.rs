@@ -1,4 +1,7 @@
-//! The settings of a session: `SET`, `RESET` and `SHOW`.
+//! The settings of a PostgreSQL session: `SET`, `RESET` and `SHOW`.
+//!
+//! Only `skip_invalid` and `statement_timeout` can change, and they apply to the session's later
+//! queries. The other settings exist because drivers read or set them, and have fixed values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,8 +91,9 @@ impl Settings {
         }
     }
 
-    /// Changes or resets a setting. Returns a warning if the value has no effect although results
-    /// could depend on it.
+    /// Changes a setting, or resets it if `value` is `None`. The name `all` resets every setting.
+    /// An attempt to give a fixed setting another value has no effect, and returns a warning for
+    /// the client.
     pub(super) fn set(&mut self, name: &str, value: Option<&str>) -> QueryResult<Option<String>> {
         let invalid =
             |value| ErrorKind::InvalidValue.error(format!("invalid value for {name}: {value}"));
@@ -104,6 +108,7 @@ impl Settings {
                 let timeout = parse_duration(value).ok_or_else(|| invalid(value))?;
                 self.options.timeout = (!timeout.is_zero()).then_some(timeout);
             }
+            // Drivers set these two when they connect. Ignore them without a warning.
             ("application_name" | "extra_float_digits", _) => {}
             _ => {
                 let fixed = fixed_value(name)?;

@@ -1,7 +1,9 @@
-//! A connection as a sequence of messages, with limits on their size and on time.
+//! A PostgreSQL client's connection as a sequence of messages, with limits on their size and on
+//! time.
 //!
-//! A message is a tag byte, a 32-bit length that includes itself, and a body. The packets before
-//! the startup message have no tag. Responses are queued in a buffer until they are flushed.
+//! A message is a tag byte, a 32-bit length that includes itself, and a body. The startup message
+//! and the packets before it have no tag. [`MessageSocket`] reads and checks each message before
+//! pgwire decodes it. Responses are queued in a buffer until they are flushed.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -69,7 +71,8 @@ impl MessageSocket {
         }
     }
 
-    /// Responds to a request for encryption, which is declined without `tls`.
+    /// Responds to a request for encryption: with `S` and a TLS handshake, or without `tls` with
+    /// `N`, which declines it.
     pub(super) async fn negotiate_encryption(
         mut self,
         tls: Option<&TlsAcceptor>,
@@ -106,12 +109,14 @@ impl MessageSocket {
             frame.map_err(|_| protocol_error("the connection was idle for an hour"))??;
 
         if was_idle {
-            // Discard a cancel request that came too late, so that it does not affect the next
-            // query.
+            // The session was waiting for the client, so a pending cancel request was meant for a
+            // query that has already ended. Discard it, so that it does not cancel the next query.
             self.cancel.notified().now_or_never();
         }
 
         let malformed = || protocol_error("malformed or unsupported message");
+
+        // The body follows the tag byte and the four bytes of the length.
         check_body(frame[0], &frame[5..]).ok_or_else(malformed)?;
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
         context.awaiting_frontend_ssl = false;
@@ -160,8 +165,8 @@ impl MessageSocket {
         Ok(())
     }
 
-    /// Waits for `work`, unless the client cancels it or leaves. Pipelined messages are read ahead
-    /// to detect that, up to the size of one message.
+    /// Waits for `work`, unless the client cancels it or disconnects. Only a read can detect a
+    /// disconnect, so this keeps reading into the input buffer, up to the size of one message.
     pub(super) async fn interruptible<T>(
         &mut self,
         work: impl Future<Output = QueryResult<T>>,
@@ -200,8 +205,9 @@ impl MessageSocket {
             error.message.replace('\0', "\\0"),
         );
 
-        // Drivers prepare a statement again if the error names this function of PostgreSQL as its
-        // source.
+        // Name `RevalidateCachedQuery` as the source of the error if a prepared statement's columns
+        // have changed. PostgreSQL raises its own error in that function, and drivers that see the
+        // name prepare the statement again.
         info.routine =
             (error.kind == ErrorKind::ResultChanged).then(|| "RevalidateCachedQuery".to_owned());
         info.position = position.map(|position| position.to_string());

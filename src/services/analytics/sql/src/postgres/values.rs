@@ -81,9 +81,10 @@ static TYPES: LazyLock<[TypeMapping; 19]> = LazyLock::new(|| {
     ]
 });
 
-/// Returns the type as which a column is sent. Nested values other than lists of scalars are JSON.
+/// Returns the PostgreSQL type of a column. Nested values other than lists of scalars are JSON.
 pub(crate) fn column_type(data_type: &DataType) -> Type {
-    // Prefer the exact Arrow type, and fall back to the widest type of its family.
+    // Prefer the exact Arrow type. Otherwise use the widest type of its family, which is the group
+    // of Arrow types with the same kind of value: for example, `Int64` for `UInt8`.
     let find_exact = |arrow: &DataType| TYPES.iter().find(|mapping| mapping.arrow == *arrow);
     let find =
         |arrow: &DataType| find_exact(arrow).or_else(|| find_exact(&Family::of(arrow).data_type()));
@@ -190,6 +191,8 @@ fn encode_value(value: &Value, pg_type: &Type, format: FieldFormat, out: &mut By
             out.put_i32(interval.days);
             out.put_i32(interval.months);
         }
+        // An array starts with its number of dimensions, whether it has nulls, and the OID of its
+        // elements.
         Value::Array(items) => {
             let element = element_type(pg_type).unwrap_or(&Type::TEXT);
             let dimensions = if items.is_empty() { 0 } else { 1 };

@@ -13,6 +13,8 @@
 //!   right  3           y      y
 //!   left   3     b            y        =>  (b, y)
 //! ```
+//!
+//! The generated columns have names that start with `#`, which keeps them apart from the user's.
 
 use std::sync::Arc;
 
@@ -48,7 +50,9 @@ struct Comparison {
     right: Expr,
 }
 
-/// Replaces an as-of join with a left join that [`replace_marked`] recognizes.
+/// Replaces an as-of join in the syntax tree with `LEFT JOIN ... ON "#opaque"(condition, 'as of')
+/// AND keys`. `#opaque` is an internal function that returns its first argument. Here it only
+/// carries the tag `'as of'` into the plan, where [`replace_marked`] recognizes it.
 pub(super) fn mark(join: &mut ast::Join) -> QueryResult<()> {
     let JoinOperator::AsOf {
         match_condition,
@@ -68,7 +72,8 @@ pub(super) fn mark(join: &mut ast::Join) -> QueryResult<()> {
     Ok(())
 }
 
-/// Replaces the marked joins of a plan whose comparisons have been coerced.
+/// Replaces each join that [`mark`] has tagged. It must run after the operands of the plan's
+/// comparisons have been converted to common types.
 pub(crate) fn replace_marked(plan: LogicalPlan) -> Result<LogicalPlan> {
     let replaced = plan.transform_up_with_subqueries(|node| {
         if let LogicalPlan::Join(
@@ -139,8 +144,9 @@ fn carried_name(index: usize) -> String {
     format!("#column2_{index}")
 }
 
-/// Returns one side's rows with the columns of the union: the operands, the side, and the columns
-/// of both sides, of which the other side's are null.
+/// Returns one side's rows in the shape that both sides need for their union: the operands of the
+/// comparisons, [`IS_RIGHT`], the left columns and the right columns. The other side's columns are
+/// null.
 fn padded(join: &Join, side: Side, comparisons: &[Comparison]) -> Result<LogicalPlanBuilder> {
     let mut exprs = Vec::new();
     for (index, comparison) in comparisons.iter().enumerate() {
@@ -179,7 +185,9 @@ fn carried_columns(right: &DFSchema, comparisons: &[Comparison]) -> Result<Vec<E
     let mut partition = Vec::from_iter((1..comparisons.len()).map(operand_name).map(ident));
     partition.push(time.clone().is_null());
 
-    // At the same time, a right row matches `>=` and so comes first. With `>`, it comes last.
+    // Sort by time, and then by side. With `>=`, a right row matches a left row of the same time,
+    // so it comes first. With `>`, it comes last. The arguments of `sort` are `ascending` and
+    // `nulls_first`.
     let is_strict = comparisons[0].operator == Operator::Gt;
     let mut order = vec![time.sort(true, true), ident(IS_RIGHT).sort(is_strict, true)];
 
@@ -188,6 +196,8 @@ fn carried_columns(right: &DFSchema, comparisons: &[Comparison]) -> Result<Vec<E
         order.push(ident(column_name(Side::Right, index)).sort(true, true));
     }
 
+    // `last_flagged(value, flag)` returns the value of the latest row so far whose flag is set,
+    // which here is the latest right row.
     let mut columns = Vec::new();
     for index in 0..right.fields().len() {
         let call = last_flagged().call(vec![

@@ -1,8 +1,8 @@
-//! The SQL for event streams, which batch queries and views share: `table_functions` and `as_of`
-//! joins.
+//! SQL for event streams: time windows (`table_functions`) and as-of joins (`as_of`).
 //!
-//! Both are rewritten to ordinary SQL that calls the functions of `tailwater-dataflow`, so a batch
-//! query and a view cannot disagree about them.
+//! The planner calls [`rewrite`] on each statement's syntax tree. Both features become ordinary SQL
+//! that calls the functions of `tailwater-dataflow`. One-off queries and materialized views use
+//! this same rewrite, so they cannot disagree about the results.
 
 pub(crate) mod as_of;
 pub(crate) mod table_functions;

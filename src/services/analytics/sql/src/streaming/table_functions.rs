@@ -1,8 +1,19 @@
 //! The table functions `tumble`, `hop`, `session` and `gapfill` (docs/views.md).
 //!
-//! [`expand`] replaces each call with a subquery, which it generates as text. The first three add
-//! the columns `window_start` and `window_end` to their source, and `gapfill` adds a row for each
-//! missing step of time.
+//! Before a statement is planned, [`expand`] replaces each call with a subquery, which it generates
+//! as text. The first three add the columns `window_start` and `window_end` to their source, and
+//! `gapfill` adds a row for each missing step of time.
+//!
+//! The subqueries call internal functions, whose names start with `#`:
+//!
+//! | function | result |
+//! |---|---|
+//! | `#length(interval)` | the interval in microseconds |
+//! | `#window_start(time, size)` | `time` rounded down to a multiple of `size` |
+//! | `#window_starts(time, slide, size)` | the starts of the windows that contain `time` |
+//! | `#window_end(start, size)` | `start + size` |
+//! | `#session_bound(time, gap)` | the first time of the row's session, in the order of the scan |
+//! | `#missing_times(previous, time, step)` | an array of the steps between two times |
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -92,6 +103,7 @@ impl WindowCall {
             return Err(usage_error());
         }
 
+        // A topic can also be named by a string, as in `tumble('page-views', ..)`.
         let source = match all.remove(0) {
             Expr::Value(name) => Expr::Identifier(Ident::with_quote(
                 '"',
@@ -126,6 +138,8 @@ impl WindowCall {
             format!("PARTITION BY {}", comma_separated(&self.keys))
         };
 
+        // The query for `tumble` and `hop`, whose windows have a fixed size, given the SQL for a
+        // window's start.
         let fixed = |start: String| {
             format!(
                 r##"SELECT *, "#window_end"({START}, {length}) AS {END} FROM (SELECT {columns}, {start} AS {START} FROM {source})"##
@@ -174,8 +188,9 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
         return Ok(());
     };
 
-    // If the source is a windowed view, the new bounds replace its own. Ignore an unknown table
-    // here: it may be a WITH query, and otherwise the planner reports it.
+    // If the source already has `window_start` or `window_end`, as a windowed view does, leave
+    // these columns out in favour of the new ones. Ignore an unknown table here: it may be a WITH
+    // query, and otherwise the planner reports it.
     let source_name = column_name(&call.source);
     let mut replaced = Vec::new();
     if let Some(name) = &source_name
@@ -204,9 +219,12 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
     Ok(())
 }
 
-/// Computes `window_end` as an aggregate of each group's last time, if the groups are exactly the
-/// sessions. As a column, `window_end` would change in every row of a session whenever the session
-/// grows.
+/// Optimizes `SELECT ... FROM session(t, time, gap, key) GROUP BY key, window_start, window_end`,
+/// and leaves any other query unchanged.
+///
+/// It removes `window_end` from the groups, and computes it as `max(time) + gap` instead. As a
+/// column, `window_end` would change in every row of a session whenever the session grows, and a
+/// materialized view would have to process all these rows again.
 pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
     // The query must read a single call of `session`, without filtering its rows.
     let [from] = &mut select.from[..] else {

@@ -1,4 +1,9 @@
-//! The table functions `latest` and `search`.
+//! The table functions `latest` and `search`, which DataFusion calls while it plans a `FROM`
+//! clause.
+//!
+//! `latest('topic')` is a table with the newest record of each key. `search('topic', 'query')` is a
+//! table with the hits of a full-text or semantic search. Each function only checks its arguments
+//! and returns the topic's table with a [`RecordSelection`], which the scan applies later.
 
 use std::sync::Arc;
 

@@ -45,12 +45,13 @@ pub(crate) struct TopicTable {
     pub(crate) topic: Arc<TopicSnapshot>,
     pub(crate) types: Arc<TopicTypes>,
     pub(crate) columns: TableSchema,
-    /// For each partition, the offset below which all records are known to fit `types`.
+    /// For each partition, the offset below which all records are known to fit `types`. The types
+    /// are inferred from a sample, and widen as more records are read.
     pub(crate) examined: Offsets,
     pub(crate) references: Arc<FieldReferences>,
     pub(crate) selection: RecordSelection,
-    /// Present if the columns are not inferred: for a view, and for the tables of a continuous
-    /// query.
+    /// The stored columns, if they are not inferred. That is the case for the topic of a
+    /// materialized view, and for the inputs of a query that keeps running.
     pub(crate) stored: Option<Arc<StoredTable>>,
 }
 
@@ -75,7 +76,8 @@ impl TableProvider for TopicTable {
     ) -> Result<Vec<TableProviderFilterPushDown>> {
         let support = |filter: &&Expr| match self.selection {
             RecordSelection::All if self.stored.is_none() => pushdown::support(filter),
-            // A filter must not change which records are the latest or the best.
+            // Let DataFusion filter afterwards. Skipping offsets would change which record is a
+            // key's latest, or which records are a search's best hits.
             _ => TableProviderFilterPushDown::Unsupported,
         };
         Ok(filters.iter().map(support).collect())

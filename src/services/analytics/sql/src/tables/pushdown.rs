@@ -26,8 +26,9 @@ const UNBOUNDED: Range<i64> = i64::MIN..i64::MAX;
 /// Partitions, each with offsets to read.
 pub(super) type OffsetRanges = Vec<(i32, Range<i64>)>;
 
-/// Returns how far [`offset_ranges`] applies a filter. DataFusion pushes a limit down only past
-/// exact filters.
+/// Tells DataFusion how completely [`offset_ranges`] applies a filter. `Exact` means that every
+/// record in the ranges matches. `Inexact` means that the ranges only narrow the scan, so
+/// DataFusion must still test each row. DataFusion pushes a limit down only past exact filters.
 pub(super) fn support(filter: &Expr) -> TableProviderFilterPushDown {
     if is_partition_filter(filter) || comparison(filter, OFFSET).is_some() {
         TableProviderFilterPushDown::Exact
@@ -131,8 +132,9 @@ fn retain_partitions(
     Ok(())
 }
 
-/// Returns a range that contains `column` in every row that matches. For timestamps, only its start
-/// is valid.
+/// Returns a range of values that includes the value of `column` in every row that matches
+/// `filter`. For example, `_offset = 3 OR _offset = 7` gives `3..8`. For timestamps, only the start
+/// of the range is valid.
 fn bounds(filter: &Expr, column: &str) -> Range<i64> {
     match filter {
         Expr::BinaryExpr(BinaryExpr {
@@ -186,7 +188,8 @@ fn is_column(expr: &Expr, name: &str) -> bool {
         |data_type: &DataType| matches!(data_type, DataType::Timestamp(..) | DataType::Date32);
     match expr {
         Expr::Column(column) => column.name == name,
-        // These can only round down, so a lower bound on their result also holds for the column.
+        // These casts and functions can only round a time down. So `_timestamp::date >= x` implies
+        // `_timestamp >= x`. `CAST` and `COERCE` are the dialect's own cast functions.
         Expr::Cast(cast) if name == TIMESTAMP => {
             is_time(cast.field.data_type()) && is_column(&cast.expr, name)
         }

@@ -1,7 +1,10 @@
-//! One reader of a scan, which fetches records and decodes them into batches.
+//! One reader of a scan, which fetches a topic's records and decodes them into Arrow batches.
 //!
 //! [`read`] selects the records: all of them, the latest of each key, or the hits of a search. A
 //! `RangeFetcher` fetches them, and a `RowWriter` decodes them and sends the batches to DataFusion.
+//!
+//! A table's column types are inferred from a sample. A *misfit* is a record that needs wider types
+//! or a new column. It fails the scan, and the query then restarts with new columns.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -60,8 +63,8 @@ async fn read_all(
 ) -> QueryResult<()> {
     let mut fetcher = RangeFetcher::connect(table).await?;
     for (partition, mut range) in ranges {
-        // With a limit, first fetch only as many offsets as rows are needed. The window grows in
-        // case most offsets have no record.
+        // With a limit, first fetch only as many offsets as rows are needed. If that is not enough,
+        // as in a compacted topic, fetch a larger window each time.
         let mut window = rows.remaining as u64;
         while !range.is_empty() && rows.remaining > 0 {
             let end = range.end.min(range.start.saturating_add_unsigned(window));
@@ -95,6 +98,8 @@ async fn read_latest(
     let memory = table.query.reservation("latest");
     let mut bytes = 0;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
+
+    // The topic may hold change events from a database, in Debezium's format.
     let mut changes = ChangeDecoder::new(&table.topic.name, table.query.registry.clone(), false);
     let mut truncated_partitions = Vec::new();
     for (partition, range) in ranges {
@@ -102,6 +107,8 @@ async fn read_latest(
         let mut in_partition = HashMap::<Bytes, Record>::new();
         fetcher.assign(partition, range);
         while let Some(records) = fetcher.next().await? {
+            // `detach` copies a record's bytes, so that keeping it does not keep the whole fetch
+            // response.
             for record in records.into_iter().map(detach) {
                 if let Some(key) = record.key.clone() {
                     bytes += entry_bytes(&record);
@@ -109,7 +116,8 @@ async fn read_latest(
                         bytes -= entry_bytes(&replaced);
                     }
                 } else if changes.is_truncate(&record)? {
-                    // A captured TRUNCATE deletes all keys so far.
+                    // The event of a TRUNCATE in the source database has no key, and deletes all
+                    // keys so far.
                     let deleted = std::mem::take(&mut in_partition);
                     bytes -= deleted.values().map(entry_bytes).sum::<usize>();
                     truncated_partitions.push(partition);
@@ -152,6 +160,9 @@ async fn read_latest(
     current.sort_unstable_by_key(|(partition, record)| (*partition, record.offset));
     for (partition, record) in current {
         memory.shrink(entry_bytes(&record));
+
+        // Fail if the query reads a field for which an update event has only a placeholder, because
+        // the database has not logged the unchanged value.
         if let Some(reason) = table
             .references
             .omitted_value(&changes.unchanged_fields(&record)?)
@@ -231,7 +242,7 @@ fn account<'a>(
 struct RangeFetcher<'a> {
     query: &'a QueryContext,
     reader: TopicReader,
-    /// The name of the topic, if a view writes it.
+    /// The name of the topic, if a materialized view writes it.
     view: Option<&'a str>,
     position: i64,
     memory: MemoryReservation,
@@ -382,9 +393,10 @@ impl<'a> RowWriter<'a> {
                 });
                 return Err(error);
             }
-            // The table cannot have more columns, so ignore unknown fields from now on and try
-            // again. The field is still in `_value`. The guard turns skipping on, and is false if
-            // it was on already.
+            // The record has a new field, but the table cannot get another column for it. Skip
+            // unknown fields from now on, and try again. The field is still in `_value`.
+            // `skip_unknown_fields` turns skipping on and returns the previous setting, so this arm
+            // runs at most once.
             Err(AppendError::UnknownField(_)) if !self.builder.skip_unknown_fields(true) => {
                 return self.append(partition, record, score);
             }
@@ -427,6 +439,8 @@ impl<'a> RowWriter<'a> {
             datafusion::arrow::array::Array::shrink_to_fit(column);
         }
 
+        // Insert `_score` at its position, and drop the columns that were decoded only to check the
+        // records.
         let scores = std::mem::take(&mut self.scores);
         if let Some(index) = self.score_index {
             columns.insert(index, Arc::new(Float32Array::from(scores)));

@@ -1,4 +1,9 @@
-//! The operator that reads a topic.
+//! The DataFusion operator that reads a topic.
+//!
+//! [`TopicScanExec::new`] divides the offset ranges of a scan among one or more *readers*. Each
+//! reader is a task with its own Kafka connection, and is one of DataFusion's output partitions
+//! (which are unrelated to Kafka's). DataFusion starts a reader by calling `execute` with its
+//! index.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +30,7 @@ use crate::error::{ErrorKind, QueryResult};
 const OFFSETS_PER_READER_MIN: u64 = 10_000;
 /// The part of the memory limit that a query needs for each parallel reader of a scan.
 const MEMORY_PER_READER_BYTES: usize = 32 << 20;
-/// Once a query has this many readers, its further scans get only one.
+/// Once a query's scans have this many readers in total, each further scan gets a single reader.
 const PARALLEL_READERS_MAX: usize = 32;
 const READERS_MAX: usize = 96;
 

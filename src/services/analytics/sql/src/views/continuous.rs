@@ -1,8 +1,15 @@
-//! A query that processes records as they arrive.
+//! A query that processes records as they arrive, for a materialized view or a following client.
 //!
-//! [`ContinuousQuery::process`] decodes some records and passes them to the dataflow as one *step*,
-//! which either succeeds or changes nothing. The size of a step doubles after a success. After a
-//! failure it shrinks to a quarter, until the record at fault is alone and can be rejected.
+//! The query is compiled to a *dataflow*: operators that turn input rows into changes of the
+//! result, and keep their state in a store. [`ContinuousQuery::process`] decodes some records and
+//! passes them to the dataflow as one *step*, which either succeeds or changes nothing. The size of
+//! a step doubles after a success. After a failure it shrinks to a quarter, until the record at
+//! fault is alone and can be rejected.
+//!
+//! An input is a *table* if only the latest record of each key counts, as with `latest('topic')`. A
+//! table may hold a database's change events, which have two special cases. A TRUNCATE event
+//! deletes all keys. An update may have a *placeholder* in place of a large value that it left
+//! unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,10 +62,11 @@ pub(super) struct ContinuousQuery {
     step_records: usize,
     changes: ChangeDecoder,
     references: Arc<FieldReferences>,
-    /// The message about a placeholder that the result may depend on, until the caller takes it.
+    /// A message for the user if the query may have read a placeholder as data. The caller takes
+    /// it.
     pub(super) omitted_value: Option<String>,
-    /// The partition and offset of the last TRUNCATE that has removed all keys. Its record is then
-    /// processed like any other.
+    /// The partition and offset of the last TRUNCATE for which all keys have been removed. The next
+    /// step can then consume its record like any other.
     truncated: Option<(PartitionId, i64)>,
 }
 
@@ -83,6 +91,8 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
     let provider = source_as_provider(&scan.source).ok()?;
     let table = provider.downcast_ref::<TopicTable>()?;
     let stored = table.stored.as_ref()?;
+
+    // Find whether the input is a table, and the columns that identify its rows, if any do.
     let (is_latest, key) = match table.selection {
         RecordSelection::Search(_) => return None,
         _ if stored.is_view => (!stored.is_append_only, stored.key.clone()),
@@ -117,7 +127,8 @@ fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
         Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) if is_optimized => {
             plan_err!("a continuous query cannot have this subquery; use a join")
         }
-        // The optimizer has replaced every valid length with a constant.
+        // `#length` is the internal function that converts a window's interval to microseconds. The
+        // optimizer has replaced every valid call with a constant, so a remaining call is invalid.
         Expr::ScalarFunction(call) if is_optimized && call.name() == "#length" => {
             plan_err!("the length of a window must be a positive constant interval without months")
         }
@@ -213,7 +224,7 @@ impl ContinuousQuery {
         let is_table = !*is_view && self.dataflow.tables.contains(&**topic);
 
         for record in records.iter().take(self.step_records) {
-            // Only a table can have the change events of a capture that need special handling.
+            // Look for a TRUNCATE and for placeholders, which matter only in a table.
             if is_table {
                 let is_applied = self.truncated == Some((partition, record.offset));
                 if !is_applied && self.changes.is_truncate(record)? {
@@ -237,6 +248,8 @@ impl ContinuousQuery {
                 Ok(()) if builder.is_full() => break,
                 Ok(()) => {}
                 Err(AppendError::Source(error)) => return Err(error.into()),
+                // Process the valid records first. The next step then starts with the invalid
+                // record.
                 Err(_) if !builder.is_empty() => break,
                 Err(AppendError::Mismatch(reason)) => {
                     return Ok(Decoded::Rejected(format!(
@@ -306,7 +319,9 @@ impl ContinuousQuery {
         })
     }
 
-    /// Applies a part of a TRUNCATE, so that a table of any size is emptied over several commits.
+    /// Removes some of a table's keys for the TRUNCATE at `offset`, so that a table of any size is
+    /// emptied over several commits. It consumes no record, so the caller calls `process` again
+    /// with the same TRUNCATE.
     fn truncate(
         &mut self,
         store: &mut StateStore,
@@ -345,8 +360,9 @@ impl ContinuousQuery {
         Ok(Processed::Records(0))
     }
 
-    /// Advances the watermarks, and pauses the partitions that are ahead. Returns the number of
-    /// idle partitions.
+    /// Advances the event-time watermarks, and pauses the partitions whose times are too far ahead
+    /// of the others. Returns the number of idle partitions, or `None` if the query uses no
+    /// watermark.
     pub(super) fn advance(
         &mut self,
         store: &mut StateStore,

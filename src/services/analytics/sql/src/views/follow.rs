@@ -1,7 +1,10 @@
-//! A followed query, whose changes go to its client.
+//! A *followed* query, which keeps running as records arrive and sends the changes of its result to
+//! an HTTP client.
 //!
-//! Each change is a row of the result, with `+` or `-` in the additional column `_change`. The
-//! query's state is in the worker's memory, and no offsets are committed.
+//! [`write_changes`] runs in the query's worker process. It polls the topics from their start, and
+//! passes the records to the query's *dataflow*, the operators that compute the changes. Each such
+//! call is a *step*. Each change is sent as a row of the result, with `+` or `-` in the additional
+//! column `_change`. The query's state is in the worker's memory, and no offsets are committed.
 
 use std::sync::Arc;
 use tailwater_client::Record;
@@ -106,8 +109,8 @@ pub(crate) async fn write_changes(
         )?;
         store.commit()?;
 
-        // A row whose computation fails may be retracted by a later record, so report it only once
-        // the query has caught up.
+        // Report a result row that cannot be computed, for example because it divides by zero. A
+        // later record may still replace that row, so wait until the query has caught up.
         if let Some((_, reason)) = failed_rows(&store)?
             && !query.skips_invalid
             && inputs.lagging().next().is_none()

@@ -1,7 +1,9 @@
-//! Lookups by key in a view's committed state, in its worker.
+//! Lookups by key in a materialized view, which the view's worker process answers from its local
+//! store.
 //!
-//! [`Lookup::respond`] casts each requested key to the types of the key columns, encodes it as
-//! `rows` does, and reads the row from a snapshot of the store.
+//! The store has each current row as JSON, under the byte [`ROW`] followed by the row's encoded key
+//! columns. [`Lookup::respond`] casts each requested key to the types of the key columns, encodes
+//! it in the same way, and reads the row from a snapshot of the committed state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +51,9 @@ fn invalid(reason: impl ToString) -> QueryError {
 /// an array in their order, or a single value.
 fn parts<'a>(key: &'a RawValue, columns: &Schema) -> QueryResult<Vec<&'a RawValue>> {
     let names = columns.fields().iter().map(|field| field.name());
+
+    // An object must have exactly the key columns. Anything else is tried as an array, and then as
+    // a single value.
     let parts = match serde_json::from_str::<BTreeMap<String, _>>(key.get()) {
         Ok(mut members) => {
             let values: Option<Vec<_>> = names.clone().map(|name| members.remove(name)).collect();
@@ -69,7 +74,8 @@ fn parts<'a>(key: &'a RawValue, columns: &Schema) -> QueryResult<Vec<&'a RawValu
 
 /// Casts one part of a key to its column's type.
 fn convert(json: &RawValue, column: &Field) -> QueryResult<Value> {
-    // A string stands for its content, and any other value but null for its text.
+    // Get the text to cast. The JSON string `"7"` and the number `7` both give `7`. A JSON column
+    // instead takes the JSON as it is, with its quotes.
     let text = serde_json::from_str(json.get()).unwrap_or_else(|_| Some(json.get().to_owned()));
     let given = match text {
         None => return Ok(Value::Null),

@@ -1,10 +1,13 @@
 //! Materialized views and followed queries (docs/views.md).
 //!
-//! `statement` and `service` run in the service's process, and the other modules run in workers. A
-//! `plan` fixes the columns of a view's tables, and a `continuous` query decodes their records for
-//! `tailwater-dataflow`. The query's changes then go to one of two places: `follow` sends them to a
-//! client, or a view's `processor` writes them as `rows` of the view's topic. `lookup` finds such
-//! rows by key.
+//! Both keep a query's result up to date as records arrive. A *view* runs as a background job and
+//! writes the result to a topic. A *followed* query sends the changes of the result to its client.
+//!
+//! `statement` and `service` run in the service's process, and the other modules run in worker
+//! processes. A `plan` fixes the columns of a view's tables, and a `continuous` query decodes their
+//! records for `tailwater-dataflow`. The query's changes then go to one of two places: `follow`
+//! sends them to a client, or a view's `processor` writes them as `rows` of the view's topic.
+//! `lookup` finds such rows by key.
 
 mod continuous;
 pub(crate) mod flink;

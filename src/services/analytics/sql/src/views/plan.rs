@@ -1,8 +1,9 @@
-//! What is fixed when a view is created.
+//! The column types that are fixed when a materialized view is created.
 //!
-//! A batch query infers its tables' columns each time, but a view's state depends on their types.
-//! So [`write_plan`] infers them once, and the resulting [`ViewPlan`] is stored with the view's
-//! job.
+//! A one-off query infers its tables' columns from the records each time it runs. A view cannot do
+//! that, because its stored state depends on the types. So [`write_plan`] infers them once, and the
+//! resulting [`ViewPlan`] is stored with the view's job. Each start of the view compiles its SQL
+//! again with these columns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -99,8 +100,11 @@ impl StoredTable {
         })
     }
 
-    /// Returns whether the topic seems to hold change events. Flink would read these differently:
-    /// it neither applies a TRUNCATE to a table nor decodes decimals.
+    /// Returns whether the topic seems to hold Debezium's change events, in a form that prevents an
+    /// export to Flink. `is_table` is whether the query reads only the latest record of each key.
+    ///
+    /// Flink would read the events differently. It does not apply a TRUNCATE event to a table, and
+    /// it does not decode the decimals of events that Kafka Connect has wrapped in `payload`.
     pub(super) fn has_change_events(&self, is_table: bool) -> QueryResult<bool> {
         let is_envelope = |fields: &datafusion::arrow::datatypes::Fields| {
             ["op", "source", "after"]
@@ -146,7 +150,7 @@ impl ViewPlan {
         sql: &str,
         query: &Arc<QueryContext>,
     ) -> QueryResult<(Self, ContinuousQuery)> {
-        // Plan it as a batch query, which loads its tables.
+        // Plan it as a one-off query, which loads its tables into the catalog.
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let planned = catalog
             .retry_with_wider_types(async || {
@@ -157,7 +161,7 @@ impl ViewPlan {
             })
             .await;
 
-        // The types cannot widen later, so look beyond the samples now.
+        // The types cannot change later, so read more records than the usual sample now.
         let tables = catalog.examine_all().await?;
         if let Err(mut error) = planned {
             if error.kind == ErrorKind::UnknownColumn

@@ -1,9 +1,13 @@
-//! A running view, as the processor of a job.
+//! A running materialized view, as the processor of a background job.
 //!
-//! The job framework feeds records to the [`View`], and commits its output, its state changes and
-//! its input offsets in one Kafka transaction. The view's store, a local file, is only a cache of
-//! the state topic. It is committed after each transaction, so it is never ahead of the topic, and
-//! a restart replays only the state records that it lacks.
+//! The job framework feeds input records to the [`View`]. The view passes them to its *dataflow*,
+//! the operators that compute the changes of the result and keep their state in a key-value
+//! *store*. The framework then commits the output, the state changes and the input offsets in one
+//! Kafka transaction.
+//!
+//! The state changes go to the job's compacted *state topic*. The store, a local file, is only a
+//! cache of that topic. It is committed after each transaction, so it is never ahead of the topic,
+//! and a restart replays only the state records that it lacks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,12 +35,14 @@ use crate::worker::ServiceChannel;
 
 /// The memory limit for planning the query.
 const PLANNING_BYTES: usize = 64 << 20;
-/// The store's key for a hash of the dataflow's layout, which detects state from another plan.
+/// The store's key for a hash of the dataflow's operators. It detects state that a different plan
+/// has written.
 const LAYOUT_KEY: &[u8] = b"layout";
 /// The store's key for the offset of the last cached record and the time when it was cached. This
 /// entry is not written to the state topic.
 const POSITION_KEY: &[u8] = b"position";
-/// An older cache is rebuilt, because compaction may have removed tombstones that it needs.
+/// A cache that was last written longer ago is rebuilt. In the meantime, compaction of the state
+/// topic may have removed tombstones that the cache has not seen.
 const CACHE_AGE_MAX_MS: u64 = 12 * 3600 * 1000;
 
 struct View {
@@ -155,6 +161,7 @@ impl Processor for View {
     }
 
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
+        // Save the last of the restored records.
         self.commit_cache()?;
 
         // State is usable only with the operators that have written it.
@@ -172,6 +179,8 @@ impl Processor for View {
             }
         }
 
+        // A step without input emits the rows that the result has before any record arrives, such
+        // as a count of 0.
         self.query
             .dataflow
             .step(&mut self.store, None, |store, changes| {
@@ -179,6 +188,7 @@ impl Processor for View {
             })
             .map_err(failed)?;
 
+        // Return the handler for lookups by key.
         let lookup = Lookup::new(&self.result, self.store.reader())?;
         Ok(Some(Box::new(move |request| Ok(lookup.respond(request)?))))
     }
@@ -206,6 +216,8 @@ impl Processor for View {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<(), JobError> {
+        // Update the job's status. A *failed row* is a row of the result that cannot be computed,
+        // for example because it divides by zero.
         status.idle_partitions = self.query.advance(&mut self.store, inputs, self.policy)?;
         status.watermark_ms = self.query.dataflow.watermark_ms();
         status.state_bytes = Some(self.file_bytes());

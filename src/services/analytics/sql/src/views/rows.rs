@@ -1,14 +1,19 @@
-//! The records of a view's topic.
+//! Converts the changes of a materialized view's result to the records of the view's topic.
 //!
 //! A record's value is a row as a JSON object. Its key identifies the row, and is:
 //!
 //! - an object with the key columns, if the view has any;
 //! - otherwise a sequence number, if rows are never deleted;
-//! - otherwise the row's hash and the number of the copy.
+//! - otherwise the row's hash and the number of the copy, since equal rows can occur many times.
 //!
-//! [`RowWriter::write`] applies a step's changes to the store, where they can be undone.
-//! [`RowWriter::flush`] then derives the records from the difference to the last commit. Only the
-//! rows with a sequence number become records at once.
+//! A *step* is the processing of one batch of input records, and the *store* is the view's local
+//! key-value state. [`RowWriter::write`] applies a step's changes to the store, where they can be
+//! undone if the step fails. Before each commit, [`RowWriter::flush`] derives the records from the
+//! store's difference to the last commit. Only the rows with a sequence number become records at
+//! once.
+//!
+//! The 0 in each call of `outputs.push` is a partition for records without a key. It has no effect,
+//! because these records all have keys.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +41,7 @@ const STEP_BYTES_MAX: usize = 128 << 20;
 /// The size of buffered records at which the job should commit.
 const BUFFER_BYTES: usize = 16 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 256;
-/// A stand-in for size checks, which is as long as any key that is not made of columns.
+/// A dummy key for size checks. It is at least as long as any sequence number or hash key.
 const LONGEST_KEY: [u8; 64] = [0; 64];
 
 /// The writer that turns a dataflow's changes into the records of a view's topic.
@@ -174,9 +179,12 @@ impl RowWriter {
         changes: Changes,
         outputs: &mut Outputs,
     ) -> Result<()> {
+        // Convert the rows to the view's stored types.
         let Changes { rows, weights } =
             Changes::new(&self.schema, changes.rows.columns(), changes.weights)?;
         let values = objects(rows.clone())?;
+
+        // With key columns, the store has the current row of each key.
         if let Some(ViewKey { columns, codec }) = &self.key {
             let keys = rows.project(columns)?;
             let encoded = codec.encode(keys.columns())?;
@@ -192,7 +200,8 @@ impl RowWriter {
                 *sum += weight;
             }
 
-            // Sort the deletions first, because a row with the same key may be inserted.
+            // Apply the deletions first, by sorting on the weight. An update deletes and inserts
+            // rows with the same key, and the inserted row must remain.
             let mut net = Vec::from_iter(net.into_values().filter(|(weight, _)| *weight != 0));
             net.sort_unstable();
             for (weight, row) in net {

@@ -1,7 +1,10 @@
-//! Views in the service's process: their job type, and the routes for lookups and exports.
+//! Materialized views in the service's process: their job type, and the HTTP routes for lookups and
+//! exports.
 //!
-//! A view runs on one service instance. A lookup that arrives there goes to the view's worker, and
-//! any other instance forwards the lookup to it.
+//! Each view is a background job, which runs in a worker process on one instance of the service.
+//! When a view is created, `prepare` plans its query and stores the plan with the job. A lookup by
+//! key that arrives at the view's instance goes to the view's worker, and any other instance
+//! forwards the lookup there. An export returns the view as Flink SQL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +27,7 @@ use crate::engine::QueryEngine;
 use crate::error::{ErrorKind, QueryResult};
 use crate::worker::Task;
 
-/// A plan is part of a record of the jobs topic.
+/// The size limit of a view's plan, which must fit into the job's record in the jobs topic.
 const PLAN_BYTES_MAX: usize = 512 << 10;
 /// The maximum number of lookups in progress, in total and for one user. Further lookups wait.
 const LOOKUPS_MAX: usize = 256;

@@ -1,7 +1,8 @@
 //! `CREATE MATERIALIZED VIEW` and `DROP MATERIALIZED VIEW`.
 //!
-//! The service recognizes these statements from their tokens, because the parser may run only in a
-//! worker. It keeps the view's query as text, and creates or deletes the view's job.
+//! The service executes these statements itself, by creating or deleting the view's background job.
+//! It recognizes them from their tokens, and keeps the view's query as text. Parsing that query is
+//! left to a worker process, so that hostile SQL cannot crash the service.
 
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use serde_json::json;
@@ -187,7 +188,8 @@ impl ViewStatement {
             return Ok("DROP MATERIALIZED VIEW");
         };
 
-        // IF NOT EXISTS excuses a conflict only if a view has the name.
+        // A conflict can have other causes than an existing view. IF NOT EXISTS ignores it only if
+        // a view has this name.
         let view_exists = || {
             jobs.jobs(JobKind::View)
                 .iter()

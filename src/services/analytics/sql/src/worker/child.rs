@@ -1,4 +1,9 @@
-//! The worker's side: its limits, its threads and its connection to the service.
+//! The main loop of a worker: the child process in which the SQL service runs queries.
+//!
+//! [`run_worker`] limits the process's memory, and then receives one query at a time from the
+//! service, its parent. Each query runs on a new Tokio runtime, while the main thread reports its
+//! progress. The query sends its output and its requests to the service through a
+//! [`ServiceChannel`].
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
@@ -49,6 +54,7 @@ pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
             .saturating_add(OVERHEAD_BYTES + stack_bytes),
     )?;
 
+    // Load the Kafka client settings once. Each query adds its caller's credentials to them.
     let loaded = load(&setup.login.settings).map_err(io::Error::other)?;
     loop {
         let query = QueryContext {

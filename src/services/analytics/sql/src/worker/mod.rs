@@ -1,8 +1,8 @@
-//! The process that runs a principal's queries.
+//! The worker process that runs a user's queries, and its protocol with the SQL service.
 //!
 //! SQL can make DataFusion allocate outside its memory pool, overflow the stack, or compute without
-//! yielding. So each query runs in a separate process: the kernel limits its memory, a crash ends
-//! only that query, and the service can kill it.
+//! yielding. So each query runs in a child process of the service: the kernel limits its memory, a
+//! crash ends only that query, and the service can kill it.
 
 mod child;
 mod protocol;

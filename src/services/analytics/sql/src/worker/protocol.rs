@@ -1,4 +1,4 @@
-//! The messages between the service and a worker.
+//! The messages between the SQL service and a worker, the child process that runs a query.
 //!
 //! The service starts a query by sending a [`WorkerSetup`]. The worker then sends
 //! [`WorkerMessage`]s, of which the last is [`WorkerMessage::Done`]. In between, the service sends
@@ -57,6 +57,8 @@ pub(crate) enum WorkerMessage<T = ()> {
     Search(Box<SearchRequest>),
     /// The reply is a `QueryResult<EncodedTypes>` for the topic with this key.
     LoadTypes(String),
+    /// Caches the column types that the query has found for the topic with this key. It has no
+    /// reply.
     StoreTypes(String, EncodedTypes),
     /// The reply is a `QueryResult<Option<StoredTable>>`: the columns of the view that owns the
     /// topic with this ID.

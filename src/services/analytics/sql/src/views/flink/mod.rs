@@ -1,8 +1,13 @@
-//! The export of a view as Flink SQL 2.2.
+//! The export of a materialized view as Flink SQL 2.2, so that a user can run the view in Flink.
 //!
 //! [`write_statements`] generates a `CREATE TABLE` for each topic that the view reads, another for
 //! the result, and an `INSERT` with the view's query, which `translation` converts to Flink's
-//! dialect.
+//! dialect. The export fails wherever Flink would give a different result.
+//!
+//! A topic is read in one of two ways. As a *stream*, every record is a row. As an *upsert* table,
+//! only the latest record of each key is a row. The columns `_key`, `_value`, `_timestamp`,
+//! `_partition`, `_offset` and `_headers` describe the record itself, and all others are fields of
+//! its JSON value.
 
 mod translation;
 
@@ -120,8 +125,8 @@ impl KafkaTable {
         );
     }
 
-    /// Makes a record's key a column. A view's key columns can be null, which those of a primary
-    /// key cannot.
+    /// Declares the whole key of a record as the text column `name`. A view's own key columns
+    /// cannot serve as Flink's primary key, because they can be null.
     fn set_key(&mut self, name: &str, is_upsert: bool) {
         let constraint = if is_upsert {
             " PRIMARY KEY NOT ENFORCED"
@@ -220,6 +225,8 @@ impl Source<'_> {
             }
         }
 
+        // Declare the topic twice: `table` parses the values as JSON, and `raw` leaves them
+        // undecoded. Only a stream needs `raw`.
         let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
         let watermark = self
             .time
@@ -238,8 +245,9 @@ impl Source<'_> {
             return Ok(vec![table.statement(name)]);
         }
 
-        // In a stream, a tombstone is a row of nulls. Flink's JSON format skips tombstones and its
-        // raw format does not, so read the topic in both formats and unite them.
+        // In this service, a tombstone in a stream is a row of nulls. Flink's JSON format skips
+        // tombstones and its raw format does not. So add the tombstones from the raw table to the
+        // rows of the JSON table.
         let json_name = format!("json({topic})");
         let raw_name = format!("raw({topic})");
         let columns = comma_separated(self.fields.iter().map(|field| quoted(field.name())));
@@ -262,8 +270,9 @@ impl Source<'_> {
         table.set("value.format", "raw");
         table.elements.push("`_value` STRING".to_owned());
         for (name, data_type) in in_value {
-            // Flink has no null event time. The cast of this text fails the job, instead of
-            // misplacing the row.
+            // Flink does not allow a null event time. If the record has no time, cast a text that
+            // is no timestamp. That fails the Flink job with a readable error, instead of putting
+            // the row into a wrong window.
             let value = if self.time == Some(name) {
                 format!(
                     "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', \
@@ -288,6 +297,8 @@ pub(crate) async fn write_statements(
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let view = settings(spec);
+
+    // Collect the names of all columns, which the translation must tell apart from aliases.
     let mut names = BTreeSet::from(["window_start", "window_end"].map(str::to_owned));
     for table in plan.tables.values() {
         let columns = table.columns()?;

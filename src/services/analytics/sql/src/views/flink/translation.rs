@@ -1,8 +1,11 @@
-//! Translation of a query to Flink's dialect.
+//! Translation of a materialized view's query from PostgreSQL's dialect to Flink's, for an export.
 //!
 //! [`translate`] visits the syntax tree, changes it in place, and prints it. Meanwhile it collects
 //! what the `CREATE TABLE` statements need: the topics, the used names and the event-time columns.
 //! Anything that is not known to mean the same in Flink is an error.
+//!
+//! The syntax tree cannot represent some of Flink's syntax. Such SQL is put into the tree as the
+//! text of an unquoted identifier, which prints unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -54,7 +57,8 @@ pub(super) struct Translation {
     pub(super) views: Vec<String>,
     /// All names in expressions.
     pub(super) names: BTreeSet<String>,
-    /// The columns of all topics, and the aliases so far. They take precedence over a new alias.
+    /// The names of the columns of all topics, and of the aliases seen so far. In `GROUP BY`, such
+    /// a name does not refer to a later alias that is spelled the same.
     columns: BTreeSet<String>,
     has_sum: bool,
 }
@@ -255,7 +259,8 @@ impl Translation {
         Ok(())
     }
 
-    /// Returns the table function that replaces a call, and its topic.
+    /// Translates a call of `tumble`, `hop` or `session`. Returns the SQL of Flink's window
+    /// function, and the topic that it reads.
     fn window(&mut self, mut call: WindowCall) -> QueryResult<(String, String)> {
         let time = if let Expr::Cast { expr, .. } = &call.time {
             expr
@@ -348,7 +353,12 @@ impl Translation {
         quoted_name
     }
 
-    /// Turns an as-of join into a temporal join with a versioned view.
+    /// Turns an as-of join into Flink's temporal join, and leaves any other join unchanged:
+    ///
+    /// ```text
+    ///   a ASOF JOIN b MATCH_CONDITION (a.t >= b.t) ON a.k = b.k
+    ///   =>  a LEFT JOIN b_versions FOR SYSTEM_TIME AS OF a.t AS b ON a.k = b.k
+    /// ```
     fn temporal_join(&mut self, left: &TableFactor, join: &mut Join) -> QueryResult<()> {
         let JoinOperator::AsOf {
             match_condition,
@@ -396,8 +406,9 @@ impl Translation {
         let view = quoted(&format!("{right}_versions"));
         let keys = comma_separated(columns_of(on, &right));
 
-        // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate
-        // sorts them first.
+        // Flink's deduplication drops a version that arrives after a newer one. So sort the
+        // versions by time first, which an OVER aggregate does as a side effect. The count is
+        // always positive, so the filter on it removes no rows.
         let sorted = format!(
             "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 \
              PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
