@@ -1,8 +1,13 @@
-//! Conversion of records to record batches.
+//! Conversion of Kafka records to Arrow record batches.
 //!
 //! [`BatchBuilder::append`] decodes a record's value to JSON and parses the JSON straight into the
-//! column buffers. It then fills the metadata columns. If a step fails, all columns are truncated
-//! to the previous row, so a rejected record leaves nothing behind.
+//! buffers of the *value columns*, one for each field. It then fills the *metadata columns*, such
+//! as `_offset` and `_key`. If a step fails, all columns are truncated to the previous row, so a
+//! rejected record leaves nothing behind.
+//!
+//! The builder serves SQL queries and *sinks*, the jobs that copy a topic into a data lake table. A
+//! sink's table may have `_overflow`, a JSON column for the values that fit no other column. A sink
+//! that *merges* treats records as changes, and keeps one row for each key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -167,19 +172,21 @@ impl BatchBuilder {
         std::mem::replace(&mut self.skips_unknown_fields, skips)
     }
 
-    /// Skips all fields without a column, also nested ones.
+    /// Skips all fields without a column, including nested fields. It is for tables whose columns
+    /// can never change.
     pub fn fix_columns(&mut self) {
         self.has_fixed_columns = true;
     }
 
-    /// Reads the fields of values even if no column needs them, unless the topic's values have
-    /// none.
+    /// Parses the fields of values even if no projected column needs them, so that a new field is
+    /// noticed. Does nothing if the topic's values are not JSON objects.
     pub fn check_fields(&mut self, types: &TopicTypes) {
         self.reads_fields |= !types.is_unstructured && types.inferred != ValueType::Null;
     }
 
-    /// Makes top-level fields with these names an [`AppendError::UnknownField`], even if others
-    /// without a column are skipped.
+    /// *Watches* the top-level fields with these names. A watched field without a column is an
+    /// [`AppendError::UnknownField`], even if other such fields are skipped. A query watches the
+    /// names that it uses but that are not columns yet.
     pub fn watch_fields(&mut self, types: &TopicTypes, names: impl Iterator<Item = String>) {
         if !types.is_unstructured {
             self.table.watched.extend(names);
@@ -224,7 +231,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Appends a row. A sink first matches fields to columns in any case, and then exactly.
+    /// Appends a row. For a sink, a field may fill a column whose name differs in case, such as
+    /// `ID` for `id`.
     #[inline]
     fn convert(
         &mut self,
@@ -306,6 +314,8 @@ impl BatchBuilder {
         let row = self.rows;
         context.record_timestamp_ms = record.timestamp;
 
+        // Decode the value only if something needs it. A sink that excludes fields always does, so
+        // that they are removed from `_value` too.
         let mut value = None;
         if self.reads_fields || self.values.is_filtering() {
             value = self.values.value(record).map_err(AppendError::from)?;
@@ -320,8 +330,8 @@ impl BatchBuilder {
             }
         } else if self.reads_whole_value || !self.table.watched.is_empty() {
             value = or_undecoded(self.values.value(record), record.value.as_deref())?;
-            // No column needs the value's fields, so the value may be invalid. Only look for
-            // watched fields.
+            // No column needs the value's fields, so accept a value that is invalid. Parse it only
+            // to look for watched fields.
             if let Some(value) = &value
                 && !self.table.watched.is_empty()
                 && let Err(error) = self.write_fields(value, context)
@@ -340,6 +350,7 @@ impl BatchBuilder {
                     let is_valid = (0..=TIMESTAMP_MAX_MS).contains(&record.timestamp);
                     column.set_integer(row, is_valid.then(|| record.timestamp * 1000))
                 }
+                // For a merging sink, the caller has already replaced the key with its text.
                 MetadataColumn::Key if self.merge_rules.is_some() => {
                     column.set_text(row, record.key.as_deref(), context)
                 }
@@ -368,8 +379,9 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Rejects the value that was just decoded if a merged table would misread the types of its
-    /// schema.
+    /// For a merging sink, rejects the value that was just decoded if its schema declares a type
+    /// that an existing column would misread. For example, a timestamp column would read an integer
+    /// as a Unix time. A schema that has passed is not checked again for the next record.
     #[inline]
     fn check_declared_type(
         &mut self,
@@ -385,7 +397,8 @@ impl BatchBuilder {
             return Ok(());
         }
 
-        // The type comes from Connect's wrapper, or else from the registered schema.
+        // The type comes from the schema that Kafka Connect's JSON converter embeds in the value,
+        // or else from the registered schema.
         let declared = rows.connect_type.clone().or_else(|| {
             let schema = &value.schema.as_ref()?.schema;
             Some(rows.row_type(schema.value_type(payload(record).as_deref())))

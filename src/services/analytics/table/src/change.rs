@@ -1,9 +1,18 @@
-//! Interprets records as changes to the row with their key.
+//! Interprets records as changes to the row with their key, for tables that keep one row for each
+//! key.
 //!
 //! [`ChangeDecoder::decode`] classifies a record as an upsert, a delete or a truncate. The value is
 //! a plain row, a tombstone, or an *envelope*: Debezium's change event with `op`, `source`,
 //! `before` and `after`. Kafka Connect's JSON converter may put any of them in a *wrapper* with
-//! `schema` and `payload`.
+//! `schema` and `payload`:
+//!
+//! ```text
+//!   {"schema": {...}, "payload": {"op": "u", "source": {...}, "after": {"id": 7}}}
+//!   ^ wrapper                    ^ envelope                            ^ row
+//! ```
+//!
+//! The operations are `r` (read in a snapshot), `c` (create), `u` (update), `d` (delete) and `t`
+//! (truncate). [`RowReader`] returns the fields of the row itself.
 //!
 //! PostgreSQL does not log a large (TOAST) value that an update leaves unchanged. The event then
 //! has a *placeholder* in that field, and the row keeps its previous value.
@@ -32,8 +41,8 @@ const PLACEHOLDER: &str = "__debezium_unavailable_value";
 /// The header of the insert that follows the delete when a primary key changes.
 const OLD_KEY_HEADER: &str = "__debezium.oldkey";
 
-/// The header with the names of the unchanged fields, which a capture adds if a real value looks
-/// like the placeholder.
+/// The header that lists the unchanged fields. This project's own change data capture adds it if a
+/// real value in the row happens to look like the placeholder.
 const UNCHANGED_HEADER: &str = "__tailwater.unchanged";
 
 /// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs,
@@ -67,7 +76,8 @@ fn is_placeholder(json: &RawValue) -> bool {
             .is_ok_and(|value| PLACEHOLDERS.contains(&value))
 }
 
-/// Returns the strings in JSON that are valid Base64.
+/// Returns the strings in JSON that are valid Base64. Splitting at the quotes leaves the strings at
+/// every second position.
 fn base64_strings(json: &RawValue) -> impl Iterator<Item = &str> {
     let strings = json.get().split('"').skip(1).step_by(2);
     strings.filter(|text| !text.is_empty() && BASE64_STANDARD.decode(text).is_ok())
@@ -123,7 +133,8 @@ struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// Returns the positions of the row's fields that stand for their previous values.
+    /// Returns the positions of the row's fields that have a placeholder for an unchanged value, as
+    /// opposed to real data that looks like a placeholder.
     fn unchanged(&self, row: &[(&RawValue, &RawValue)], record: &Record) -> BTreeSet<usize> {
         let mut placeholders = BTreeSet::new();
         for (position, (_, json)) in row.iter().enumerate() {
@@ -132,8 +143,9 @@ impl<'a> Parts<'a> {
             }
         }
 
-        // A new row has no previous values, and MySQL logs all values. In both cases the
-        // placeholder is real text.
+        // A new row has no previous values, and MySQL logs all values. In both cases, what looks
+        // like a placeholder is real data. The insert after a change of the primary key does not
+        // count as a new row.
         let is_new =
             matches!(self.operation, Some("r" | "c")) && header(record, OLD_KEY_HEADER).is_none();
         let is_mysql = |source: &str| {
@@ -157,7 +169,8 @@ impl<'a> Parts<'a> {
             }
         }
 
-        // A listed field that is missing may have been renamed, so the list is not reliable then.
+        // If a listed field was not found, a transform may have renamed it. The list is not
+        // reliable then, so fall back to all placeholders.
         if named.len() < listed.len() {
             placeholders
         } else {
@@ -226,8 +239,9 @@ fn listed_unchanged(record: &Record) -> Option<BTreeSet<String>> {
     serde_json::from_slice(header(record, UNCHANGED_HEADER)?).ok()
 }
 
-/// Rejects a record if some of its `unchanged` fields may have a real value that looks like the
-/// placeholder.
+/// Rejects a record if one of its `unchanged` fields is missing from the record's header of
+/// unchanged fields. Such a field may have a real value that looks like the placeholder. A record
+/// without the header always passes.
 pub fn check_unchanged<'a>(
     record: &Record,
     unchanged: impl IntoIterator<Item = &'a String>,
@@ -379,8 +393,9 @@ impl ChangeDecoder {
     /// # Errors
     /// [`SourceError::Registry`].
     pub fn unchanged_fields(&mut self, record: &Record) -> Result<Vec<String>, SourceError> {
-        /// The first bytes of each form of the placeholder, so that other records need not be
-        /// decoded. The last form is an array of integers in Avro.
+        /// The first bytes of each form of the placeholder: as text, in Base64, as a UUID, as a
+        /// JSON array of integers, and as an Avro array of integers. A record that has none of them
+        /// need not be decoded.
         const STARTS: [&[u8; 4]; 5] = [b"__de", b"X19k", b"b68a", b"[95,", b"\xbe\x01\xbe\x01"];
         let bytes = record.value.as_deref().unwrap_or_default();
         let is_likely = bytes
@@ -400,8 +415,9 @@ impl ChangeDecoder {
         Ok(parts.unchanged_names(&row, record))
     }
 
-    /// Returns the names of the key's fields, up to 1,000 characters, if the last result of
-    /// [`Self::decode`] is from an envelope.
+    /// Returns the names of the fields in the key of `last`, separated by commas and cut at 1,000
+    /// characters. `last` is the latest result of [`Self::decode`]. Returns `None` unless that
+    /// change came from an envelope and has a key.
     #[must_use]
     pub fn primary_key_columns(&self, last: &Change) -> Option<String> {
         if !self.was_envelope {
@@ -481,16 +497,17 @@ pub struct RowFields {
     /// The JSON of each field, with readable decimals and times, or `None` if a change event leaves
     /// it unchanged.
     pub fields: BTreeMap<String, Option<String>>,
-    /// The JSON of the whole, if it is text but no object. Without a schema, it is a string of
-    /// exactly that text.
+    /// The whole key or value as JSON, if it has no fields and is valid UTF-8. Plain text without a
+    /// schema or wrapper becomes a JSON string.
     pub scalar: Option<String>,
-    /// Whether it has a schema or is a change event, in which a JSON column is a string.
+    /// Whether the key or value has a schema or is a change event. If so, a database's JSON column
+    /// appears in it as a string.
     pub is_typed: bool,
     /// The fields that no schema describes.
     pub undeclared: BTreeSet<String>,
     /// The fields that are bit strings in Base64.
     pub bits: BTreeSet<String>,
-    /// The Base64 in which the record has its declared decimals.
+    /// The original Base64 text of each value that the schema declares as a decimal.
     pub encoded_decimals: BTreeSet<String>,
 }
 
@@ -529,7 +546,9 @@ impl RowReader {
     }
 }
 
-/// A converter of values to the rows in them, which caches what the last value's schema declares.
+/// An extractor of the row inside a value's wrapper and envelope. It also converts Connect's
+/// *logical types*, such as a decimal in Base64 or a date as a number of days, to readable JSON. It
+/// caches what the last value's schema declares.
 #[derive(Debug, Default)]
 pub(crate) struct RowExtractor {
     schema_id: Option<i32>,

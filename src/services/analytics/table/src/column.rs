@@ -1,8 +1,15 @@
 //! Column buffers that are filled from JSON in one pass.
 //!
-//! Unlike Arrow's builders and its JSON reader, they can be truncated, which removes a rejected
-//! record from a batch. A value is written at a given row, and skipped rows become null, so absent
-//! fields need no work for each record.
+//! `BatchBuilder` has a [`Column`] for each column of a table. [`Column::read`] converts the next
+//! JSON value, and [`Column::finish`] returns the Arrow array. Unlike Arrow's builders and its JSON
+//! reader, these buffers can be truncated, which removes a rejected record from a batch. A value is
+//! written at a given row, and skipped rows become null, so absent fields need no work for each
+//! record.
+//!
+//! The rules differ between SQL queries and *sinks*, the jobs that copy a topic into a data lake
+//! table. A sink's user can choose a column's type with a *hint*. A value that fits no column of a
+//! sink *overflows*: it goes to the JSON column `_overflow`, under its JSON Pointer, such as
+//! `/items/0/price`.
 
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -32,12 +39,13 @@ pub(crate) const ROW_BYTES_MAX: usize = 64 << 20;
 
 /// The state of converting one record.
 pub(crate) struct RowContext {
-    /// A sink's text columns hold any value, and its timestamps may be numbers. A query's types are
-    /// strict.
+    /// Whether the row is for a sink and not a query. A sink's text columns hold any value, and its
+    /// timestamps may be numbers. A query's types are strict.
     pub(crate) is_sink: bool,
     pub(crate) has_schema: bool,
     pub(crate) record_timestamp_ms: i64,
-    /// Whether a value that its column changes is also kept in `_overflow`.
+    /// Whether a value is also kept in `_overflow` if its column alters it, for example by
+    /// rounding.
     pub(crate) keeps_originals: bool,
     /// Whether integers may be strings and enums numbers, as in Protobuf's JSON mapping.
     pub(crate) allows_quotes: bool,
@@ -129,7 +137,8 @@ pub(crate) struct Column {
     path: String,
     /// The size of a row without its variable-length parts, which is also the size of a null.
     pub(crate) fixed_bytes: usize,
-    /// Whether a sink's text column has strings as JSON too.
+    /// Whether a sink's text column has the hint `json`. It then keeps every value as JSON text, so
+    /// a string keeps its quotes.
     is_json: bool,
     /// The unit of Unix times, if a hint names it.
     time_unit: Option<TimeUnit>,
@@ -451,6 +460,8 @@ impl Column {
                 },
                 _,
             ) => {
+                // A JSON column takes any value as its JSON text. A text column takes a string's
+                // content. It takes other values as JSON text only in a sink or from Protobuf.
                 let keeps_json = self.is_json || (!context.is_sink && *data_type == JSON);
                 let text = if keeps_json {
                     read_json(json, peek)?
@@ -466,6 +477,7 @@ impl Column {
                 offsets.push(bytes.len() as i32);
                 Some(())
             }
+            // A binary column takes Base64.
             (Values::Bytes { offsets, bytes, .. }, Peek::String) => {
                 let text = json.known_str()?;
                 context.reserve(text.len())?;
@@ -490,7 +502,8 @@ impl Column {
             return self.mismatch(row, json, start, context);
         }
 
-        // Keep the original in `_overflow` too if the column may not represent it faithfully.
+        // Keep the original in `_overflow` too if the column may not represent it faithfully: the
+        // unit of a Unix time was a doubtful guess, or the conversion has altered the value.
         let original = json.slice_to_current(start);
         let is_guess = matches!(data_type, DataType::Timestamp(..))
             && self.time_unit.is_none()
@@ -505,7 +518,8 @@ impl Column {
         Ok(())
     }
 
-    /// Returns whether the last value was rounded, or has become a string. `original` is its JSON.
+    /// Returns whether the column has altered the last value: it has rounded a number or a time, or
+    /// has turned a number or a boolean into text. `original` is the value's JSON.
     #[inline]
     fn has_changed(&self, original: &[u8]) -> bool {
         match (&self.values, self.field.data_type()) {

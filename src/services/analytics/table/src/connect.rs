@@ -1,5 +1,10 @@
-//! The column types that Kafka Connect's schemas declare, with Debezium's logical types for dates
-//! and times.
+//! The column types that Kafka Connect's schemas declare, with Debezium's logical types.
+//!
+//! A schema gives each field a *physical* type, such as `int32`. Its name can add a *logical* type:
+//! `io.debezium.time.Date` says that the integer counts days since 1970. [`LogicalTypes`] reads
+//! these names from the schema of a row, or of an *envelope* (Debezium's change event, with the row
+//! in `before` and `after`). It then corrects the columns' types, and converts each value to the
+//! JSON that such a column reads, for example `19753` to `"2024-01-31"`.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +26,8 @@ enum Encoding {
         precision: u8,
         scale: u8,
     },
-    /// A decimal that fits no column type, and becomes text. Without a scale, it is an object that
-    /// has one.
+    /// A decimal that fits no column type, and becomes text. It has its scale, or `None` if each
+    /// value is an object with its own `scale` and `value`.
     WideDecimal(Option<i64>),
     /// Days since 1970.
     Days,
@@ -30,10 +35,11 @@ enum Encoding {
     Micros,
     Nanos,
     Rfc3339,
-    /// A time without a date, in units of this many microseconds. In a lake table it stays a
+    /// A time without a date, in units of this many microseconds. In a data lake table it stays a
     /// number.
     Time(u32),
-    /// Little-endian bytes, which do not show a bit string's length. They stay bytes.
+    /// A bit string, as little-endian bytes. It stays bytes, because the bytes do not show the
+    /// number of bits.
     Bits,
 }
 
@@ -47,7 +53,8 @@ impl Encoding {
             return Self::of(items);
         }
 
-        // Avro defines a record only at its first use, and then names it.
+        // Avro defines a record type only at its first use, and later refers to it by name. So the
+        // schema itself may be just that name.
         if [schema, &schema["name"], &schema["connect.name"]]
             .iter()
             .any(|name| *name == "io.debezium.data.VariableScaleDecimal")
@@ -71,7 +78,9 @@ impl Encoding {
             "io.debezium.time.MicroTimestamp" => Self::Micros,
             "io.debezium.time.NanoTimestamp" => Self::Nanos,
             "io.debezium.time.ZonedTimestamp" => Self::Rfc3339,
-            // An Avro schema has no `parameters`, and its decoder has already converted the value.
+            // Connect's JSON schema has the scale in `parameters`. An Avro schema does not, so this
+            // returns `None` for it. That is right, because the Avro decoder has already converted
+            // the decimal.
             "org.apache.kafka.connect.data.Decimal" => {
                 let scale: i64 = parameter("scale")?.parse().ok()?;
                 let precision = parameter("connect.decimal.precision")
@@ -117,6 +126,8 @@ impl Encoding {
             return Some(format!("[{}]", converted.join(",")));
         }
 
+        // The remaining types are numbers of days or smaller units since 1970. Convert them to ISO
+        // 8601.
         let scaled = |micros: i64| {
             Some(timestamp_us_to_datetime(
                 value.as_i64()?.saturating_mul(micros),
@@ -291,7 +302,8 @@ impl LogicalTypes {
     }
 }
 
-/// Returns the physical type of a Connect schema. `serde_json` limits its depth.
+/// Returns the physical type of a Connect schema. The recursion is bounded, because `serde_json`
+/// limits the depth of the parsed schema.
 pub(crate) fn value_type(schema: &Value) -> ValueType {
     match schema["type"].as_str().unwrap_or_default() {
         "boolean" => ValueType::Boolean,

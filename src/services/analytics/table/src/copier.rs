@@ -1,4 +1,11 @@
-//! Copying of a field's value from one row of a sink's table to another.
+//! Copying of a field's value from one row of a data lake table to another.
+//!
+//! A change event from PostgreSQL omits a large value that an update leaves unchanged. The job that
+//! merges such events into a table uses [`FieldCopier::copy`] to take the value from the row's
+//! previous version.
+//!
+//! A value is in the field's column, in `_overflow`, or partly in both. `_overflow` holds what fits
+//! no column, as a JSON object whose names are JSON Pointers, such as `{"/price/net": "n/a"}`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +65,8 @@ impl FieldCopier {
             has_value = columns[position].is_valid(0);
         }
 
-        // Add the old overflow values that are the field or a part of it to those of the new row.
+        // Find the entries of the old `_overflow` that belong to the field: for `price`, these are
+        // `/price` and everything below `/price/`. Add them to the new row's `_overflow`.
         let mut values = overflow(old).map_err(invalid)?;
         let token = pointer_token(field);
         values.retain(|pointer, _| {

@@ -1,5 +1,9 @@
-//! The decimals of change events for queries. Kafka Connect's JSON converter writes them in Base64,
-//! with the scale in its schema.
+//! Makes the decimals in Debezium's change events readable for SQL queries.
+//!
+//! Kafka Connect's JSON converter puts an event in a *wrapper* with `schema` and `payload`. The
+//! payload is an *envelope*, which has the old and the new row (the *row images*) in `before` and
+//! `after`. A decimal there is its unscaled value in Base64, and its scale is only in the schema.
+//! [`DecimalDecoder`] replaces each with a JSON number: `"BNI="` with the scale 2 becomes `12.34`.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +22,9 @@ const ROWS: [&str; 2] = ["before", "after"];
 pub(crate) struct DecimalDecoder {
     schema: Option<String>,
     decimals: LogicalTypes,
-    /// The type that the schema declares, until the caller takes it. It also covers the fields that
-    /// a snapshot leaves null.
+    /// The type that the schema declares for the whole value, until the caller takes it. Unlike a
+    /// type inferred from values, it also covers fields that are always null, such as `before` in a
+    /// snapshot.
     pub(crate) value_type: ValueType,
 }
 
@@ -108,7 +113,8 @@ impl DecimalDecoder {
     }
 }
 
-/// Returns the type that would be inferred from the JSON of such values.
+/// Converts a declared type to the type that its values have in JSON. For example, bytes are
+/// strings there.
 fn as_json(declared: ValueType) -> ValueType {
     match declared {
         ValueType::Bytes => ValueType::String,

@@ -1,4 +1,4 @@
-//! Errors of schemas and rows.
+//! The errors of converting records to Arrow rows, and of tables whose columns cannot be filled.
 
 use arrow::datatypes::FieldRef;
 use jiter::JiterError;

@@ -1,8 +1,14 @@
-//! The choice of columns for the types of a topic.
+//! Chooses a table's Arrow columns for the types that a topic's records have.
 //!
 //! [`SchemaExtension::apply`] walks a topic's types together with the existing columns. A field
 //! that has a column may widen it, and any other field gets a new column while the limits allow. An
 //! object that is too deep or too wide for a struct becomes one column of JSON text.
+//!
+//! A type is *declared* by a registered schema, or *inferred* from JSON values. The table is for an
+//! SQL query or for a *sink*, a job that copies a topic into a data lake table. A query chooses its
+//! columns anew each time. A sink's columns are permanent, so it chooses wider types, and waits
+//! until it knows a field's type. Its user can set a type with a *hint*. To *promote* a column is
+//! to widen its type without rewriting the table's files.
 
 use std::sync::Arc;
 
@@ -21,8 +27,8 @@ pub(crate) const DEPTH_MAX: usize = 10;
 pub(crate) const NESTED_FIELDS_MAX: usize = 200;
 /// The number of a sink's columns that only top-level fields may use.
 const RESERVED_COLUMNS: usize = 200;
-/// The number of names with digits from which a sink takes an object for a map, whose keys are
-/// data.
+/// The most field names with digits that a sink gives columns in one object. An object with many
+/// names like `user17` is probably a map, whose keys are data and would use up all columns.
 const NUMBERED_FIELDS_MAX: usize = 32;
 
 /// The state of adding columns to a schema.
@@ -30,7 +36,7 @@ pub(crate) struct SchemaExtension<'a> {
     /// `None` for a query.
     sink: Option<&'a SinkRules>,
     types: &'a TopicTypes,
-    /// Whether a field can get a column beside one whose name differs only in case.
+    /// Whether `id` and `ID` get separate columns if the same value has both.
     separates_cases: bool,
     /// Whether the current types are from JSON values, and not from a schema.
     is_inferred: bool,
@@ -110,8 +116,9 @@ impl<'a> SchemaExtension<'a> {
         for (name, field) in fields {
             let path = format!("{prefix}{name}");
 
-            // A sink uses a column whose name differs only in case, unless the column belongs to
-            // another field of this value and such fields are kept apart.
+            // A sink reuses a column whose name differs only in case, such as `id` for the field
+            // `ID`. The exception is a value that also has the field `id`, if `separates_cases` is
+            // set.
             let is_separate = |position: usize| {
                 let twin = existing.get(position).map(|column| column.name());
                 self.separates_cases
@@ -161,6 +168,9 @@ impl<'a> SchemaExtension<'a> {
         if self.sink.is_none() || !self.is_inferred {
             return self.columns_left > 0;
         }
+
+        // Only a sink's inferred fields have further limits. At the top level, the limit on names
+        // with digits grows by the most fields that one record has had, so that a wide record fits.
         match depth {
             0 => {
                 let numbered_max = NUMBERED_FIELDS_MAX + self.types.members_max;
@@ -195,8 +205,8 @@ impl<'a> SchemaExtension<'a> {
                     .iter()
                     .any(|partitioned| partitioned == path)
         });
-        // If the format has no promotions, a merge rewrites the files, which allows more
-        // conversions.
+        // If the table format cannot promote columns, a sink that merges changes by key rewrites
+        // the files instead. That allows more conversions than promotion does.
         let converts =
             promotes && !self.is_inferred && self.sink.is_some_and(|rules| !rules.promotes_types);
 
@@ -238,8 +248,8 @@ impl<'a> SchemaExtension<'a> {
         with_type(column, data_type)
     }
 
-    /// Returns the type that a sink's rules choose for a new column, which may be wider than its
-    /// values need.
+    /// Returns the type for a new column if it is to differ from `value`, and otherwise `None`. It
+    /// is the user's hint, or a type that is wider than the values so far need.
     fn chosen_type(&self, value: &ValueType, path: &str) -> Option<ValueType> {
         use ValueType::{Any, Date, Decimal, Float32, Float64, Int32, Int64, List, Timestamp};
         let Some(rules) = self.sink else {
@@ -253,10 +263,13 @@ impl<'a> SchemaExtension<'a> {
             (_, Date | Timestamp | List(_)) => return None,
             _ if is_in(&rules.event_times) => Timestamp,
             (_, Int32) if is_in(&rules.partition_values) => Int64,
-            // JSON has one number type, and no table format can turn an integer column into one for
-            // fractions.
+            // Make inferred integers doubles. JSON has one number type, so a later value may have a
+            // fraction, and no table format can promote an integer column to doubles. Identifiers
+            // stay integers.
             (_, Int32) if self.is_inferred && !is_identifier(path) => Float64,
             (_, Int32) if self.is_inferred => Int64,
+            // The remaining types can be promoted later if the format allows that. Otherwise start
+            // with the widest type of their kind.
             _ if rules.promotes_types => return None,
             (_, Int32) => Int64,
             (_, Float32) => Float64,
@@ -268,7 +281,8 @@ impl<'a> SchemaExtension<'a> {
         })
     }
 
-    /// Returns the type of a new column, for which one scalar is already counted.
+    /// Returns the type of a new column. The caller has already subtracted one from `columns_left`
+    /// for it.
     fn data_type(&mut self, value: &ValueType, path: &str, depth: usize) -> DataType {
         let json = self.sink.map_or(JSON, |_| DataType::Utf8);
         let chosen = self.chosen_type(value, path);
@@ -306,7 +320,8 @@ impl<'a> SchemaExtension<'a> {
                 let columns =
                     self.extend_struct(&Fields::empty(), value, &format!("{path}."), depth);
 
-                // A query could not find a renamed field with the JSON operators.
+                // A field is renamed, as in `id__2`, if its name differs from another only in case.
+                // A query's JSON operators could then not find it by its real name.
                 let is_renamed =
                     |column: &FieldRef| !fields.iter().any(|(name, _)| name == column.name());
                 let hides_names =
@@ -319,7 +334,8 @@ impl<'a> SchemaExtension<'a> {
                     return json;
                 }
 
-                // The fields have counted themselves, so return the struct's own reservation.
+                // Each field has been subtracted from `columns_left`, so give back the one column
+                // that the caller subtracted for the struct itself.
                 self.columns_left += 1;
                 DataType::Struct(columns)
             }

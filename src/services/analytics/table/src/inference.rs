@@ -3,6 +3,10 @@
 //! [`TopicTypes::discover`] starts with the type `Null` and *widens* it for each record: integers
 //! become floats, structs gain fields, and incompatible types become `Any`. The records are
 //! untrusted, so the work is counted in steps, and the rest of a sample is ignored at the limit.
+//!
+//! The types are for an SQL query or for a *sink*, a job that copies a topic into a data lake
+//! table. A sink that *merges* reads Debezium's change events, and takes its types from the row in
+//! each event. Kafka Connect's *wrapper* is a JSON object with a `schema` and a `payload`.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +68,8 @@ impl TopicTypes {
         let mut types = Self::default();
         let last_payload = types.observe_for(sink, registry, sample)?;
 
-        // The columns of a merged table come from inside the envelopes.
+        // Add the subject's latest schema, except for a merging sink. There the schema describes
+        // the whole change event, but the columns come from the row inside it.
         if sink.is_none_or(|rules| !rules.merges)
             && let Some(latest) = latest_schema(registry, &subject_name(topic, false))?
         {
@@ -88,6 +93,7 @@ impl TopicTypes {
         registry: Option<&RegistryClient>,
         records: &[Record],
     ) -> Result<(), SourceError> {
+        // The first sample alone decides whether the topic's values are objects.
         let is_unstructured = self.is_unstructured;
         self.observe_for(None, registry, records)?;
         self.is_unstructured = is_unstructured;
@@ -121,7 +127,9 @@ impl TopicTypes {
         types
     }
 
-    /// Widens the types, and returns the last Protobuf payload.
+    /// Widens the types so that they hold `sample`. Returns the payload of the last record with a
+    /// schema if that is Protobuf, because the payload's first bytes select the schema's message
+    /// type.
     pub(crate) fn observe_for(
         &mut self,
         sink: Option<&SinkRules>,
@@ -254,8 +262,9 @@ pub(crate) fn payload(record: &Record) -> Option<Vec<u8>> {
     Some(payload)
 }
 
-/// Returns the start of a Protobuf payload, which identifies its message: a zigzag count, and about
-/// a byte per index.
+/// Returns the start of a Protobuf payload, which selects one of its schema's message types. In
+/// Confluent's wire format, that is a count and then that many indexes, all zigzag varints. This
+/// assumes one byte for each.
 fn message_indexes(payload: &[u8]) -> Vec<u8> {
     let count = payload.first().map_or(0, |&zigzag| usize::from(zigzag / 2));
     payload.iter().copied().take(1 + count).collect()
@@ -283,6 +292,7 @@ fn widen(known: &mut ValueType, other: ValueType) {
             }
         }
         (same, other) if *same == other => {}
+        // Numbers widen to a type that holds both. Integers and decimals meet as decimals.
         (Int32 | Int64, Int32 | Int64) => *known = Int64,
         (Int32 | Int64 | Float32 | Float64, Int32 | Int64 | Float32 | Float64) => *known = Float64,
         (Int32 | Int64, decimal @ Decimal { .. }) => {
@@ -316,8 +326,8 @@ struct JsonInference {
     steps: usize,
     fields: usize,
     members_max: usize,
-    /// Whether a column must hold every value. A sink keeps a numeric column, and has `_overflow`
-    /// for the rest.
+    /// Whether a column must hold every value exactly, as for a query. A sink instead keeps a
+    /// numeric column, and puts a number that does not fit in its `_overflow` column.
     is_exact: bool,
 }
 

@@ -5,6 +5,10 @@
 //! to rows, and never changes a value: it rejects the record, or puts the value in `_overflow`. All
 //! three block on the schema registry. `docs/sql.md` has the mapping of types.
 //!
+//! The crate has two kinds of users. A *query* is SQL that reads a topic. A *sink* is a job that
+//! copies a topic into a data lake table, such as Iceberg or Delta Lake. Only a sink's table has
+//! `_overflow`, a JSON column for the values that fit no other column.
+//!
 //! ```no_run
 //! use tailwater_source::Record;
 //! use tailwater_table::{BatchBuilder, TableSchema, TopicTypes};

@@ -1,4 +1,9 @@
-//! The columns that do not depend on the fields of the value.
+//! The *metadata columns* of a topic's table, such as `_offset` and `_key`, which do not depend on
+//! the fields of the records' values.
+//!
+//! A table has only some of them. That depends on whether it is for an SQL query or for a *sink*, a
+//! job that copies a topic into a data lake table. A *merged* table is a sink's table with one row
+//! for each key.
 
 use arrow::datatypes::{DataType, Field, TimeUnit};
 
@@ -19,13 +24,14 @@ pub(crate) const RAW_KEY: &str = "_raw_key";
 /// The column that is true if the value is null.
 pub const TOMBSTONE: &str = "_tombstone";
 
-/// The column with the values that fit no other: a JSON object whose names are their JSON Pointers.
+/// The column with the values that fit no other column. It is a JSON object that has each value
+/// under its JSON Pointer, such as `{"/price": "n/a"}`.
 pub const OVERFLOW: &str = "_overflow";
 /// The column with the topic's name.
 pub(crate) const TOPIC: &str = "_topic";
 
-/// The type of a query's column that holds any JSON value, as JSON text. Strings are never large,
-/// so it has no other use.
+/// The Arrow type of a query's column that holds any JSON value, as JSON text. Ordinary text is
+/// always `Utf8`, so `LargeUtf8` is free to mean JSON.
 pub const JSON: DataType = DataType::LargeUtf8;
 
 pub(crate) const UTC: &str = "+00:00";

@@ -1,8 +1,12 @@
-//! The mapping between the names of fields and of columns.
+//! The mapping between the names of a record's JSON fields and the names of a table's columns.
 //!
-//! Delta Lake and most query engines ignore case, so a field whose name is taken gets the column
-//! `NAME__2`, or the next free number. The mapping follows from the column names alone, because not
-//! every table format can store more.
+//! A column normally has its field's name. But Delta Lake and most query engines ignore case, so a
+//! field whose name is taken gets the column `NAME__2`, or the next free number. For example, the
+//! fields `id` and `ID` get the columns `id` and `ID__2`. At the top level, the names of the
+//! metadata columns, such as `_key`, are taken from the start.
+//!
+//! The mapping is not stored, because not every table format has a place for it.
+//! [`ColumnNames::new`] derives it from the column names and their order.
 
 use std::collections::{BTreeMap, HashSet};
 

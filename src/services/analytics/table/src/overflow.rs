@@ -1,4 +1,13 @@
-//! The values of one record that fit no column.
+//! The values of one record that fit no column of a data lake table.
+//!
+//! They are kept in the column `_overflow`, as a JSON object that has each value under its JSON
+//! Pointer. While the record is parsed, [`Overflow::push`] notes the position of such a value. As
+//! the parser leaves each enclosing object or array, [`Overflow::nest`] prepends one step to the
+//! pointer:
+//!
+//! ```text
+//!   {"items": [{"price": "n/a"}]}    /price  ->  /0/price  ->  /items/0/price
+//! ```
 
 use std::ops::Range;
 
@@ -43,7 +52,7 @@ impl Overflow {
         }
     }
 
-    /// Returns an upper bound on the size of the pointers.
+    /// Returns an upper bound on the memory that [`Overflow::nest`] adds for the same arguments.
     pub(crate) fn pointer_bytes(&self, first: usize, name: &str) -> usize {
         // Escaping can double the length of the name.
         (self.values.len() - first) * (2 * name.len() + size_of::<OverflowValue>())

@@ -1,8 +1,11 @@
-//! Detects fields whose type has changed in the source of a merged table.
+//! Detects fields whose type has changed in the source database of a *merged* table, which is a
+//! data lake table that mirrors the source through its change events.
 //!
 //! A column may accept the JSON of a new type, but with another meaning: a timestamp column would
-//! read an integer as a Unix time, and a binary column would read text as Base64. [`misread_field`]
-//! compares declared types with the columns to find these cases.
+//! read an integer as a Unix time, and a binary column would read text as Base64. For each new
+//! schema, [`misread_field`] compares the types that it declares with the columns to find these
+//! cases. A *hint* is a type that the user has chosen for a field with `--type`, and shows that
+//! such a reading is intended.
 
 use arrow::datatypes::{DataType, Fields};
 use tailwater_schema::ValueType;
@@ -51,6 +54,8 @@ fn misread(
 ) -> Option<String> {
     use ValueType::{Any, Bytes, Date, List, Map, Null, Timestamp};
     let hint = rules.hints.get(path);
+
+    // Decide whether the column reads the values as they are meant.
     let is_meant = match (stored, declared) {
         _ if rules.excludes(path) => true,
         (_, Null | Any) => true,
@@ -65,7 +70,8 @@ fn misread(
             return misread(pair[1].data_type(), of, path, rules);
         }
         (_, List(of)) => return misread(stored, of, path, rules),
-        // Bytes are strings in Base64.
+        // Bytes are Base64 strings in JSON, so a binary column would decode any text, and a text
+        // column would store the Base64.
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, _) => {
             *declared == Bytes || hint == Some(&Bytes)
         }

@@ -1,4 +1,9 @@
-//! The choices of a sink's owner about its columns.
+//! The user's choices about the columns of a *sink*, a job that copies a topic into a data lake
+//! table.
+//!
+//! [`SinkRules`] holds the choices. A *hint* sets the type of a field, as in `--type
+//! price=decimal(9,2)`, and an *excluded* field is not copied. [`FilteringDecoder`] removes the
+//! excluded fields from each record's JSON before any column sees it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +25,8 @@ const FILTER_DEPTH_MAX: usize = 200;
 pub struct SinkRules {
     /// The types of new columns, by path. [`ValueType::Any`] is JSON text.
     pub hints: BTreeMap<String, ValueType>,
-    /// The units of Unix times, by path. Elsewhere their size decides.
+    /// The units of Unix times, by path. For any other field, the number of digits decides the
+    /// unit.
     pub time_units: BTreeMap<String, TimeUnit>,
     /// The paths that are removed from every record, ignoring case.
     pub excluded: Vec<String>,
@@ -32,14 +38,16 @@ pub struct SinkRules {
     /// Whether the table's format can widen a column. If not, new columns get the widest type of
     /// their kind.
     pub promotes_types: bool,
-    /// Whether the table has `_overflow`, or gets it when it is first needed.
+    /// Whether the table has `_overflow`, or gets it when it is first needed. That JSON column
+    /// holds the values that fit no other column.
     pub has_overflow: bool,
     /// Whether a new table has the key as text in `_key`, and its bytes in `_raw_key`.
     pub decodes_keys: bool,
     /// Whether the table has `_topic`.
     pub has_topic: bool,
-    /// Whether records are [changes](crate::Change). A row then comes from inside the envelope, if
-    /// there is one, and the caller replaces each record's key with that of its change.
+    /// Whether records are [changes](crate::Change), which are merged into one row for each key.
+    /// The row is then taken from inside a Debezium change event, if the record is one. The caller
+    /// replaces each record's key with the key text of its change.
     pub merges: bool,
 }
 
@@ -128,7 +136,8 @@ impl SinkRules {
         paths
     }
 
-    /// Returns the unit for a column, which is also filled by fields whose names differ in case.
+    /// Returns the hinted unit of Unix times for a column. A hint whose path differs in case counts
+    /// too, because such a field fills the same column.
     pub(crate) fn time_unit(&self, path: &str) -> Option<TimeUnit> {
         let similar = self
             .time_units

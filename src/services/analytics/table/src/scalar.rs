@@ -1,5 +1,10 @@
-//! Conversions of JSON scalars. Each returns `None` if the value is malformed, has another type, or
-//! would change.
+//! Conversions of JSON scalars to the values of Arrow columns: integers, floats, decimals and
+//! times.
+//!
+//! The column buffers call these functions for each value of a record. A conversion returns `None`
+//! if the value is malformed, has another type, or would change. An SQL query accepts only the
+//! strict forms. A *sink*, which is a job that copies a topic into a data lake table, also accepts
+//! Unix times and more forms of ISO 8601 as timestamps.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -113,9 +118,9 @@ pub(crate) fn has_nanoseconds(json: &[u8], unit: Option<TimeUnit>) -> bool {
     }
 }
 
-/// Returns whether JSON is a Unix time whose guessed unit is doubtful, because the time is more
-/// than a day from the record's own timestamp. In the next smaller unit, the same number would be a
-/// time early in 1970.
+/// Returns whether JSON is a Unix time whose guessed unit is doubtful. The guess is trusted only if
+/// it gives a time within a day of the record's own timestamp. For example, 1700000000 is in 2023
+/// as seconds, but could also be milliseconds in January 1970.
 pub(crate) fn has_uncertain_unit(json: &[u8], record_timestamp_ms: i64) -> bool {
     const DISTANCE_MAX_MS: u64 = 24 * 3600 * 1000;
     let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
@@ -158,6 +163,7 @@ fn epoch(text: &[u8], unit: Option<TimeUnit>) -> Option<i64> {
     let whole = billionths.unsigned_abs() / 1_000_000_000;
     let digits = whole.checked_ilog10().map_or(0, |log| log + 1);
 
+    // `billionths` counts billionths of the unit. Find how many of them make a microsecond.
     let billionths_per_micro: i128 = match (unit, digits) {
         (None, ..EPOCH_DIGITS_MIN) => return None,
         (Some(TimeUnit::Second), _) | (None, ..12) => 1_000,
@@ -272,7 +278,7 @@ fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
 pub(crate) fn write_as_text(bytes: &[u8], out: &mut Vec<u8>) {
     const PREFIX: &[u8] = b"\\x";
 
-    // Look for control characters other than whitespace and escape.
+    // Look for control characters other than whitespace (9 to 13) and escape (27).
     let has_control = bytes.iter().fold(false, |found, byte| {
         found | matches!(byte, 0..=8 | 14..=26 | 28..=31)
     });

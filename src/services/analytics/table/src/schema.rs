@@ -1,4 +1,13 @@
-//! The columns of a topic.
+//! The columns of a topic's table, and the options for filling them.
+//!
+//! A [`TableSchema`] has a *value column* for each field of the records' values, and then *metadata
+//! columns* such as `_offset`. An SQL query derives a new schema each time with
+//! [`TableSchema::for_query`]. A *sink*, which is a job that copies a topic into a data lake table,
+//! starts with [`TableSchema::for_sink`] or the existing table's schema, and adds columns with
+//! [`TableSchema::extended`].
+//!
+//! A sink that *merges* keeps one row for each key. `_overflow` is a sink's JSON column for the
+//! values that fit no other column.
 
 use std::sync::Arc;
 
@@ -24,7 +33,8 @@ pub struct TableSchema {
     /// Whether the decimals of change events in Kafka Connect's JSON wrapper are read as numbers,
     /// and not as Base64.
     pub decodes_decimals: bool,
-    /// Whether names such as `_key` are metadata columns. In a view they are fields of the value.
+    /// Whether names such as `_key` are metadata columns. In the topic of a materialized view, they
+    /// are ordinary fields of the value.
     pub(crate) has_metadata: bool,
     /// `None` for a query.
     pub(crate) sink: Option<Arc<SinkRules>>,
@@ -66,6 +76,8 @@ impl TableSchema {
 
     fn with_value_columns(types: &TopicTypes, sink: Option<&Arc<SinkRules>>) -> Self {
         let mut types = types.clone();
+
+        // If most values are not JSON objects, ignore the fields of the few that are.
         if types.is_unstructured {
             types.inferred = ValueType::Null;
         }
@@ -171,9 +183,9 @@ impl TableSchema {
     ) -> Result<Self, SourceError> {
         let mut fields = self.arrow.fields().clone();
         let sink = self.sink.as_deref();
-        // Extend for all records first, with one column for names that differ only in case. Such
-        // names need two columns only if they occur in one record, so separate them for the first
-        // record alone.
+        // Extend for all records first, with one shared column for names that differ only in case,
+        // such as `id` and `ID`. Two such names need separate columns only if one record has both.
+        // So extend again for the first record alone, this time keeping its names apart.
         for (records, separates_cases) in [(records, false), (&records[..1], true)] {
             let mut types = TopicTypes::default();
             types.observe_for(sink, registry, records)?;

@@ -1,4 +1,9 @@
-//! Dispatch of a JSON object's members to columns.
+//! Dispatch of a JSON object's members to the columns of a table or of a nested struct.
+//!
+//! [`StructColumns::read`] is called for each object in a record. It finds each member's column by
+//! name and lets the column parse the value. Depending on the settings, a member without a column
+//! is skipped, rejects the record, or goes to `_overflow`, the JSON column for values that fit no
+//! other. A column is *projected* if the caller wants it in the output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +28,8 @@ struct KnownField {
 pub(crate) struct StructColumns {
     /// The columns in the schema's order. Those that are not projected stay empty.
     pub(crate) columns: Vec<Column>,
-    /// The fields without a column that are never skipped.
+    /// The fields without a column that are reported even when other such fields are skipped. They
+    /// are the names that a query uses.
     pub(crate) watched: BTreeSet<String>,
     fields: Vec<KnownField>,
     /// Indexes into `fields`.
@@ -90,6 +96,8 @@ impl StructColumns {
         json: &mut Jiter<'_>,
         context: &mut RowContext,
     ) -> RowResult {
+        // `slot` is the index into `successors`: 0 at the start, and then the previous field's
+        // index plus 1.
         let mut slot = 0;
         let mut next = json.known_object()?;
         while let Some(name) = next {
@@ -113,6 +121,7 @@ impl StructColumns {
                     context.nest_overflow(overflowed, || field.name.clone())?;
                 }
                 None if context.has_fixed_columns => json.next_skip()?,
+                // Unknown fields can be skipped only at the top level, which has an empty prefix.
                 None if !(context.skips_unknown_fields && self.prefix.is_empty())
                     || self.watched.contains(name) =>
                 {
@@ -158,7 +167,7 @@ impl StructColumns {
         context.nest_overflow(overflowed, || name)
     }
 
-    /// Rejects the row if a required column has no value in it.
+    /// Rejects the row if a required column has no value in it. `set_null` creates that error.
     #[inline]
     pub(crate) fn check_required(&mut self, row: usize) -> RowResult {
         match self
