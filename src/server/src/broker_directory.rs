@@ -1,8 +1,13 @@
 //! The brokers that clients see on a listener.
 //!
-//! A standalone broker advertises the brokers of this process, which are fixed at startup. A
-//! cluster node looks the brokers up in the cluster's metadata, and leaves out those that lack the
-//! client's listener.
+//! The handlers call these methods for every response that names brokers, such as Metadata,
+//! DescribeCluster and FindCoordinator. A [`Shard`] is one thread's server for one listener, so
+//! "this listener" is the listener on which the request arrived.
+//!
+//! A standalone broker advertises a list that is fixed at startup: either itself, or one broker for
+//! each of its threads (`--shard-direct`). A cluster node looks the brokers up in the cluster's
+//! metadata, and leaves out the brokers that lack this listener. `image.cluster()` tells the two
+//! cases apart: it is `None` on a standalone broker.
 
 use tailwater_metadata::error_code::{LEADER_NOT_AVAILABLE, LISTENER_NOT_FOUND};
 use tailwater_metadata::{BrokerRegistration, ClusterImage, MetadataImage, PartitionState};

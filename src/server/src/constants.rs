@@ -1,5 +1,15 @@
 //! The fixed limits and timeouts of this crate, each with its unit and the behaviour at the limit.
-//! Configurable ones are in `config`.
+//! The configurable limits are in `config`.
+//!
+//! The comments use these terms:
+//!
+//! - A *shard* is one thread of the server. The *mesh* is the set of bounded queues between shards.
+//! - A *frame* is the length-prefixed bytes of one request.
+//! - To *charge* bytes is to reserve them from one of the shard's memory budgets. *Request memory*
+//!   holds frames, *working memory* holds large requests in decoded form, and *response memory*
+//!   holds responses until they are sent.
+//! - The *cluster listener* is the port for traffic between nodes. A connection to that port begins
+//!   with a *preamble*, a few bytes that name the shard that the other node wants to reach.
 
 use std::time::Duration;
 
@@ -269,14 +279,15 @@ pub(crate) const PREAMBLE_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The timeout for the preamble of a connection to the cluster listener.
 pub(crate) const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum ClusterRpc requests that a shard other than shard 0 forwards at a time. Each holds a
-/// mesh credit, possibly for seconds. Further requests wait.
+/// The maximum ClusterRpc requests that a shard other than shard 0 forwards at a time. Each request
+/// occupies a slot in the queue to shard 0, possibly for seconds. Further requests wait.
 pub(crate) const FORWARDED_CLUSTER_RPCS_MAX: u64 = 16;
 
 /// The interval at which a cluster node checks whether it is fenced, for `/readyz`.
 pub(crate) const FENCED_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay before a cluster node retries creating the first user.
+/// The delay before a cluster node retries creating the first user, which is the SCRAM user that
+/// the configuration names for the first startup.
 pub(crate) const FIRST_USER_RETRY: Duration = Duration::from_millis(500);
 
 /// The time for which a Metadata request to a cluster node waits for the auto-creation of its
@@ -287,9 +298,11 @@ pub(crate) const CLUSTER_AUTO_CREATE_WAIT_MAX: Duration = Duration::from_millis(
 /// expired. Such requests run one at a time, so without a quorum they would otherwise queue up.
 pub(crate) const CLUSTER_AUTO_CREATE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The age up to which a connection is told to read from this node while it has no quorum. Older
-/// connections are closed instead, so that their clients find the majority if this node is only cut
-/// off.
+/// The maximum age of a connection that is offered this node's replicas for reading while the node
+/// has no quorum.
+///
+/// An older connection is closed instead. If this node is merely cut off from the others, the
+/// client then reconnects to the majority.
 pub(crate) const SURVIVOR_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the number of file descriptors that a cluster node with `shards` shards must keep free
@@ -299,5 +312,6 @@ pub fn cluster_file_descriptors(shards: usize) -> usize {
     PREAMBLES_PENDING_MAX + 2 * shards * peer_unauthenticated_per_shard(shards)
 }
 
-/// The shortest wait in a socket that the kernel's clock can measure.
+/// The shortest time that a request can be measured to have waited unread in its socket. The
+/// kernel's clock is too coarse for shorter waits.
 pub(crate) const SOCKET_WAIT_MIN: Duration = Duration::from_millis(20);

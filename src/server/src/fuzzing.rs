@@ -1,5 +1,8 @@
-//! Entry points for fuzz targets: runs the frame reader over an arbitrarily split stream. Not part
-//! of the broker binary.
+//! Entry points for fuzz targets. They are not part of the broker binary.
+//!
+//! [`frames`] feeds arbitrary chunks of bytes to the reader that splits a connection's stream into
+//! length-prefixed requests (*frames*). After each frame, it checks that the reader has reserved
+//! (*charged*) the right amount of request memory.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -4,6 +4,9 @@
 //! between Kafka's messages (`wire`) and the broker's types. How records are stored and when they
 //! are durable is up to `broker` and `storage`.
 //!
+//! The server is thread-per-core. A *shard* is one of its threads, with its own executor,
+//! connections and partitions.
+//!
 //! Invariants: responses are sent in request order; every buffer is charged to a memory budget
 //! before it is filled, except for a few small ones per connection; input from a socket is
 //! validated, never asserted.

@@ -1,10 +1,13 @@
-//! The per-shard server state that every handler uses.
+//! The server state of one *shard* (one thread of the thread-per-core server), which every handler
+//! uses.
 //!
-//! A [`Shard`] bundles the shard's broker with its connection registry and memory budgets. Each
+//! A [`Shard`] bundles the thread's broker with its connection registry and memory budgets. Each
 //! listener has its own view of that state ([`Shard::at`]), which differs only in the advertised
-//! addresses and the security settings. [`Shard::serve`] is the entry point for an accepted socket:
-//! it spawns a task that performs the TLS handshake and then serves requests until the connection
-//! closes.
+//! addresses and the security settings. The *cluster listener*, to which the other nodes of a
+//! cluster (*peers*) connect, gets separate connections and budgets ([`Shard::for_peers`]).
+//!
+//! [`Shard::serve`] is the entry point for an accepted socket: it spawns a task that performs the
+//! TLS handshake and then serves requests until the connection closes.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -55,6 +58,7 @@ pub(crate) struct ShardListener {
 #[derive(Clone)]
 pub(crate) struct Shard {
     pub(crate) broker: Broker,
+    /// The brokers and the cluster ID that this listener advertises.
     pub(crate) identity: Identity,
     pub(crate) listener_security: Arc<ListenerSecurity>,
     /// Whether this server is for the cluster listener, on which every authenticated peer is
@@ -72,13 +76,15 @@ pub(crate) struct Shard {
     pub(crate) replies: ResponseMemory,
     pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
-    /// Limits the ClusterRpc requests that wait for shard 0.
+    /// Limits the requests of other nodes (ClusterRpc) that this shard has forwarded to shard 0,
+    /// which runs the Raft quorum and the controller.
     pub(crate) forwarded_cluster_rpcs: Rc<Semaphore>,
     /// The time until which a cluster node auto-creates no topics, because the controller did not
     /// respond.
     pub(crate) auto_create_paused_until: Rc<Cell<Option<Instant>>>,
     /// The socket read buffer that all connections of the shard share.
     scratch: Scratch,
+    /// Notices when this thread did not run for a while, for the latency metrics.
     pauses: Rc<PauseDetector>,
     limits: ConnectionLimits,
 }
@@ -132,8 +138,9 @@ impl Shard {
         }
     }
 
-    /// Returns a view of this server for the shard's own port, which does not forward requests to
-    /// other shards.
+    /// Returns a view of this server for the port that belongs to this shard alone
+    /// (`--shard-direct`). The view rejects requests for the partitions and groups of other shards
+    /// instead of forwarding them.
     pub(crate) fn direct(&self) -> Self {
         Self {
             broker: self.broker.direct(),
@@ -141,8 +148,8 @@ impl Shard {
         }
     }
 
-    /// Creates this shard's server for the cluster listener. It has its own connections and memory,
-    /// so that clients cannot delay other nodes, and no idle timeout.
+    /// Creates this shard's server for the cluster listener. That server has its own connections
+    /// and memory, so that clients cannot delay other nodes. It has no idle timeout.
     pub(crate) fn for_peers(
         &self,
         listener_security: Arc<ListenerSecurity>,
@@ -238,6 +245,9 @@ impl Shard {
             let registered = shard.registry.register(peer);
             shard.run_connection(stream, registered.control()).await;
         };
+
+        // Spawn the task under the client's address. An overloaded shard gives each address equal
+        // CPU time, however many connections the address has.
         tailwater_shards::spawn_for(scheduling_key(host_of(peer)), "connection", connection)
             .detach();
     }
@@ -382,7 +392,8 @@ impl Shard {
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
         count(Counter::TlsHandshakeSuccesses);
 
-        // Map the client's certificate, if it sent one, to a principal.
+        // Map the client's certificate to a principal. `None` means that the client sent no
+        // certificate, and `Some(None)` that no mapping rule matches the certificate.
         let certificate = tls.peer_certificate();
         let principal = match certificate.map(|der| self.listener_security.owner_of(&der)) {
             Some(Some(principal)) => principal,

@@ -1,5 +1,10 @@
-//! The bound and advertised addresses: the bootstrap address and, with shard-direct routing, a port
-//! and broker ID per shard.
+//! Validates the listeners' addresses at startup, and derives the addresses to bind and to
+//! advertise.
+//!
+//! Each listener has a *bootstrap port*, which serves every partition. With *shard-direct routing*,
+//! each shard (one thread of the server) also listens on a port of its own and is advertised as a
+//! separate broker. For example, node 7 with two shards and a base port of 9100 advertises broker
+//! 7000 at port 9100 and broker 7001 at port 9101.
 //!
 //! Invalid combinations are rejected here. Unavailable ports are detected when binding.
 
@@ -157,6 +162,8 @@ impl ServerConfig {
         });
         let all = Nodes::each_shard(self.node_id, configs.collect());
 
+        // Check the IDs of the first listener's brokers against the IDs that the `broker` crate
+        // will use.
         for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
             assert_eq!(
                 all.id(ShardId(index)),

@@ -1,4 +1,8 @@
-//! The brokers that the server advertises: one for the process, or one per shard.
+//! The brokers that this process advertises to clients, as fixed at startup.
+//!
+//! The process is normally one broker. With `--shard-direct`, each shard (one thread of the server)
+//! is a separate broker. Once the ports are bound, startup builds an [`Identity`] for each
+//! listener, and the handlers read that identity for responses such as Metadata.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -64,7 +68,8 @@ impl Identity {
         &self.nodes
     }
 
-    /// Returns the controller, which is shard 0's broker.
+    /// Returns the first broker, which is the only broker or the broker of shard 0. A standalone
+    /// server advertises this broker as the controller.
     pub(crate) fn controller(&self) -> &Node {
         self.nodes.first().expect("there is a broker")
     }

@@ -1,4 +1,8 @@
-//! The checks of a cluster node's configuration that involve the server's other settings.
+//! Checks at startup that the server's settings are usable for a node of a cluster.
+//!
+//! `ServerConfig::check_cluster` rejects the features that work only on a standalone broker, and
+//! then checks the *cluster listener* (the port for traffic between nodes) and the *cluster secret*
+//! (the shared password with which nodes authenticate each other on that port).
 
 use std::net::SocketAddr;
 
@@ -72,6 +76,8 @@ impl ServerConfig {
         cluster: &ClusterConfig,
         settings: &BrokerSettings,
     ) -> Result<(), String> {
+        // The secondary secret is a second accepted secret during a rotation, so it is valid only
+        // in addition to the primary secret.
         if let Some(secondary) = &self.security.cluster_secondary_secret
             && (secondary.0.len() < SECRET_BYTES_MIN || self.security.cluster_secret.is_none())
         {

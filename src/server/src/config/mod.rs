@@ -1,6 +1,10 @@
 //! The server's startup configuration, as typed values with units.
 //!
-//! Reading files, flags and environment variables is left to the caller.
+//! The caller reads files, flags and environment variables, fills in a [`ServerConfig`], and passes
+//! it to `Server::start`. The methods here derive further values from that configuration, such as
+//! the memory budgets and the effective request size limit.
+//!
+//! A *shard* is one thread of the server, with its own partitions and write-ahead log (WAL).
 
 mod addresses;
 pub(crate) mod advertised_brokers;
@@ -139,8 +143,9 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log; `None` is inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the shards' staging buffers, which let acks=1 produces be acknowledged before
-    /// the WAL write. Relative to the data directory. With `None`, acks=1 waits for the WAL write.
+    /// Directory of the shards' staging buffers, relative to the data directory. A staging buffer
+    /// is a memory-mapped file that survives a process crash, so an acks=1 produce can be
+    /// acknowledged before the WAL write. With `None`, acks=1 waits for the WAL write.
     pub staging_dir: Option<PathBuf>,
     /// Size of each shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
@@ -186,7 +191,8 @@ pub struct ServerConfig {
     /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate
     /// parses and validates them.
     pub broker: BTreeMap<String, String>,
-    /// The credentials that links can name, if any.
+    /// The credentials that links can name, if any. A link mirrors topics from another Kafka
+    /// cluster.
     pub link_secrets: Option<std::sync::Arc<dyn LinkSecrets>>,
     /// The node's place in a cluster, or `None` for a standalone broker.
     pub cluster: Option<ClusterConfig>,
@@ -301,12 +307,13 @@ impl ServerConfig {
     }
 
     /// Returns the size of the largest batch whose Produce request fits in a shard's memory pool
-    /// for large frames.
+    /// for large requests.
     pub(crate) fn batch_bytes_max(&self) -> usize {
         self.frame_memory_bytes() - PRODUCE_OVERHEAD_BYTES
     }
 
-    /// Returns the size of a shard's memory pool for large frames.
+    /// Returns the size of a shard's memory pool for the bytes of large requests. A request must
+    /// fit in that pool as a whole.
     fn frame_memory_bytes(&self) -> usize {
         let bytes = large_frames_bytes(self.memory_plan().requests_bytes);
         usize::try_from(bytes).unwrap_or(usize::MAX)

@@ -12,11 +12,13 @@ use tracing::level_filters::LevelFilter;
 pub struct ProcessHandles {
     /// The admin API, if it is enabled.
     pub admin: Option<AdminListener>,
-    /// The log levels. An embedded broker has none, because the program owns the log.
+    /// The log levels. They are `None` if the broker is embedded in another program, because that
+    /// program owns the log.
     pub loggers: Option<Arc<dyn Loggers>>,
 }
 
-/// The log levels of a process (KIP-412). The methods are called on shards.
+/// The log levels of a process, which clients read and change as `BROKER_LOGGER` configs (KIP-412).
+/// The methods are called on the server's threads.
 pub trait Loggers: Debug + Send + Sync {
     /// Returns the effective level of every logger.
     fn list(&self) -> BTreeMap<String, LevelFilter>;

@@ -14,18 +14,19 @@ pub struct SecurityConfig {
     pub token_secret: Option<Secret>,
     /// The user that is created at first startup.
     pub first_user: Option<FirstUser>,
-    /// The user of the services that this node runs, and the ACLs that the user needs. The user and
-    /// the ACLs are created at startup if they are missing.
+    /// The user as which this node's built-in services (the schema registry, the jobs and the MQTT
+    /// gateway) access their topics, and the ACLs that the user needs. The user and the ACLs are
+    /// created at startup if they are missing.
     pub services_user: Option<(FirstUser, Vec<Acl>)>,
     /// The audit log's destination: a file, or `topic:NAME`.
     pub audit_log: Option<String>,
     /// The secret with which the nodes of a cluster authenticate each other.
     pub cluster_secret: Option<Secret>,
-    /// Another secret that is accepted from other nodes, during a rotation. This node never
-    /// connects with it.
+    /// A second secret that is accepted from other nodes while the secret is being rotated. This
+    /// node never connects with it.
     pub cluster_secondary_secret: Option<Secret>,
-    /// The truststore for the certificates of other nodes; `None` means that of the first TLS
-    /// listener.
+    /// The truststore for the certificates of other nodes; `None` means the truststore of the first
+    /// TLS listener.
     pub cluster_trust: Option<Keystore>,
 }
 

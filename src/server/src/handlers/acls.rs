@@ -1,4 +1,10 @@
-//! DescribeAcls, CreateAcls and DeleteAcls (KIP-140, KIP-290).
+//! Handles DescribeAcls, CreateAcls and DeleteAcls (KIP-140, KIP-290).
+//!
+//! Each handler first checks the client's permission on the cluster, and then parses the protocol's
+//! numeric codes into ACLs or filters. DescribeAcls reads this broker's copy of the metadata. The
+//! other two APIs pass their valid entries to the broker in one call, and report invalid entries
+//! one by one. Long lists are processed with periodic yields, so that other connections keep
+//! running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,6 +84,7 @@ pub(crate) async fn describe(
         Response::DescribeAcls(response.with_error_message(Some(text(message))))
     };
     if let Some(mut rejection) = rejection(shard, context, Operation::Describe) {
+        // Kafka words this error differently for DescribeAcls.
         if rejection == DISABLED {
             rejection.message = "No Authorizer is configured on the broker";
         }
@@ -281,6 +288,7 @@ pub(crate) async fn delete(
     )
 }
 
+/// Converts a deleted ACL to its entry in the response.
 fn matching(acl: Acl) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl::default()
         .with_resource_type(acl.resource.code())

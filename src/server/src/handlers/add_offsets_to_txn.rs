@@ -55,7 +55,8 @@ async fn add_offsets_partition(
         id: Arc::from(&**request.transactional_id),
         producer_id: request.producer_id.0,
         epoch: request.producer_epoch,
-        // Clients with later transaction versions rely on TxnOffsetCommit to add the partition.
+        // This field is the client's `transaction.version`. Only clients below version 2 send this
+        // request. From version 2 (KIP-890), TxnOffsetCommit adds the partition by itself.
         version: 0,
         partitions,
     };

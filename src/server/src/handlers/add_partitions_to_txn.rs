@@ -1,5 +1,8 @@
-//! AddPartitionsToTxn: one transaction from a client, or, from version 4, several from another
-//! broker.
+//! Handles AddPartitionsToTxn, which registers partitions with a transaction's coordinator.
+//!
+//! Up to version 3, a producer sends the request for its own transaction. From version 4, a
+//! partition's leader sends it for several transactions at once, either to add partitions or only
+//! to verify that they were added (KIP-890). Both forms go through `add_or_verify`.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -136,7 +139,8 @@ async fn add_or_verify(
         }
     });
     let missing = if shard.serves_peers {
-        // Another node gets a retriable error instead of a long wait.
+        // The request came from another node of the cluster. That node gets a retriable error
+        // instead of a long wait.
         let result = timeout(PEER_WAIT_MAX, coordinator_call).await;
         result.unwrap_or(Err(TransactionError::ConcurrentTransactions))
     } else {

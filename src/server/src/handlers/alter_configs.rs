@@ -1,7 +1,9 @@
-//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which
-//! changes individual overrides.
+//! Handles AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs,
+//! which changes individual overrides.
 //!
-//! Both requests are converted to [`ConfigChange`]s and go through `alter`.
+//! Both requests are converted to [`ConfigChange`]s and go through `alter`. That function
+//! authorizes each change, applies log levels to this process, and passes all other changes to the
+//! broker, which stores them in the metadata.
 
 use tailwater_broker::BrokerError;
 use tailwater_broker::ConfigOutcome;
@@ -105,6 +107,8 @@ async fn alter(
     for mut change in changes {
         work.spend(1 + change.alteration.values().len()).await;
 
+        // Check the permission first. A group's change may then need further permissions for its
+        // dead-letter topic. Any other change may name a TLS keystore, which must be loadable.
         let rejection = if let Some(denied) =
             authorize_config(&authorizer, Operation::AlterConfigs, &change.resource)
         {
@@ -139,13 +143,17 @@ async fn alter(
         shard.broker.alter_configs(allowed, validate_only).await
     };
 
+    // Load a changed keystore now instead of at the next periodic check.
     refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
     outcomes.into_iter().chain(decided)
 }
 
-/// Authorizes a change of a share group's dead-letter settings. The client must be allowed to write
-/// the dead-letter topic and to read the group's topics. The client is then added to `change` as
-/// the owner, in whose name dead letters are written.
+/// Authorizes a change of a share group's dead-letter settings. The *dead-letter topic* receives
+/// the records that the group could not process.
+///
+/// The client must be allowed to write the dead-letter topic and to read the group's topics. The
+/// client is then added to `change` as the *owner*: the broker later writes the dead letters with
+/// the owner's permissions.
 async fn authorize_dead_letters(
     shard: &Shard,
     context: &RequestContext,
@@ -165,8 +173,9 @@ async fn authorize_dead_letters(
         .into());
     }
 
-    // Find the dead-letter topic that the change affects: the topic that it sets, or the stored
-    // topic if it changes only what is copied.
+    // Find the dead-letter topic that the change affects. A change may set the topic itself. A
+    // change of only the copy setting affects the topic that is already stored. Any other change
+    // needs no further check.
     let stored: Option<String> = authorizer.image().resource_value(
         change.resource.kind,
         &change.resource.name,
@@ -178,7 +187,8 @@ async fn authorize_dead_letters(
     };
 
     if !target.is_empty() && authorizer.has_rules() {
-        // Each write is authorized again, so an unavailable coordinator need not fail the change.
+        // Ask the group's coordinator for the topics that the group reads. If the coordinator is
+        // unavailable, skip their check: each dead letter is authorized again when it is written.
         let sources = shard
             .broker
             .share_group_topics(&change.resource.name)

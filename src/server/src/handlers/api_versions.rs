@@ -1,4 +1,9 @@
-//! ApiVersions: the supported API versions and features.
+//! Handles ApiVersions, with which a client learns the supported API versions and features (KIP-35,
+//! KIP-584).
+//!
+//! The response depends on the listener: other nodes of the cluster see only the few APIs that they
+//! use. The handler also records the client's software name for telemetry, and reads a private
+//! tagged field with which a proxying service names the address of its own client.
 
 use tailwater_metadata::error_code::INVALID_REQUEST;
 use tailwater_metadata::{
@@ -48,6 +53,7 @@ pub(crate) fn handle(
         );
     }
 
+    // The request came from another node, on the port for traffic between nodes.
     if shard.serves_peers {
         return Response::ApiVersions(api_versions::response_with(PEER_APIS));
     }
@@ -66,10 +72,13 @@ pub(crate) fn handle(
         });
     }
 
-    // The request may name the client on whose behalf this connection is used.
+    // A service that makes requests for its own clients may name such a client's address. From now
+    // on, the ACLs must allow a request from both that address and the connection's address. The
+    // response lists the hosts that the principal's ACLs name.
     if let Some(client) = forwarded_for(&request) {
         let hosts = context.authorizer(shard).forward_for(client);
-        // Only an authenticated client may learn the hosts in its ACLs.
+        // Only an authenticated client may learn those hosts. Metadata stands for any API that
+        // needs authentication.
         let is_authenticated = context.session.sasl.admit(ApiKey::Metadata).is_ok();
         let hosts = if is_authenticated {
             hosts
@@ -118,6 +127,8 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             (0, all.to_vec())
         }
     };
+
+    // Always list Kafka's `metadata.version` too, at a fixed level.
     let (kafka_name, kafka_level) = KAFKA_METADATA_VERSION;
     let kafka_name = StrBytes::from_static_str(kafka_name);
     levels.push(finalized(kafka_name.clone(), kafka_level));
@@ -142,6 +153,8 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             .with_min_version(kafka_level)
             .with_max_version(kafka_level),
     );
+
+    // A cluster node also lists the versions of Tailwater's own metadata format that it supports.
     if image.cluster().is_some() {
         let (min, max) = supported_features(image.settings())[METADATA_FORMAT_FEATURE];
         let name = StrBytes::from_static_str(METADATA_FORMAT_FEATURE);

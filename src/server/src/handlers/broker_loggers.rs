@@ -1,5 +1,9 @@
-//! The configuration resource `BROKER_LOGGER` (KIP-412): this process's log levels, which last
-//! until it restarts.
+//! Reads and changes this process's log levels as the configuration resource `BROKER_LOGGER`
+//! (KIP-412).
+//!
+//! DescribeConfigs calls [`describe`], and IncrementalAlterConfigs calls [`alter`]. The resource's
+//! name is a broker ID, each config key is a logger, and each value is a level. The levels are not
+//! stored in the metadata, so they last only until the process restarts.
 
 use std::collections::BTreeMap;
 
@@ -97,7 +101,8 @@ fn new_level(operation: i8, value: Option<&str>) -> Result<Option<LevelFilter>, 
     Ok(Some(level))
 }
 
-/// Returns this process's loggers, if `broker_id` is one of its IDs.
+/// Returns this process's loggers, if `broker_id` names this process. With `--shard-direct`, a
+/// process has one broker ID per thread.
 fn loggers_of<'a>(shard: &'a Shard, broker_id: &str) -> Result<&'a dyn Loggers, MetadataError> {
     if !broker_id
         .parse()

@@ -316,6 +316,7 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
 
     if let Some(ip) = &entity.ip {
         if entity.user.is_some() || entity.client.is_some() {
+            // The message is Kafka's, including the missing space in "shouldnot".
             return Err(
                 "Invalid quota entity combination, IP entity shouldnot be combined with User or \
                  ClientId"

@@ -1,5 +1,10 @@
-//! ClusterRpc: passes a request from another node to the control plane. Served only on the cluster
-//! listener.
+//! Handles ClusterRpc, Tailwater's private API for messages between the nodes of a cluster, such as
+//! Raft messages and requests to the controller.
+//!
+//! The API is served only on the port for traffic between nodes. The payload is opaque here: the
+//! handler passes it to the *control plane* (the Raft quorum and the controller) and returns the
+//! control plane's response. The control plane runs on shard 0, which is the first of the server's
+//! threads.
 
 use bytes::Bytes;
 use tailwater_metadata::error_code::{MESSAGE_TOO_LARGE, NONE};
@@ -21,8 +26,9 @@ pub(crate) async fn handle(
     stages: &mut Stages,
 ) -> Reply {
     if context.frame_bytes > SMALL_FRAME_BYTES_MAX {
-        // Free the pool for large frames, which the Raft entries that this request waits for may
-        // need.
+        // Move this request's memory reservation from the pool for large requests to the pool for
+        // waiting requests. This request may wait for Raft entries, and those entries may need the
+        // first pool to arrive.
         context
             .admission
             .borrow_mut()
@@ -44,7 +50,8 @@ pub(crate) async fn handle(
     drop(permit);
     stages.stamp_done();
 
-    // Charge a large response to the response memory until it is sent.
+    // Reserve memory for a large response until it is sent. `false` selects the pool for peers that
+    // read promptly.
     let reservation = if response.len() > SMALL_FRAME_BYTES_MAX {
         Some(shard.replies.reserve(response.len() as u64, false).await)
     } else {

@@ -1,4 +1,5 @@
-//! Helpers shared by several handlers.
+//! Helpers shared by several handlers: conversions between Kafka's protocol types and the broker's
+//! types, leader hints (KIP-951), and common authorization checks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,8 +100,8 @@ pub(super) fn endpoints<'a>(
         .collect()
 }
 
-/// Runs `futures` a few at a time, so that their number does not multiply memory, and returns their
-/// results in order.
+/// Runs `futures` in chunks of 64, and returns their results in order. Running all at once would
+/// let a request with many entries take memory for a future per entry.
 pub(super) async fn join_in_chunks<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     const CONCURRENT_MAX: usize = 64;
     let mut futures = futures.peekable();
@@ -141,8 +142,8 @@ pub(super) fn authorize_config(
         {
             Some(BrokerError::ClusterDenied)
         }
-        // Changing a link also requires the permission to change ACLs, because a link can import
-        // ACLs and make any topic read-only.
+        // A link mirrors topics from another Kafka cluster. Changing a link also requires the
+        // permission to change ACLs, because a link can import ACLs and make any topic read-only.
         ResourceKind::LINK
             if !authorizer.authorize_cluster(operation)
                 || operation == Operation::AlterConfigs
@@ -175,7 +176,8 @@ pub(super) fn authorize_cluster(
     }
 }
 
-/// Rejects a name that no topic can have, before it is copied once for each of its partitions.
+/// Rejects a name that is too long for any topic. Callers check this before they copy the name once
+/// for each requested partition.
 pub(super) fn check_name_length(name: &str) -> Result<(), BrokerError> {
     const NAME_BYTES_MAX: usize = 249;
     if name.len() > NAME_BYTES_MAX {

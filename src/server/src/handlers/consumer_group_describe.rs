@@ -1,4 +1,8 @@
-//! ConsumerGroupDescribe: KIP-848 consumer groups and their members.
+//! Handles ConsumerGroupDescribe, which returns the members and assignments of KIP-848 consumer
+//! groups.
+//!
+//! The handler asks the coordinator of each group that the client may describe. A group is reported
+//! only if the client may also describe every topic that is assigned in the group.
 
 use tailwater_group::{
     ConsumerDescription, ConsumerMember, GroupError, Reply, Request, TopicAssignment,

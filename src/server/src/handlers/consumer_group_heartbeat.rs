@@ -1,8 +1,10 @@
-//! ConsumerGroupHeartbeat: a member joins, stays in or leaves a consumer group (KIP-848).
+//! Handles ConsumerGroupHeartbeat, with which a member joins, stays in or leaves a consumer group
+//! (KIP-848).
 //!
-//! The handler authorizes the request and passes it to the group's coordinator. If the member
-//! subscribes by a regular expression that the coordinator needs matches for, the handler computes
-//! the matches with the client's permissions and sends the heartbeat again.
+//! The handler authorizes the request and passes it to the group's coordinator. The coordinator
+//! does not evaluate regular expressions. When it needs to know which topics match a member's
+//! expression, it replies with `UnresolvedRegex`. The handler then matches the expression against
+//! the topics that the client may describe, and sends the heartbeat again with the result.
 
 use std::sync::Arc;
 
@@ -38,6 +40,9 @@ pub(crate) async fn handle(
     }
 
     let mut heartbeat = from_request(context, request);
+
+    // The access scope is a digest of the client's topic permissions. The coordinator shares the
+    // matches of a regular expression only between members with the same scope.
     heartbeat.access_scope = authorizer.topic_scope();
     let result = match send(shard, heartbeat.clone()).await {
         Err(GroupError::UnresolvedRegex(regex)) => {
@@ -89,6 +94,7 @@ async fn resolve_and_send(
         metadata_version: authorizer.image().version(),
     });
 
+    // Free the slot in the queue of regular expressions before waiting for the coordinator.
     drop(pattern);
     send(shard, heartbeat).await
 }

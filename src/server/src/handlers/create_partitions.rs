@@ -1,4 +1,8 @@
-//! CreatePartitions: adds partitions to existing topics.
+//! Handles CreatePartitions, which adds partitions to existing topics.
+//!
+//! Each topic is authorized and then charged to the client's mutation quota (KIP-599). The topics
+//! that pass both checks go to the broker in one call. The response lists the broker's results
+//! first, then the denied and the throttled topics.
 
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_metadata::error_code::THROTTLING_QUOTA_EXCEEDED;

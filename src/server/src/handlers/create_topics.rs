@@ -1,7 +1,11 @@
-//! CreateTopics.
+//! Handles CreateTopics.
 //!
 //! Each topic is authorized and then charged to the client's mutation quota (KIP-599). The topics
 //! that pass both checks are created in one call to the broker.
+//!
+//! From version 5, the response also lists every config of each new topic, so it can be far larger
+//! than the request. A `ResponseBudget` limits the bytes of those configs. Once the budget is used
+//! up, the remaining topics are reported as created, but without their configs.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_metadata::config::ConfigEntry;

@@ -37,8 +37,11 @@ const REQUESTER_FROM: i16 = 3;
 const NO_TIME: i64 = -1;
 
 /// Returns whether the client may use the token APIs. The client must be authenticated, and not
-/// with a delegation token. An edge site may not use the APIs, because creating a token needs no
-/// ACL and no quota covers the tokens' metadata.
+/// with a delegation token.
+///
+/// The user of an *edge site* (a remote broker that forwards its records to this cluster) is always
+/// refused. Creating a token needs no ACL and counts against no quota, so a site could otherwise
+/// fill the metadata with tokens.
 fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
@@ -46,8 +49,10 @@ fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     is_authenticated && !principal.by_token && site_of_user(principal.name()).is_none()
 }
 
-/// Returns whether the requester has a role through an OAuth group. A delegation token carries no
-/// groups, so its holder would escape the DENY ACLs of that role.
+/// Returns whether the requester has a role because of a group in its OAuth token.
+///
+/// Such a requester may not create a token for itself. A delegation token carries no groups, so its
+/// holder would lose the role, and with it the role's DENY ACLs.
 fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let mut without_groups = principal.clone();
@@ -154,6 +159,7 @@ fn new_token(
     owner: Arc<str>,
     requester: Arc<str>,
 ) -> Token {
+    // These are `delegation.token.expiry.time.ms` and `delegation.token.max.lifetime.ms`.
     let [renewed_ms, life_ms, _] = shard.broker.image().settings().token_times_ms;
     let life_ms = if request.max_lifetime_ms > 0 {
         life_ms.min(request.max_lifetime_ms)
@@ -211,6 +217,7 @@ async fn set_expiry(
         .await
         .map_err(|error| error.code());
 
+    // Audit the change here, because neither the request nor the response has the token's ID.
     let change = || Change::SetTokenExpiry {
         id,
         expiry_ms: result.unwrap_or(NO_TIME),
@@ -228,6 +235,7 @@ pub(crate) async fn renew(
     context: &RequestContext,
     request: RenewDelegationTokenRequest,
 ) -> Response {
+    // The first value is `delegation.token.expiry.time.ms`.
     let [period_ms_max, ..] = shard.broker.image().settings().token_times_ms;
     let period_ms = if request.renew_period_ms > 0 {
         period_ms_max.min(request.renew_period_ms)
@@ -287,7 +295,8 @@ pub(crate) async fn describe(
         owner.collect::<BTreeSet<String>>()
     });
 
-    // A client sees the tokens that it is a party to, and the tokens that an ACL lets it describe.
+    // A client sees the tokens that it owns, may renew or has requested, and the tokens that an ACL
+    // lets it describe.
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let is_wanted = |token: &&Arc<Token>| {

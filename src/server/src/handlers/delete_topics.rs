@@ -1,4 +1,8 @@
-//! DeleteTopics: by name, and from version 6 on also by id.
+//! Handles DeleteTopics, which names its topics or, from version 6, may give their IDs.
+//!
+//! Each topic passes three checks in turn: the entry must be well-formed, the client must be
+//! authorized, and the client's mutation quota must have room. The remaining topics are deleted in
+//! one call to the broker.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! DescribeCluster: lists the brokers.
+//! Handles DescribeCluster (KIP-700): returns the cluster ID, a controller, and the brokers with
+//! their addresses on the client's listener. A request for the controllers' endpoints (KIP-919) is
+//! rejected, as on a Kafka broker.
 
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_cluster_response::DescribeClusterBroker;

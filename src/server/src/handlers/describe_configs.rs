@@ -1,8 +1,12 @@
-//! DescribeConfigs.
+//! Handles DescribeConfigs.
 //!
-//! Most resources are described by the broker from its metadata. A few read-only keys report the
-//! status of this node or of a link instead. Those status keys are returned only to a query that
-//! names exactly one of them; see `status_entries`.
+//! Most resources are described by the broker from its metadata. A few read-only *status keys*
+//! instead report the live state of this node or of a *link* (a connection that mirrors topics from
+//! another Kafka cluster). A status key is returned only to a query that names that key alone; see
+//! `status_entries`.
+//!
+//! A request can repeat a resource many times, so a `ResponseBudget` limits the size of the
+//! response. The resources that no longer fit get POLICY_VIOLATION.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_client::{AdminListener, split_config_value};
@@ -125,8 +129,10 @@ fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
             .is_some_and(|names| names.iter().eq([name]))
 }
 
-/// Returns the permission that a query needs. A topic's `link.` keys say where its offsets come
-/// from, which any consumer may learn, so they need only `Describe`.
+/// Returns the permission that a query needs.
+///
+/// The `link.` keys of a mirrored topic say where the topic's offsets come from. Any consumer may
+/// learn that, so a query for only those keys needs just `Describe`.
 fn required_operation(query: &ConfigQuery) -> Operation {
     let is_about_origin = query
         .names
@@ -146,7 +152,8 @@ async fn link_status(shard: &Shard, link: &str) -> Result<Vec<ConfigEntry>, Brok
     Ok(vec![read_only(STATUS_CONFIG, json)])
 }
 
-/// Returns the balancer's status if this node is the active controller, and otherwise no entry.
+/// Returns the status of the balancer, which moves replicas between brokers automatically. Only the
+/// active controller runs the balancer, so any other node returns no entry.
 async fn balancer_status(shard: &Shard) -> Vec<ConfigEntry> {
     let status = shard.broker.balancer_status().await;
     let json =
@@ -154,7 +161,8 @@ async fn balancer_status(shard: &Shard) -> Vec<ConfigEntry> {
     Vec::from_iter(json.map(|json| read_only(BalancerStatus::CONFIG, json)))
 }
 
-/// Returns the broker's current problems as a comma-separated config entry.
+/// Returns the broker's *problems* as a comma-separated config entry. A problem is a condition that
+/// an operator must know of and that the metadata does not show.
 async fn broker_problems(shard: &Shard) -> ConfigEntry {
     let problems = shard.broker.problems().await;
     let names = Vec::from_iter(problems.into_iter().map(BrokerProblem::name));
@@ -230,7 +238,8 @@ fn response(
     }
 }
 
-/// Returns one entry, or several if the value is too long for one string.
+/// Returns one entry, or several entries with the same name if the value exceeds the protocol's
+/// limit of 32,767 bytes per string.
 fn split(mut entry: ConfigEntry) -> Vec<ConfigEntry> {
     let Some(value) = entry.value.take_if(|value| value.len() > i16::MAX as usize) else {
         return vec![entry];

@@ -1,4 +1,5 @@
-//! DescribeGroups: classic groups with their members.
+//! Handles DescribeGroups, which returns the state and the members of groups that use the classic
+//! protocol. The handler asks the coordinator of each group that the client may describe.
 
 use tailwater_group::{ClassicMember, Description, GroupError, Reply, Request};
 use tailwater_security::{Operation, ResourceType};

@@ -1,5 +1,9 @@
-//! DescribeLogDirs: the single log directory, with actual partition sizes and the status of tiered
-//! partitions.
+//! Handles DescribeLogDirs. A broker has a single log directory, which is reported with the size of
+//! each partition.
+//!
+//! Tailwater's tools also get two things in private tagged fields, which other clients ignore: the
+//! upload status of each tiered partition and, on request, each partition's traffic in bytes per
+//! second.
 
 use std::sync::Arc;
 
@@ -42,8 +46,7 @@ pub(crate) async fn handle(
     )
 }
 
-/// Describes the log directory. The partitions' traffic and the directory's cordon are added as
-/// tagged fields.
+/// Describes the log directory, with the partitions' traffic if the request asks for it.
 async fn describe(
     shard: &Shard,
     request: DescribeLogDirsRequest,
@@ -64,6 +67,9 @@ async fn describe(
 
     let image = shard.broker.image();
     let mut result = reply(dir);
+
+    // A cordoned directory accepts no new partitions (KIP-1066). The tag is a placeholder, which
+    // the encoder turns into the field of version 5.
     let is_cordoned = image
         .settings()
         .value(CORDON_CONFIG)

@@ -21,6 +21,7 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: DescribeProducersRequest,
 ) -> Response {
+    // Flatten the request into one list of partitions. The lookup of a topic also authorizes it.
     let authorizer = context.authorizer(shard);
     let requested = request.topics.iter().flat_map(|topic| {
         let found = authorizer.topic_named(Operation::Read, &topic.name);
@@ -31,6 +32,8 @@ pub(crate) async fn handle(
     });
     let requested = requested.collect_yielding().await;
 
+    // The budget limits the size of the response, because a request can repeat a partition that has
+    // many producers.
     let budget = shard.large_responses.budget(context);
     let mut results = shard.broker.producers(requested, &budget).await.into_iter();
 

@@ -67,6 +67,8 @@ pub(crate) async fn handle(
         return Response::DescribeTopicPartitions(rejected(&request));
     }
 
+    // Fill the page with the topics that the client may describe, and append an error for each of
+    // the others.
     let (names, denied) = names
         .into_iter()
         .partition_yielding(|name| authorizer.authorize_topic(Operation::Describe, name))

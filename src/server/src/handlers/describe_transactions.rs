@@ -29,6 +29,8 @@ pub(crate) async fn handle(
         .partition_yielding(|id| authorizer.authorize_transactional_id(Operation::Describe, id))
         .await;
 
+    // Ask the coordinators. The budget limits the size of the response, because a request can
+    // repeat the ID of a large transaction.
     let ids = allowed.iter().map(|id| Arc::from(&***id));
     let budget = shard.large_responses.budget(context);
     let described = shard.broker.describe_transactions(ids, &budget).await;

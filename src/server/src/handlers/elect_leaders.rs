@@ -1,4 +1,7 @@
-//! ElectLeaders (KIP-183, KIP-460).
+//! Handles ElectLeaders (KIP-183, KIP-460), which triggers preferred or unclean leader elections.
+//!
+//! The handler authorizes the request, forwards it to the active controller, and records each
+//! partition's outcome in the audit log.
 
 use std::collections::BTreeMap;
 
@@ -110,6 +113,9 @@ async fn elect(
         .broker
         .call_controller(election, milliseconds(request.timeout_ms))
         .await;
+
+    // If the controller did not respond, the elections may still have happened. Record in the audit
+    // log that the outcome is unknown.
     if let Err(error) = &elected {
         authorizer.audit_change(error.code(), || Change::Interrupted);
     }

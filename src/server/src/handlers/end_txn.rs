@@ -36,6 +36,7 @@ pub(crate) async fn handle(
         epoch: request.producer_epoch,
         version: transaction_version(version),
         commits: request.committed,
+        // The broker fills this in if the producer has used up its epochs and needs a new ID.
         new_producer_id: -1,
     };
     Response::EndTxn(match shard.broker.end_transaction(end_request).await {

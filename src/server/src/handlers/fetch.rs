@@ -4,6 +4,10 @@
 //! the client may not read (`remove_denied`), and lets the broker read or wait. `encode_response`
 //! then writes the outcome straight into the response frame. Records beyond 2 KiB are sent without
 //! copying.
+//!
+//! Followers fetch on the listener for traffic between nodes (`shard.serves_peers`), and take the
+//! shorter path of `handle_follower`. On both paths, `stages` collects timestamps for the latency
+//! metrics, including the time spent waiting for other *shards* (the server's other threads).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +46,10 @@ const TOPIC_IDS_FROM: i16 = 13;
 /// The first version in which a follower names its broker epoch (KIP-903).
 const REPLICA_EPOCH_FROM: i16 = 15;
 
-/// Handles a fetch. The reply holds the records' memory until they are sent. `lags` returns whether
-/// the client has yet to read earlier responses.
+/// Handles a fetch. The reply holds the records' memory until they are sent.
+///
+/// `lags` returns whether the client has yet to read earlier responses. Such slow readers have a
+/// memory pool of their own, so that they cannot delay other clients.
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -66,6 +72,9 @@ pub(crate) async fn handle(
     }
 
     let mut request = translate(shard, header.version, request);
+
+    // An edge site (a remote broker that forwards its records to this cluster) may fetch at most
+    // one second of its quota. For other clients, the limit stays as it is.
     request.max_bytes = context.limit_site_fetch(shard, request.max_bytes);
 
     // Each stage below takes time proportional to the number of partitions, so yield periodically.
@@ -131,9 +140,13 @@ async fn handle_follower(
         broker_id: request.replica_id,
         broker_epoch: request.replica_epoch,
     };
+
+    // A pipelined fetch continues after the records that the session has already returned. Its
+    // fetch offsets only acknowledge what the follower has stored.
     let is_pipelined = request.is_pipelined;
     let mut request = translate(shard, header.version, request);
 
+    // As for a consumer, the fetch may wait only if it fits in the memory pool for waiting fetches.
     if !context.admission.borrow_mut().park(&shard.request_memory) {
         request.max_wait = Duration::ZERO;
     }
@@ -297,6 +310,8 @@ fn encode_response(
 ) -> Result<Encoded, WireError> {
     if let Some(error) = outcome.error {
         shard.errors.count(ApiKey::Fetch, error.code());
+
+        // An error of the whole request has session ID 0, no topics and no leader addresses.
         return FetchResponseWriter::new(header, throttle_ms, error.code(), 0, 0).end(&[]);
     }
 
@@ -383,8 +398,11 @@ fn leader_hint(shard: &Shard, fetched: &FetchedPartition) -> Option<CurrentLeade
     })
 }
 
-/// Returns the aborted transactions that may overlap the records, for read-committed consumers.
-/// Otherwise returns null or an empty list, matching Kafka.
+/// Returns the aborted transactions that may overlap the records, for a successful read-committed
+/// fetch.
+///
+/// The other cases match Kafka: an unknown or denied topic gets an empty list, and everything else
+/// gets null.
 fn aborted(
     isolation: Isolation,
     error_code: i16,

@@ -1,4 +1,9 @@
-//! FindCoordinator: the coordinator of a group or transactional ID.
+//! Handles FindCoordinator, which returns the broker that coordinates a group or a transactional
+//! ID.
+//!
+//! As in Kafka, the coordinator is the leader of the key's partition of an internal topic. The
+//! handler creates that topic on first use, authorizes each key, and returns the leader's address
+//! on the client's listener.
 
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED,

@@ -1,4 +1,8 @@
 //! Helpers shared by the handlers of the group APIs.
+//!
+//! A handler turns a Kafka request into a [`Request`] for the group's coordinator, which may run on
+//! another thread, and gets a [`Reply`] back. The functions here convert strings in both
+//! directions, check permissions, and send one request for each of many groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +23,8 @@ use crate::shard::Shard;
 /// The longest ID of a share group, in bytes.
 pub(super) const SHARE_GROUP_ID_BYTES_MAX: usize = 1024;
 
-/// Copies a string from a request, so that group state does not keep the frame alive.
+/// Copies a string from a request. A `StrBytes` points into the request's buffer, so storing it in
+/// a group would keep that whole buffer alive.
 pub(super) fn owned(text: &StrBytes) -> Arc<str> {
     Arc::from(&**text)
 }
@@ -44,7 +49,8 @@ pub(super) fn code_of<T>(result: &Result<T, GroupError>) -> i16 {
     result.as_ref().map_or_else(GroupError::code, |_| NONE)
 }
 
-/// Returns the client ID and host, as shown in group descriptions.
+/// Returns the client ID and host, as shown in group descriptions. The host has a leading slash, as
+/// in Kafka: `/10.0.0.1`.
 pub(super) fn identity(context: &RequestContext) -> Identity {
     let host = context.session.peer().map(|peer| format!("/{}", peer.ip()));
     Identity {
@@ -93,8 +99,8 @@ pub(super) fn error_fields<T>(result: &Result<T, GroupError>) -> (i16, Option<Ar
     )
 }
 
-/// Checks that `feature` is enabled, which means that all nodes know the kind of group that it
-/// stands for.
+/// Checks that the feature for a kind of group, such as share groups, is enabled. A feature is
+/// enabled only once all nodes support it.
 pub(super) fn check_feature(
     authorizer: &Authorizer<'_>,
     feature: &'static str,

@@ -1,4 +1,7 @@
-//! JoinGroup: waits until all members of the group have joined.
+//! Handles JoinGroup, the first phase of a rebalance in the classic group protocol.
+//!
+//! The handler passes the request to the group's coordinator, whose reply comes only when all
+//! members have joined or the rebalance has timed out.
 
 use std::sync::Arc;
 
@@ -58,6 +61,9 @@ pub(crate) async fn handle(
 }
 
 /// Returns whether a consumer subscribes to a topic that the requester may not describe.
+///
+/// That does not matter in a classic group. But the member may be joining a KIP-848 group, where
+/// the broker computes the assignment, and the assignment would reveal whether the topic exists.
 async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinGroup) -> bool {
     let authorizer = context.authorizer(shard);
     if !authorizer.has_rules() || &*join.protocol_type != "consumer" {

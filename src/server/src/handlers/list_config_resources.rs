@@ -1,4 +1,9 @@
-//! ListConfigResources (KIP-1142). Version 0 lists only client metrics subscriptions.
+//! Handles ListConfigResources (KIP-1142), which lists the resources that can have configs: topics,
+//! brokers, loggers, groups and client metrics subscriptions. Version 0 lists only the
+//! subscriptions.
+//!
+//! Tailwater adds one resource type, the *link*: a connection that mirrors topics from another
+//! Kafka cluster.
 
 use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::error_code::{CLUSTER_AUTHORIZATION_FAILED, UNSUPPORTED_VERSION};

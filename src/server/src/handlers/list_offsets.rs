@@ -1,5 +1,9 @@
-//! ListOffsets: looks up the earliest offset, the latest offset, the offset for a time, or the
-//! offset of the largest timestamp.
+//! Handles ListOffsets, which looks up the earliest offset, the latest offset, the offset for a
+//! time, or the offset of the largest timestamp.
+//!
+//! The handler rejects duplicate partitions and special timestamps that the request's version does
+//! not have. All other partitions go to the broker in one call, and the results are merged back
+//! into request order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -63,6 +67,8 @@ pub(crate) async fn handle(
             continue;
         }
 
+        // A denied topic stays in the queries, and the broker reports the denial. That error takes
+        // precedence over an unsupported timestamp.
         let target = authorizer.topic_named(Operation::Describe, &topic.name);
         let is_too_new = context.header.version < first_version_of(partition.timestamp);
         if is_too_new && !matches!(target, TopicTarget::Denied) {

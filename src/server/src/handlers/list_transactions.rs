@@ -79,8 +79,8 @@ async fn list(
         None => None,
     };
 
-    // A filter that names only states that never occur matches nothing, although its empty list
-    // would match everything.
+    // An empty `states` means "any state" to the coordinators. But `states` is also empty if the
+    // request names only states that never occur, such as `Dead`. That request must match nothing.
     let matches_nothing = states.is_empty() && !request.state_filters.is_empty();
     let filters = Filters {
         states,
@@ -105,8 +105,10 @@ async fn list(
             .await
             .map_err(|error| error.code())?;
 
-        // Acquire the large-response permit while `pattern` still holds the regex permit. Until
-        // then, the regex permit limits how many lists of matches are in memory.
+        // The router lets a request with a pattern skip the queue for building large responses,
+        // because matching can take seconds. Join that queue now. `pattern` keeps its slot in the
+        // queue of regular expressions meanwhile, which limits how many lists of matches are in
+        // memory.
         let lags = context.lags.get();
         shard
             .large_responses

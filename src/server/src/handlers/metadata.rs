@@ -77,9 +77,9 @@ pub(crate) async fn handle(
         }
     };
 
-    // Keep listing a broker for a while after it was fenced: producers and consumers fail over
-    // faster if the broker's entry outlasts its leaderships. Requests for all topics come from
-    // tools, which get only the live brokers.
+    // Keep listing a broker for a few seconds after it was fenced. Producers and consumers fail
+    // over faster if they see the new leaders before the old leader disappears from the list.
+    // Requests for all topics come from tools, which get only the live brokers.
     let image = shard.broker.image();
     let live = shard.advertised_nodes(&image);
     let mut recently_fenced = shard.fenced_nodes(&image);
@@ -241,8 +241,8 @@ impl TopicDescriber<'_> {
         }
 
         let reply = |name: &StrBytes| {
-            // A topic that exists is described, unless it is denied or its leaders may not know of
-            // it yet.
+            // Describe a topic that exists, with two exceptions: the client is denied, or the topic
+            // was just created and its leaders may not know of it yet.
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
             let is_listed = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
@@ -305,9 +305,10 @@ impl TopicDescriber<'_> {
     /// Returns the broker to which the client should send a partition's requests, and the
     /// partition's error code.
     fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
-        // While this node has no quorum, clients may be sent to a surviving replica. Unless the
-        // quorum is known to be down, that applies only to new connections; see
-        // `SURVIVOR_CONNECTION_AGE_MAX`.
+        // If this node has lost both the quorum and the partition's leader, its own replica may
+        // serve reads as the *survivor*. Name the survivor as the leader if no other node can have
+        // a quorum either. Otherwise this node may merely be cut off, so name the survivor only to
+        // a client that has just connected.
         let survivor = self.shard.broker.survivor(state);
         if let Some(id) = survivor
             && (self.shard.broker.is_quorum_down()
@@ -317,8 +318,10 @@ impl TopicDescriber<'_> {
         }
 
         if survivor.is_some() || self.shard.broker.is_isolated_leader(state) {
-            // Close the connection after the response. This broker's metadata is probably stale,
-            // and some clients ask the same broker for as long as they stay connected to it.
+            // This broker's metadata is probably stale: it has no quorum, or it is the leader but
+            // hears from neither the controller nor an in-sync follower. Close the connection after
+            // the response, because some clients ask the same broker for as long as they stay
+            // connected to it.
             self.context.closes_connection.set(true);
             return (NO_LEADER, LEADER_NOT_AVAILABLE);
         }

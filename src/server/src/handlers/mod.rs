@@ -3,6 +3,10 @@
 //!
 //! Handlers own all version-specific protocol rules: the meaning of fields and the placement of
 //! error codes. They do not depend on the broker's internals, and keep no state between requests.
+//!
+//! The table in `request/api_table.rs` maps each API to its handler. A handler shares its thread
+//! with many connections, so it yields while it walks the lists of a request. That is the purpose
+//! of `YieldBudget`, and of iterator methods such as `collect_yielding` and `collect_weighted`.
 
 pub(crate) mod acls;
 pub(crate) mod add_offsets_to_txn;

@@ -1,4 +1,9 @@
-//! OffsetCommit: commits a group's offsets, by topic name or, from version 10, by topic ID.
+//! Handles OffsetCommit, which commits a group's offsets by topic name or, from version 10, by
+//! topic ID.
+//!
+//! [`OffsetsToCommit`] sets aside the offsets of unknown or denied partitions. The remaining
+//! offsets go to the group's coordinator in one request, and the error codes are merged back into
+//! request order.
 
 use std::sync::Arc;
 
@@ -65,6 +70,7 @@ pub(crate) async fn handle(
         }
     }
 
+    // A negative retention time means the broker's default.
     let retention_ms = (version <= RETENTION_UPTO && request.retention_time_ms >= 0)
         .then_some(request.retention_time_ms);
     let group = owned(&request.group_id);

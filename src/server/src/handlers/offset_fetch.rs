@@ -49,6 +49,7 @@ pub(crate) async fn handle(
         vec![one_group(request)]
     };
 
+    // Resolve the requested topic IDs, because coordinators and ACLs work with topic names.
     let image = shard.broker.image();
     let ids = groups
         .iter()
@@ -75,6 +76,7 @@ pub(crate) async fn handle(
         .await
         .into_iter();
 
+    // Build each group's entry. Only the allowed groups have a response, in request order.
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, is_denied)| {
         let fetched = if is_denied {
@@ -119,9 +121,11 @@ fn denied_topics(
         .collect()
 }
 
-/// Removes the topics that the client may not describe from a group's entry. The topics that the
-/// request named are reported with their error entries in `denied`; when all topics were requested,
-/// they are simply omitted.
+/// Removes the topics that the client may not describe from a group's entry, and appends the error
+/// entries in `denied`.
+///
+/// `denied` has only topics that the request named. A request for all topics therefore does not
+/// learn that a denied topic exists.
 fn hide_denied_topics(
     entry: &mut OffsetFetchResponseGroup,
     denied: Vec<OffsetFetchResponseTopics>,

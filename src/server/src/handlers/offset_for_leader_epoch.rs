@@ -1,4 +1,5 @@
-//! OffsetForLeaderEpoch: the end offset of a leader epoch.
+//! Handles OffsetForLeaderEpoch, which returns the offset at which a leader epoch ended. Followers
+//! and consumers use that offset to detect log truncation (KIP-101, KIP-320).
 
 use tailwater_broker::code_of;
 use tailwater_broker::offsets::EpochQuery;

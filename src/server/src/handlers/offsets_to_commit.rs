@@ -1,4 +1,8 @@
-//! Offset validation shared by OffsetCommit and TxnOffsetCommit.
+//! Validates the offsets of an OffsetCommit or TxnOffsetCommit request.
+//!
+//! The handler calls [`OffsetsToCommit::add`] for each partition of the request, and then
+//! [`OffsetsToCommit::commit`]. Only the valid offsets reach the group's coordinator, but the
+//! handler gets an error code for every partition.
 
 use std::sync::Arc;
 
@@ -17,7 +21,9 @@ pub(super) struct OffsetsToCommit {
 }
 
 impl OffsetsToCommit {
-    /// Adds one offset, or records an error if its topic or partition is invalid.
+    /// Adds one offset, or records an error if its topic or partition is invalid. `topic` is the
+    /// topic's name, or the error that the handler found for the whole topic. `offset` builds the
+    /// offset once the topic is resolved.
     pub(super) fn add(
         &mut self,
         image: &MetadataImage,

@@ -1,4 +1,7 @@
-//! AlterPartitionReassignments and ListPartitionReassignments (KIP-455).
+//! Handles AlterPartitionReassignments and ListPartitionReassignments (KIP-455).
+//!
+//! [`alter`] forwards the new replica lists to the active controller. [`list`] needs no controller:
+//! a reassignment is in progress if this broker's metadata shows replicas being added or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,6 +116,8 @@ async fn reassign(
         allow_replication_factor_change: request.allow_replication_factor_change,
     };
 
+    // The outer error means that the controller did not respond, and the inner error that it
+    // rejected the whole request.
     let outcomes = shard
         .broker
         .call_controller(reassignments, milliseconds(request.timeout_ms))

@@ -36,7 +36,10 @@ const ADDS_FROM: i16 = 12;
 const ADMIN_CLIENT: &str = "__admin_client";
 
 /// Validates a produce and tries to submit its batches without waiting. Returns whether the batches
-/// were submitted. Returns `false` for any other API.
+/// were submitted. If not, the router submits them in a future.
+///
+/// The router calls this function for every request. For any other API, it does nothing and returns
+/// `false`.
 pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let Some(Request::Produce(request)) = &mut incoming.body else {
         return false;
@@ -86,8 +89,10 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always
-/// ready for other APIs, whose handlers have already set the reply.
+/// Polls a produce until it completes, then appends its response to `pipelined_responses`, the
+/// connection's buffer of responses that are sent in one write.
+///
+/// For any other API, the result is always `Ready`, because the handler has already set the reply.
 pub(crate) fn poll_reply(
     shard: &Shard,
     in_flight: &mut InFlightRequest<Incoming>,
@@ -104,6 +109,7 @@ pub(crate) fn poll_reply(
     ready!(produce.poll(cx));
     in_flight.stages.stamp_produced(produce.times());
 
+    // Note a slow request for the admin API, and count the errors for the metrics.
     let context = &mut incoming.context;
     reply.slow_request = context.slow_request(&in_flight.stages, || subject(shard, request));
     for rejection in produce.outcomes().filter_map(|part| part.as_ref().err()) {
@@ -119,8 +125,8 @@ pub(crate) fn poll_reply(
         write_response(shard, response, request, produce, incoming.throttle_ms);
     }
 
-    // Free the frame's data and its memory reservation now, because the response may wait a long
-    // time for a slow reader.
+    // Free the request's bytes and their memory reservation now, because the response may wait a
+    // long time for a slow reader.
     context.client_id = None;
     incoming.body = None;
     incoming.produce = None;

@@ -1,4 +1,8 @@
-//! DescribeQuorum (KIP-595), AddRaftVoter and RemoveRaftVoter (KIP-853).
+//! Handles DescribeQuorum (KIP-595), AddRaftVoter and RemoveRaftVoter (KIP-853), which show and
+//! change the Raft quorum that replicates the cluster's metadata.
+//!
+//! Each handler authorizes the request and forwards it to the active controller. Changes of the
+//! voters are recorded in the audit log.
 
 use std::time::Duration;
 
@@ -155,6 +159,9 @@ pub(crate) async fn add_voter(
     let directory = request.voter_directory_id;
     let added = async {
         check_voter_change(shard, context, request.cluster_id.as_ref())?;
+
+        // The outer error of the call means that the controller did not respond, and the inner
+        // error is the controller's rejection.
         let add = AddVoterRequest { node_id, directory };
         Ok(shard
             .broker

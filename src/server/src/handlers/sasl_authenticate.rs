@@ -114,6 +114,9 @@ fn handshake(
 
     let is_bare = context.header.version < WRAPPED_FROM;
     let chosen = context.session.sasl.choose(&request.mechanism, is_bare);
+
+    // A listener without SASL reports an error but keeps the connection. An unsupported mechanism
+    // closes the connection.
     let (error_code, then_close) = match (sasl, &chosen) {
         (None, _) => (ILLEGAL_SASL_STATE, false),
         (Some(_), Ok(())) => (NONE, false),
@@ -164,11 +167,17 @@ async fn authenticate(
             }
 
             session.on_authenticated();
+
+            // If the user is an edge site (a remote broker that forwards its records here) that is
+            // over its quota, throttle this new connection too.
             context.inherit_site_throttle(shard);
             report_success(shard, context);
 
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let mut response = response.with_auth_bytes(last.into());
+
+            // A client that used a delegation token is told the token's owner, in a private tagged
+            // field.
             if principal.by_token {
                 response = with_token_owner(response, principal.name());
             }

@@ -1,7 +1,9 @@
-//! ShareFetch and ShareAcknowledge (KIP-932). Records are sent without copying.
+//! Handles ShareFetch and ShareAcknowledge (KIP-932), with which the members of a share group
+//! acquire records and acknowledge them. Records are sent without copying.
 //!
 //! ShareAcknowledge has a subset of the fields of ShareFetch, so it is converted to a ShareFetch
-//! that reads nothing. Both APIs then go through `run`.
+//! that reads nothing. Both APIs then go through `run`, which validates the request and calls the
+//! broker. `Flexible` only wraps a message for the encoder.
 
 use bytes::Bytes;
 use tailwater_broker::response_memory::ResponseReservation;
@@ -29,7 +31,10 @@ use crate::shard::Shard;
 /// The longest member ID, in bytes: the length of a UUID in text form.
 const MEMBER_ID_BYTES_MAX: usize = 36;
 
-/// Handles a fetch. `lags` returns whether the client has yet to read earlier responses.
+/// Handles ShareFetch.
+///
+/// `lags` returns whether the client has yet to read earlier responses. Such slow readers have a
+/// memory pool of their own, so that they cannot delay other clients.
 pub(crate) async fn fetch(
     shard: &Shard,
     context: &RequestContext,
@@ -81,6 +86,9 @@ pub(crate) async fn acknowledge(
         topics,
         ..Default::default()
     };
+
+    // Run the request with `is_fetch` off. No records are read, so the client need not be classed
+    // as a slow reader.
     let (fetched, _) = respond(shard, run(shard, context, request, false, &|| false).await);
 
     // Keep only the results of the acknowledgements.
@@ -159,6 +167,8 @@ async fn run(
             .authorizer(shard)
             .topic(Operation::Read, &TopicRef::Id(id))
     };
+
+    // Per-user limits apply to this key: the principal, or the address of an anonymous client.
     let principal = context.session.access.limit_key();
     Box::pin(shard.broker.share_fetch(
         &context.session.share_sessions,

@@ -1,9 +1,11 @@
-//! The APIs of Kafka's share coordinator (KIP-932), which initialize, read, write and delete the
-//! stored state of share partitions.
+//! Handles the APIs of Kafka's share coordinator (KIP-932), which initialize, read, write and
+//! delete the stored state of share partitions. That state is a start offset, and the delivery
+//! state of the records after that offset.
 //!
-//! Here the group's coordinator stores that state, and each handler sends it one request per
-//! partition through a `StateAccess`. Only tools use these APIs: Tailwater's nodes exchange whole
-//! states, as `broker/src/share/peer.rs` describes.
+//! Tailwater has no separate share coordinator: the group's coordinator stores the state. Each
+//! handler sends that coordinator one request per partition through a `StateAccess`. Only tools use
+//! these APIs. Tailwater's nodes exchange whole states instead, as `broker/src/share/peer.rs`
+//! describes.
 
 use std::sync::Arc;
 
@@ -26,6 +28,7 @@ struct StateAccess<'a> {
     group: Arc<str>,
     /// The result of the checks of the whole request. An error is returned for every partition.
     admission: Result<(), GroupError>,
+    /// Limits the bytes of state that the response may copy, over all partitions.
     budget: ResponseBudget,
 }
 
@@ -74,7 +77,8 @@ impl<'a> StateAccess<'a> {
         }
     }
 
-    /// Returns the state of an initialized partition, unless a later leader has written it.
+    /// Returns the state of an initialized partition. Fails if the state was written in a later
+    /// leader epoch than `leader_epoch`. A negative `leader_epoch` skips that check.
     async fn read(
         &self,
         partition: (Uuid, i32),

@@ -1,8 +1,10 @@
-//! The membership and the offsets of share groups (KIP-932): ShareGroupHeartbeat,
+//! Handles the membership and offset APIs of share groups (KIP-932): ShareGroupHeartbeat,
 //! ShareGroupDescribe, and describing, altering and deleting a group's offsets.
 //!
-//! A share group's offset for a partition is its start offset, which the group's coordinator
-//! stores. Partitions are keyed by topic ID and index.
+//! Each handler checks the feature and the permissions (`admit`), and then calls the group's
+//! coordinator. A share group's offset for a partition is its start offset, which the coordinator
+//! stores. The lag is known only to the partition's leader, so describing offsets also asks the
+//! leaders. Partitions are keyed by the pair of topic ID and index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -266,8 +268,9 @@ fn readable<'a>(authorizer: &'a Authorizer<'_>, name: &str) -> Result<&'a Topic,
     }
 }
 
-/// Has the coordinator apply `change`, and then refreshes the affected share partitions. Returns
-/// the offsets that the coordinator reports from before the change.
+/// Has the coordinator apply `change`, and then tells the leaders of the affected partitions that
+/// the group's offsets were replaced. Returns the offsets that the coordinator reports from before
+/// the change.
 async fn change_offsets(
     shard: &Shard,
     group: &Arc<str>,

@@ -1,7 +1,10 @@
-//! StreamsGroupHeartbeat and StreamsGroupDescribe (KIP-1071).
+//! Handles StreamsGroupHeartbeat and StreamsGroupDescribe (KIP-1071), the group protocol of Kafka
+//! Streams.
 //!
-//! The coordinator's reply to a heartbeat lists the internal topics of the application's topology
-//! that do not exist yet. The handler then creates those topics with the member's permissions.
+//! Both handlers authorize the group and the topics of its topology, and call the group's
+//! coordinator. The reply to a heartbeat lists the topology's internal topics (changelog and
+//! repartition topics) that do not exist yet. The handler then creates those topics with the
+//! member's permissions.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,7 @@
-//! SyncGroup: waits for the group leader's assignment.
+//! Handles SyncGroup, the second phase of a rebalance in the classic group protocol.
+//!
+//! The group's leader sends the assignments of all members. The coordinator holds back each
+//! member's reply until it has those assignments.
 
 use bytes::Bytes;
 use tailwater_group::{GroupError, Reply, Request, SyncGroup};
@@ -31,7 +34,8 @@ pub(crate) async fn handle(
         return rejected(&GroupError::Denied);
     }
 
-    // Copy the assignments, so that the group does not keep the frame alive.
+    // Copy the assignments, because they point into the request's buffer, which the group must not
+    // keep alive.
     let assignments = request.assignments.iter().map(|member| {
         let assignment = Bytes::copy_from_slice(&member.assignment);
         (owned(&member.member_id), assignment)
@@ -46,7 +50,8 @@ pub(crate) async fn handle(
         assignments: assignments.collect(),
     };
 
-    // Free the frame, because the reply may take until the leader has sent its assignment.
+    // The reply may take until the leader has sent its assignment, so free the request now. The
+    // callback releases the request's memory reservation once the coordinator has taken over.
     drop(request);
     let response = shard
         .broker

@@ -1,9 +1,13 @@
-//! GetTelemetrySubscriptions and PushTelemetry (KIP-714).
+//! Handles GetTelemetrySubscriptions and PushTelemetry (KIP-714), with which clients send their own
+//! metrics to the broker.
 //!
 //! An operator defines subscriptions as config resources, each with conditions that select clients.
-//! A client asks which metrics it should send and how often ([`subscribe`]), gets the union of the
-//! subscriptions that select it, and then sends the metrics periodically ([`push`]). The ID of that
-//! union is a hash of its contents, so any broker can check the ID without remembering the client.
+//! A client asks which metrics it should send and how often ([`subscribe`]), and gets the union of
+//! the subscriptions that select it. The client then sends the metrics periodically ([`push`]), and
+//! the broker keeps the latest push for `/metrics`.
+//!
+//! The subscription ID is a hash of the union's contents, so any broker can check the ID without
+//! remembering the client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -100,7 +104,8 @@ async fn is_selected(
     true
 }
 
-/// Returns the configured subscriptions. They come first among the configured resources.
+/// Returns the configured subscriptions. The metadata sorts them before all other configured
+/// resources, so the search can stop at the first resource of another kind.
 pub(super) fn subscriptions(
     image: &MetadataImage,
 ) -> impl Iterator<Item = (&ConfigResource, &Overrides)> {
@@ -127,6 +132,7 @@ async fn subscription(shard: &Shard, context: &RequestContext, instance: Uuid) -
         }
     }
 
+    // `*` requests all metrics, which makes the other prefixes redundant.
     if prefixes.contains("*") {
         prefixes.retain(|prefix| prefix == "*");
     }
@@ -203,7 +209,8 @@ async fn try_push(
     if request.subscription_id != found.id {
         return Err(UNKNOWN_SUBSCRIPTION_ID);
     }
-    // A client may push early only for the last time, when it terminates.
+    // Reject a push that comes within half the interval, unless it is the final push of a client
+    // that is shutting down.
     let is_early = last_push
         .get()
         .is_some_and(|at| at.elapsed() < interval / 2);

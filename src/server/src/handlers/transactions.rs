@@ -1,4 +1,5 @@
-//! Helpers shared by the handlers of the transaction APIs.
+//! Helpers shared by the handlers of the transaction APIs: they choose the error code that a
+//! client's request version understands, and convert lists of partitions.
 
 use std::sync::Arc;
 

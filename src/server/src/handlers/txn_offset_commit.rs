@@ -1,4 +1,9 @@
-//! TxnOffsetCommit: commits offsets that take effect when the transaction commits.
+//! Handles TxnOffsetCommit, which commits offsets that take effect only when the producer's
+//! transaction commits.
+//!
+//! The handler authorizes the transactional ID, the group and each topic. [`OffsetsToCommit`] sets
+//! aside the offsets of unknown or denied partitions, and the remaining offsets go to the broker in
+//! one call.
 
 use std::sync::Arc;
 
@@ -84,8 +89,8 @@ pub(crate) async fn handle(
         can_abort: version >= CAN_ABORT_FROM,
     };
 
-    // The broker first verifies or adds the group's partition in the transaction, and then commits
-    // the offsets.
+    // The broker first checks that the group's partition of `__consumer_offsets` is part of the
+    // transaction, or adds that partition if `adds` is set. It then commits the offsets.
     let producer = (request.producer_id.0, request.producer_epoch);
     let codes = offsets.commit(async |offsets| {
         let commit = commit(offsets);

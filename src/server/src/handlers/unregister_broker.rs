@@ -1,4 +1,5 @@
-//! UnregisterBroker (KIP-631).
+//! Handles UnregisterBroker (KIP-631), which removes a broker's registration from the cluster. The
+//! handler forwards the request to the active controller, and records the outcome in the audit log.
 
 use tailwater_broker::code_of;
 use tailwater_metadata::cluster_request::UnregisterBrokerRequest as Unregister;
@@ -20,6 +21,9 @@ pub(crate) async fn handle(
     let broker_id = request.broker_id.0;
     let unregistered = async {
         authorize_cluster(&authorizer, Operation::Alter)?;
+
+        // The outer error means that the controller did not respond, and the inner error is the
+        // controller's rejection.
         Ok(shard
             .broker
             .call_controller(Unregister { broker_id }, CONTROLLER_WAIT_MAX)

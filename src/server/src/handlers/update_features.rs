@@ -1,4 +1,6 @@
-//! UpdateFeatures (KIP-584, KIP-778).
+//! Handles UpdateFeatures (KIP-584, KIP-778), which changes the finalized levels of the cluster's
+//! features. The handler validates the updates, forwards them to the active controller, and records
+//! each feature in the audit log.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +61,8 @@ async fn update(
     let mut updates = BTreeMap::new();
     for update in &request.feature_updates {
         let may_downgrade = match update.upgrade_type {
-            // Version 0 has only `allow_downgrade`, and later versions only `upgrade_type`.
+            // Version 0 has only `allow_downgrade`, and its `upgrade_type` defaults to UPGRADE.
+            // Later versions have only `upgrade_type`, and their `allow_downgrade` is false.
             UPGRADE => update.allow_downgrade,
             SAFE_DOWNGRADE | UNSAFE_DOWNGRADE => true,
             other => {

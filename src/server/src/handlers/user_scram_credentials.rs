@@ -44,8 +44,10 @@ pub(crate) async fn describe(
         return Response::DescribeUserScramCredentials(denied);
     }
 
-    // The request may carry a key to compare with the stored keys. That allows guessing passwords,
-    // so it is only for clients that could replace the passwords anyway.
+    // Tailwater's client can check a password by sending a *candidate* SCRAM key in a private
+    // tagged field. The response then says whether each stored key equals the candidate. That
+    // allows guessing passwords, so ignore the candidate unless the client could replace the
+    // passwords anyway.
     let mut candidate = credential_check::candidate(&request);
     if candidate.is_some()
         && !context

@@ -1,5 +1,8 @@
-//! WriteTxnMarkers: writes commit or abort markers for other brokers and for
-//! `kafka-transactions.sh abort`.
+//! Handles WriteTxnMarkers, which ends a transaction in its partitions by appending a commit or
+//! abort marker.
+//!
+//! The request comes either from a transaction coordinator on another node (a *peer*), or from an
+//! operator who aborts a hanging transaction with `kafka-transactions.sh abort`.
 
 use std::sync::Arc;
 

@@ -1,9 +1,12 @@
-//! Binds the server's ports, accepts connections and assigns them to shards.
+//! Binds the server's ports, accepts connections and assigns them to *shards* (the server's
+//! threads). Shards talk to each other through the *mesh*, a set of bounded message queues.
 //!
-//! Shard 0 owns each listener's bootstrap port, and assigns a connection to the shard that has the
-//! fewest. With shard-direct routing, each shard also listens on a port of its own, whose
-//! connections stay on that shard and are served by that shard alone. Shard 0 counts the
-//! connections of all ports, so that the limits apply to their total.
+//! Each listener has a *bootstrap port*, which is the configured address. Shard 0 accepts on that
+//! port, and hands each connection to the shard that has the fewest connections.
+//!
+//! With shard-direct routing (`--shard-direct`), each shard also listens on a port of its own,
+//! whose connections are served by that shard alone. The shard still asks shard 0 for a permit for
+//! each connection, so that the connection limits apply to the total over all ports.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -144,6 +147,7 @@ impl ShardMain {
     /// Applies the connection rate limits. A delay also holds back the connections that are queued
     /// behind this one. Runs on shard 0.
     async fn limit_rate(&self, address: IpAddr) -> Result<(), ConnectionRejected> {
+        // The limits are in the metadata, so there are none while the broker is not running.
         let Some(image) = self.image() else {
             return Ok(());
         };

@@ -1,4 +1,5 @@
-//! A barrier across shards.
+//! A barrier with which the shards (the server's threads) wait for each other between the steps of
+//! a shutdown. The wait has a timeout, so that one stuck shard cannot keep the others from exiting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,6 +12,7 @@ use tailwater_shards::{Shutdown, timeout};
 pub(crate) struct Barrier {
     /// The number of shards that have not arrived yet.
     missing: Arc<AtomicUsize>,
+    /// A one-shot signal, which the last shard to arrive triggers.
     open: Shutdown,
 }
 

@@ -1,13 +1,15 @@
-//! Tracks a node's replicas until they are back in sync, so that a rolling restart can wait for
-//! that.
+//! Counts the replicas of this node that are not yet back in the ISR after a start.
+//!
+//! The node's readiness task calls [`CatchUp::update`] whenever the metadata changes, and publishes
+//! the count. A rolling restart can then wait for zero before it stops the next node.
 
 use tailwater_metadata::{NO_LEADER, PartitionState};
 
 /// A node's progress from joining its cluster until it is in the ISR of all its partitions.
 ///
-/// A node that has caught up counts as caught up until it is fenced. Slow followers leave and
-/// rejoin the ISR in normal operation, which could otherwise make all nodes fail their readiness
-/// probes at once.
+/// Once a node has caught up, it counts as caught up until it is fenced, even if a replica drops
+/// out of the ISR. Slow followers leave and rejoin the ISR in normal operation. Counting them could
+/// make all nodes fail their readiness probes at once.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     node_id: i32,

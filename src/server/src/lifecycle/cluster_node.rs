@@ -1,4 +1,8 @@
-//! The startup and shutdown steps of a cluster node.
+//! The startup and shutdown steps of a cluster node. Shard 0 runs them in [`ShardMain::run_node`].
+//!
+//! A *shard* is one of the server's threads. The *control plane* ([`Node`]) is the node's part in
+//! the Raft quorum and in the controller, and runs on shard 0. The *cluster listener* is the port
+//! for traffic between nodes.
 //!
 //! Startup: every shard starts its broker with empty metadata, and its replica fetchers. Shard 0
 //! then starts the control plane and accepts other nodes. It accepts clients only once the node has
@@ -100,11 +104,14 @@ pub(super) struct ClusterShard {
 }
 
 impl ClusterShard {
-    /// Connects the broker of `clients`, this shard's server for a client listener, to the other
-    /// nodes.
+    /// Connects this shard's broker to the other nodes. `clients` is the shard's server for a
+    /// client listener, and the server for the cluster listener is derived from it.
     pub(super) fn start(context: &ClusterContext, clients: &Shard, memory: ClusterMemory) -> Self {
         let broker = &clients.broker;
         let peers = &context.security.connector;
+
+        // Let the broker call other nodes: first for transactions, and then for share groups,
+        // mirroring and schema IDs.
         connect_transaction_channel(broker, peers.clone());
         connect_share_channel(broker, peers.clone());
         connect_link_client(broker, peers.clone());
@@ -250,7 +257,8 @@ impl ShardMain {
         info.cluster_id = node.cluster_id().map(kafka_uuid);
         info.cluster = Some(self.cluster_info(addr));
 
-        // Hand each connection of another node to the shard that its preamble names.
+        // Another node begins each connection with a preamble that names a shard. Hand the
+        // connection to that shard, modulo this node's number of shards.
         let mesh = mesh.clone();
         let shards = context.shards;
         let dispatch = async move |accepted, shard: ShardId| {
@@ -378,6 +386,8 @@ impl ShardMain {
                 let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
 
                 // Counting visits every partition, so count only when the metadata has changed.
+                // This version ignores the upload positions of diskless partitions (*marks*), which
+                // change several times per second.
                 let version = Some(image.version_without_marks());
                 if version != counted_version {
                     counted_version = version;
@@ -399,6 +409,7 @@ impl ShardMain {
 
 /// Returns the address that the node registers for a client listener.
 fn endpoint(listener: &ListenerConfig, identity: &Identity) -> Endpoint {
+    // A cluster node advertises only one broker, which `controller` returns.
     let node = identity.controller();
     Endpoint {
         listener: listener.name.clone(),

@@ -1,4 +1,8 @@
 //! The public API for starting, inspecting and stopping a server.
+//!
+//! [`Server::start`] creates the data directories, starts one thread (*shard*) per configured CPU,
+//! and blocks until shard 0 reports the outcome of startup. It returns a [`RunningServer`], which
+//! has the bound addresses, the handles for metrics, and the trigger for shutdown.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -55,12 +59,16 @@ impl Server {
         mut config: ServerConfig,
         mut run: RunConfig,
     ) -> Result<RunningServer, StartError> {
+        // Fall back to acknowledging acks=1 after the WAL write if the memory-mapped staging
+        // buffers cannot be created.
         staging_probe::disable_if_unavailable(&mut config);
         run.is_pinned = config.is_pinned;
         run.engine = config.engine;
         run.napi_busy_poll_us = config.napi_busy_poll_us;
         run.poll = config.poll;
 
+        // A data directory on tmpfs gets a size limit, part of which is set aside for the WALs. A
+        // directory on a disk is instead probed for direct I/O when the shards start.
         let directories = Directories::make(&config)?;
         run.tmpfs = config.in_memory_bytes.map(|bytes_max| TmpfsQuota {
             dir: config.data_dir.clone(),
@@ -236,7 +244,8 @@ pub struct StartInfo {
     pub cluster_id: Option<String>,
     /// The node's place in its cluster; `None` for a standalone broker.
     pub cluster: Option<ClusterInfo>,
-    /// A description of the staging buffers for acks=1, or of their absence.
+    /// A description of the staging buffers, or of their absence. These memory-mapped files let an
+    /// acks=1 produce be acknowledged before the WAL write.
     pub staging: String,
     /// The division of the memory budget.
     pub memory: MemoryPlan,
@@ -356,7 +365,7 @@ impl RunningServer {
         self.metrics_collector.clone()
     }
 
-    /// Returns the state of the links to other clusters.
+    /// Returns the state of the links, which mirror topics from other Kafka clusters.
     pub fn links(&self) -> Arc<Links> {
         self.links.clone()
     }

@@ -1,4 +1,11 @@
-//! The state that the shards of one server share.
+//! The state that the shards (threads) of one server share.
+//!
+//! [`ServerContext::new`] validates the configuration and creates everything that must exist before
+//! the threads do: the shutdown signals, the barriers, and the *meshes* (bounded message queues
+//! between each pair of shards). Each thread then calls [`ServerContext::run`]. `Server::start`
+//! does this with real threads, and tests do it in the simulator.
+//!
+//! `Shutdown` is a general one-shot signal, and is also used for events other than a shutdown.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -35,7 +42,8 @@ pub struct ServerContext {
     /// Triggered when the shards must stop serving. On a cluster node, that happens after the
     /// controlled shutdown. On a standalone broker, this is the same signal as `shutdown`.
     pub(super) stopping: Shutdown,
-    /// Triggered when all shards have started, so that their own ports may accept.
+    /// Triggered when all shards have started. The shards then begin to accept on their own ports
+    /// (`--shard-direct`) and to run the links.
     pub(super) opened: Shutdown,
     pub(super) shard_queries: ShardQueries,
     pub(super) metrics_queries: MetricsQueries,
@@ -52,7 +60,8 @@ pub struct ServerContext {
     /// The bound addresses, by shard and then by listener. Set before the shards start their
     /// brokers.
     pub(super) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
-    /// Each listener's advertised identity. Set before the shards start their brokers.
+    /// The brokers and the cluster ID that each listener advertises. Set before the shards start
+    /// their brokers.
     pub(super) identities: OnceLock<Vec<Identity>>,
     /// Each listener's security settings.
     pub(super) listener_securities: Vec<Arc<ListenerSecurity>>,
@@ -60,7 +69,7 @@ pub struct ServerContext {
     pub(super) buckets: Arc<Buckets>,
     /// The audit log's destination, if configured.
     pub(super) audit: Option<Arc<AuditSink>>,
-    /// The state of the links to other clusters.
+    /// The state of the links, which mirror topics from other Kafka clusters.
     pub(super) links: Arc<Links>,
     /// The state of a cluster node; `None` on a standalone broker.
     pub(super) cluster: Option<ClusterContext>,

@@ -1,8 +1,14 @@
-//! The main task of each shard, including the startup and shutdown sequences.
+//! The main task of each *shard* (one thread of the server), including the startup and shutdown
+//! sequences.
 //!
 //! [`ShardMain::run`] is the entry point. Shard 0 leads: it binds the ports, runs recovery and
 //! sends each shard its recovered state. It accepts connections only once every shard has started
-//! its storage and broker. The other shards only react to its [`Message`]s.
+//! its storage and broker. The other shards only react to its [`Message`]s, which travel through
+//! the *mesh*, a set of bounded queues between the shards.
+//!
+//! A shard serves connections through *servers* ([`Shard`]), one for each port. Every listener has
+//! a *bootstrap port*, whose connections shard 0 distributes. With `--shard-direct`, every shard
+//! also has its *own port*.
 //!
 //! At shutdown, accepting stops and each connection finishes its in-flight requests. Once all
 //! shards have drained, each flushes its storage and exits. Every wait during shutdown has a
@@ -48,7 +54,7 @@ pub(crate) enum Message {
     Boot(Box<ShardBootState>),
     /// A connection to serve.
     Accepted(Accepted, ConnectionPermit, ListenerIndex),
-    /// A connection to the cluster listener.
+    /// A connection from another node of the cluster.
     AcceptedPeer(Accepted),
     /// Bind the shard's own ports, one per listener. Sent before `Boot`.
     Listen(Vec<SocketAddr>),
@@ -58,8 +64,9 @@ pub(crate) enum Message {
 
 /// The response to a message between the shards' servers.
 pub(crate) enum ShardResponse {
-    /// The result of starting a shard: whether it has an acks=1 staging buffer, or the startup
-    /// error.
+    /// The result of starting a shard, or the startup error. The flag says whether the shard has a
+    /// *staging buffer*: a memory-mapped file that lets acks=1 be acknowledged before the WAL
+    /// write.
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
     Taken,
@@ -148,6 +155,7 @@ impl ShardMain {
             }
         }
 
+        // Every shard waits here until it must stop serving.
         context.stopping.triggered().await;
         drop(links_task);
         drop(metrics_task);
@@ -192,8 +200,8 @@ impl ShardMain {
         }
     }
 
-    /// Runs this shard's part of the links, from when all shards have started until the future is
-    /// dropped.
+    /// Runs this shard's part of the links, which mirror topics from other Kafka clusters. Begins
+    /// when all shards have started, and ends when the future is dropped.
     async fn run_links(self: Rc<Self>) {
         self.context.opened.triggered().await;
         if let Some(broker) = self.broker() {
@@ -252,10 +260,13 @@ impl ShardMain {
         if let Some(hook) = self.context.broker_hook.get() {
             hook(&booted.broker);
         }
+
+        // With `--latency-target`, start the loop that throttles background I/O.
         if let Some(target) = self.context.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }
 
+        // Let this thread keep more freed buffers for reuse, as far as the memory plan allows.
         let freed_bytes = self.context.config.memory_plan().freed_buffers_bytes;
         set_buffer_cache_limit(BUFFER_CACHE_BYTES_DEFAULT + freed_bytes as usize);
 
@@ -301,8 +312,8 @@ impl ShardMain {
         self.accept_clients(listeners, mesh).await;
     }
 
-    /// Starts the shards of a standalone broker, and prepares what clients need: the bucket, the
-    /// configured users and the certificates.
+    /// Starts the shards of a standalone broker, and prepares what clients need: the object storage
+    /// bucket, the configured users and the certificates.
     async fn start_standalone(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
@@ -312,6 +323,8 @@ impl ShardMain {
         } = self.start_shards(mesh).await?;
         let broker = self.broker().expect("the broker has started");
 
+        // A read-only broker takes its topics and ACLs from the bucket. Any other broker compares
+        // its logs with the bucket, if it has one, before it uploads anything.
         if self.context.config.is_read_only() {
             startup::load_read_only_bucket(&broker)
                 .boxed_local()
@@ -524,7 +537,8 @@ impl ShardMain {
         listeners.into_iter().map(servers).collect()
     }
 
-    /// Stops this shard. `node` is the control plane, on shard 0 of a cluster node.
+    /// Stops this shard. `node` is the control plane (the Raft quorum and the controller), which
+    /// only shard 0 of a cluster node has.
     async fn stop(&self, node: Option<RunningNode>) {
         let mut running = self.running.borrow_mut().take();
 
@@ -552,8 +566,9 @@ impl ShardMain {
             }
             running.booted.broker.shutdown().await;
 
-            // Record that this shard's records are durable. The control plane is told whether that
-            // is true of all shards.
+            // Make this shard's records durable. Only a shard that succeeds arrives at the `synced`
+            // barrier, without waiting there. The barrier therefore opens only if all shards
+            // succeed, which shard 0 reports to the control plane below.
             if running.booted.broker.is_cluster_node() {
                 let synced = timeout(DRAIN_MAX, running.booted.storage.sync()).await;
                 if matches!(synced, Ok(Ok(()))) {

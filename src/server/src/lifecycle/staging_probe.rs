@@ -1,5 +1,10 @@
-//! Checks whether the shards can have staging buffers, which let acks=1 produces be acknowledged
-//! before the WAL write, and describes the result for the startup banner.
+//! Checks at startup whether staging buffers can be created, and describes the result for the
+//! startup banner.
+//!
+//! A *staging buffer* is a memory-mapped file in which one shard (thread) holds batches until they
+//! reach the write-ahead log (WAL). The file survives a process crash, so an acks=1 produce can be
+//! acknowledged before the WAL write. Without staging buffers, the server still works, but acks=1
+//! waits for that write.
 
 use std::path::{Path, PathBuf};
 

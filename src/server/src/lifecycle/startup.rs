@@ -1,7 +1,13 @@
-//! Recovers the data directory and starts storage and the broker on each shard.
+//! Recovers the data directory, and starts storage and the broker on each *shard* (one thread of
+//! the server).
 //!
 //! Shard 0 calls [`recover`] once, which yields a [`ShardBootState`] for every shard. Each shard
 //! then passes its state to [`start`].
+//!
+//! A standalone broker keeps its metadata in a log in the data directory, which recovery replays. A
+//! cluster node gets its metadata from the Raft quorum later. A node that *converts* a standalone
+//! directory into the first node of a cluster replays the log too, and hands that metadata to the
+//! new quorum.
 
 use std::time::Duration;
 
@@ -32,6 +38,7 @@ pub(crate) struct ShardBootState {
 pub(crate) struct Recovery {
     /// The data directory's ID, which is also the cluster ID of a standalone broker.
     pub(crate) directory: Uuid,
+    /// The number of startups on this data directory, including this startup.
     pub(crate) generation: Generation,
     /// Whether any partition has a recovered log.
     pub(crate) has_logs: bool,
@@ -75,6 +82,9 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     let recovered = recovered.map_err(failed)?;
 
     let mut summary = describe_recovery(&recovered.report);
+
+    // Check the replayed metadata against the current configuration. A tiered topic without a
+    // bucket is an error, whereas a limit that had to be lowered is only a warning.
     if let Some(state) = &state {
         state
             .image()
@@ -87,8 +97,8 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     }
 
     let (metadata, metadata_to_convert) = match context.config.cluster {
-        // A cluster node starts with empty metadata, so that it takes no role from metadata that is
-        // older than its registration.
+        // A cluster node starts with empty metadata. Old metadata could make it act as the leader
+        // of a partition that has since moved to another node.
         Some(_) => (MetadataState::new(context.settings.clone()), state),
         None => (state.expect("recovery replays the metadata log"), None),
     };
@@ -118,7 +128,8 @@ async fn recovers_as_standalone(
     server: &ServerConfig,
     config: &StorageConfig,
 ) -> Result<bool, StartError> {
-    // Ignore a read error here, because recovery reports it with a better message.
+    // A restore from a backup with `--cluster` leaves a `ClusterPlan` in the directory. Ignore a
+    // read error here, because recovery reports it with a better message.
     let is_restored_cluster = matches!(ClusterPlan::load(&config.data_dir).await, Ok(Some(_)));
     match &server.cluster {
         None if is_restored_cluster => Err(StartError::Config(format!(
@@ -221,8 +232,8 @@ fn describe_recovery(report: &RecoveryReport) -> String {
     summary
 }
 
-/// Loads the bucket of a read-only broker. Fails if the broker would not enforce the ACLs that it
-/// finds there.
+/// Loads the object storage bucket of another cluster, which a read-only broker serves. Fails if
+/// the broker would not enforce the ACLs that it finds there.
 pub(crate) async fn load_read_only_bucket(broker: &Broker) -> Result<(), StartError> {
     let loaded = broker.follow_bucket().await;
     loaded.map_err(|error| StartError::Config(format!("cannot serve --read-only: {error}")))

@@ -1,7 +1,9 @@
-//! The shard resources that a request holds, from reading its frame until its response is sent.
+//! The memory and the permits that a request holds, from reading its *frame* (its length-prefixed
+//! bytes) until its response is sent. All come from the budgets of one *shard* (server thread).
 //!
 //! Each request has an [`Admission`], in which the router and the handlers store what they acquire
-//! for it. A client *lags* if it is slow to read its responses.
+//! for it. *Working memory* covers a large request in decoded form. A client *lags* if it is slow
+//! to read its responses.
 //!
 //! | resource | source | held until |
 //! |---|---|---|
@@ -12,12 +14,12 @@
 //! | response bytes | [`ResponseMemory`](tailwater_broker::response_memory::ResponseMemory) | they are written to the socket |
 //!
 //! Invariant: resources are acquired in this order, and a request that holds a resource never waits
-//! for an earlier one. A request can therefore always finish, or be closed by the slow client
-//! evictor. Dropping a request at any point cancels it.
+//! for an earlier one. Requests therefore cannot deadlock: each either finishes, or waits for its
+//! own client, whose connection is closed if it stalls. Dropping a request at any point cancels it.
 //!
-//! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts
-//! until the other shard replies, even if the request was dropped. The same applies to the broker's
-//! limits on such messages.
+//! The slots in the queues between shards are not tracked here. A slot belongs to one message and
+//! stays taken until the other shard replies, even if the request was dropped. The same applies to
+//! the broker's limits on such messages.
 
 use tailwater_broker::response_memory::ResponseReservation;
 use tailwater_shards::sync::Permit;
@@ -44,8 +46,9 @@ impl Admission {
         }
     }
 
-    /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that
-    /// pool is full, in which case the request must not wait.
+    /// *Parks* the request: moves its memory reservations to the pool for long-polling requests, so
+    /// that its wait does not block other requests. Returns `false` if that pool is full, in which
+    /// case the request must not wait.
     pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
         let parked = self.try_park(memory);
         if !parked {

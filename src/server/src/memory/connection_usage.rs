@@ -1,13 +1,18 @@
-//! Tracks the shard memory that a connection holds, and how long its peer has been stalled.
+//! Tracks the memory that a connection holds, and how long its peer has been stalled.
 //!
-//! The broker waits for a peer while a frame is incomplete and no bytes arrive, or while responses
-//! are ready and the peer does not read them. The peer makes progress when a frame completes, a
-//! response is sent, or [`SLOW_PROGRESS_BYTES`] are transferred.
+//! The connection updates its [`ConnectionUsage`] as it reads and writes. When other connections
+//! are waiting for memory, the slow client evictor reads that usage to choose which connections to
+//! close.
 //!
-//! Stall time is measured only up to the connection's last poll of the socket, because the peer's
-//! data may lie unread while other tasks run. The scheduling delay before that poll is not counted
-//! either, provided that the poll transfers [`QUEUED_PROGRESS_BYTES`]. A peer that trickles single
-//! bytes still counts as stalled.
+//! A *stall* begins when the broker has to wait for the peer: a request (*frame*) is incomplete and
+//! no bytes arrive, or responses are ready and the peer does not read them. The stall ends or
+//! restarts when a frame completes, a response is sent, or [`SLOW_PROGRESS_BYTES`] are transferred.
+//!
+//! A busy broker must not blame the peer for its own delays. Stall time is therefore measured only
+//! up to the connection's last poll of the socket. The time for which the task waited to be
+//! scheduled before that poll is not counted either, provided that the poll transfers
+//! [`QUEUED_PROGRESS_BYTES`]. For example, if the task waited 300 ms for the CPU and then reads 8
+//! KiB, those 300 ms do not count. If it reads a single byte, they do.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -70,7 +75,7 @@ impl IoProgress {
         }
     }
 
-    /// Records transferred bytes.
+    /// Records that `bytes` bytes were transferred during a stall.
     pub(crate) fn passed(&self, bytes: usize) {
         let Some(mut stall) = self.0.get() else {
             return;

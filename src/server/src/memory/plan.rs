@@ -1,6 +1,9 @@
-//! The single definition of how `--memory` is divided.
+//! Divides `--memory` into the budgets that each *shard* (one thread of the server) gets at
+//! startup.
 //!
-//! Every shard gets an equal part of the total, and divides its part by fixed fractions:
+//! Every shard gets an equal part of the total, and divides its part by the fixed fractions below.
+//! *Request frames* are requests as they arrive, and *working memory* holds large requests in
+//! decoded form.
 //!
 //! | budget | standalone | cluster node |
 //! |---|---|---|
@@ -27,8 +30,8 @@ const FREED_BUFFERS_BYTES_MAX: u64 = 64 * MIB;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     shards: u64,
-    /// Memory for the tail cache (recently appended batches), the read cache and the acks=1 staging
-    /// buffer.
+    /// Memory for the tail cache (recently appended batches), the read cache, and the staging
+    /// buffer (acks=1 batches that have not reached the WAL yet).
     pub(crate) caches_bytes: u64,
     /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their
     /// state.
@@ -49,8 +52,8 @@ pub struct MemoryPlan {
     /// Memory for fetch sessions, and for large responses until they are sent. It is always large
     /// enough for two ordinary fetch responses.
     pub(crate) replies_bytes: u64,
-    /// The limit on the data that links fetch at a time. Most brokers have no links, so this is not
-    /// taken from the other budgets.
+    /// The limit on the data that links, which mirror topics from other clusters, fetch at a time.
+    /// Most brokers have no links, so this is not taken from the other budgets.
     pub(crate) links_bytes: u64,
     /// Memory for uploads to remote storage, and for the cache of downloads. Zero without a bucket.
     pub(crate) remote_bytes: u64,
@@ -77,6 +80,9 @@ impl MemoryPlan {
     pub(crate) fn new(total_bytes: u64, shards: usize) -> Self {
         let shards = shards.max(1) as u64;
         let shard_bytes = total_bytes / shards;
+
+        // Freed buffers may take 1/16 of the shard's memory, including the allocator's default
+        // allowance. The excess over that allowance comes out of the caches.
         let freed_buffers_bytes = (shard_bytes / 16)
             .saturating_sub(BUFFER_CACHE_BYTES_DEFAULT as u64)
             .min(FREED_BUFFERS_BYTES_MAX);
@@ -130,6 +136,9 @@ impl MemoryPlan {
 impl fmt::Display for MemoryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cluster = &self.cluster;
+
+        // `response_build_bytes` counts one and a half times: once for a client that reads
+        // promptly, and half for a slow reader.
         let parts = [
             self.caches_bytes + self.freed_buffers_bytes,
             self.requests_bytes + self.working_bytes,

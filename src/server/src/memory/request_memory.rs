@@ -1,8 +1,11 @@
-//! A shard's memory budget for requests, from admitting a frame until its response is ready.
+//! The memory budget for requests on one *shard* (server thread). A connection reserves memory here
+//! while it reads a *frame* (the length-prefixed bytes of one request), and holds that memory until
+//! the response is ready.
 //!
-//! The budget has four [`Pool`]s: for small frames, large frames, working memory, and long-polling
-//! requests, which may wait for a minute. To *charge* memory is to reserve it. Code that keeps a
-//! request's bytes keeps the [`Charge`], which releases the memory on drop.
+//! The budget has four [`Pool`]s: for small frames, large frames, working memory (large requests in
+//! decoded form), and *parked* requests (long polls, which may wait for a minute). To *charge*
+//! memory is to reserve it. Code that keeps a request's bytes keeps the [`Charge`], which releases
+//! the memory on drop.
 //!
 //! A frame is charged in full and atomically. A frame that does not fit waits unread and holds
 //! nothing of its pool, so frames cannot deadlock. Large frames are served smallest first, without
@@ -89,8 +92,8 @@ impl RequestMemory {
         }
     }
 
-    /// Creates the memory of the cluster listener: `bytes` for large frames and waiting requests,
-    /// and `working_bytes` of working memory.
+    /// Creates the memory for requests from other nodes: `bytes` for large frames and parked
+    /// requests, and `working_bytes` of working memory.
     ///
     /// Small frames, such as Raft heartbeats, never wait. A connection holds at most two of them,
     /// one running and one read ahead, and their pool has room for two on every connection. A frame
@@ -153,8 +156,9 @@ impl RequestMemory {
         Charge::new(Pool::Working, permit, usage)
     }
 
-    /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for
-    /// large frames is free and nothing is waiting for that pool.
+    /// Returns whether a connection may read `bytes` beyond the end of its current frame. That is
+    /// allowed only while half of the pool for large frames is free and nothing is waiting for that
+    /// pool.
     pub(crate) fn can_read_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
         let free_min = (self.budget.total(large) / 2).max(bytes as u64);

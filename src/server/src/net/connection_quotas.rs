@@ -1,7 +1,10 @@
-//! Connection limits, in total and per client address.
+//! Enforces the limits on client connections: their number and their rate, in total and per client
+//! address.
 //!
-//! Shard 0 owns the counts for all ports. Each accepted socket gets a permit, which moves to the
-//! serving shard and is released when dropped there.
+//! Shard 0, the first of the server's threads, owns the one [`ConnectionQuotas`] for all ports. For
+//! each accepted socket, it calls `limit_rate` and then `admit`, which returns a
+//! [`ConnectionPermit`]. The permit moves with the socket to the shard that serves it. Dropping the
+//! permit there decrements the counts, which is why they are atomic.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,8 +17,8 @@ use tailwater_shards::{Counter, ShardId, now};
 
 use crate::config::ConnectionLimits;
 
-/// Addresses without connections are evicted once the table exceeds the number of open connections
-/// by this many entries.
+/// The number of entries by which the table of addresses may exceed the number of open connections.
+/// Beyond that, the addresses without connections are removed.
 const STALE_ADDRESSES_MAX: usize = 1024;
 
 /// The reason for rejecting a connection.

@@ -1,4 +1,5 @@
-//! The open connections of one shard, with idle timeouts and draining at shutdown.
+//! The open connections of one *shard* (server thread). The shard uses this registry to close idle
+//! connections, to make room for other nodes, and to drain at shutdown.
 //!
 //! The registry holds each connection's [`ConnectionControl`]. It never touches a socket: it sends
 //! a command, and the connection's own task acts on that command and finally removes its entry.
@@ -114,11 +115,13 @@ impl ConnectionRegistry {
         self.until_empty().await;
     }
 
-    /// Returns whether the cluster listener may take another connection. At a limit, it makes room
-    /// by closing the oldest unauthenticated connection, or else the longest idle connection.
-    /// Neither unauthenticated connections nor the connections of vanished nodes can thus keep a
-    /// node out.
+    /// Returns whether the listener for other nodes (*peers*) may take another connection.
+    ///
+    /// At a limit, this function makes room by closing the oldest unauthenticated connection, or
+    /// else the longest idle connection. An attacker's connections, or the dead connections of a
+    /// vanished node, therefore cannot lock a node out.
     pub(crate) fn make_room_for_peer(&self, unauthenticated_max: usize) -> bool {
+        // With so few connections, neither limit can have been reached.
         if self.len() < unauthenticated_max {
             return true;
         }

@@ -1,6 +1,7 @@
-//! The accept loop of the cluster listener.
+//! Accepts connections from other nodes of the cluster, and finds out which *shard* (server thread)
+//! should serve each connection.
 //!
-//! Another node begins each connection with a short preamble that names the shard it wants to
+//! Another node begins each connection with a short *preamble* that names the shard it wants to
 //! reach. A socket cannot move to another shard once it is registered for readiness events, so the
 //! preamble is read by polling, with pauses. The preamble follows the TCP handshake directly, and
 //! is usually there at the first or second attempt.

@@ -1,7 +1,10 @@
 //! Closes stalled connections when other connections are waiting for request or response memory.
 //!
-//! [`SlowClientEvictor::watch`] does nothing while no connection waits for memory. Once a pool has
-//! waiters, it proceeds in two steps:
+//! A connection is *stalled* if the broker is waiting for its peer: for the rest of a request (a
+//! *frame*), or for the peer to read its responses. The connection keeps its memory meanwhile.
+//!
+//! Each server thread runs [`SlowClientEvictor::watch`] as a task, which does nothing while no
+//! connection waits for memory. Once a pool has waiters, it proceeds in two steps:
 //!
 //! 1. For response memory, the connections copy their unsent bytes. That frees the WAL batches and
 //!    cache chunks that those bytes reference.
@@ -43,12 +46,11 @@ pub(crate) struct SlowClientEvictor {
 /// A memory pool that can have waiters.
 #[derive(Debug, Clone, Copy)]
 enum Memory {
+    /// One of the pools of request memory.
     Frames(Pool),
-    /// Response memory: either the pool for slow readers or the pool for clients that read
-    /// promptly.
-    Replies {
-        lags: bool,
-    },
+    /// Response memory: the pool for slow readers if `lags` is set, and otherwise the pool for
+    /// clients that read promptly.
+    Replies { lags: bool },
 }
 
 /// A connection that holds memory and whose peer has stalled.
@@ -115,6 +117,9 @@ impl SlowClientEvictor {
             if let Memory::Replies { lags } = memory {
                 self.request_copies(lags);
             }
+
+            // Let the connections that seem stalled poll their sockets, so that any recent progress
+            // is counted.
             repoll_stalled(&self.registry, stall_timeout(waiters)).await;
 
             // Copying may have freed enough, so count the waiters again.
@@ -132,7 +137,8 @@ impl SlowClientEvictor {
         }
     }
 
-    /// Asks connections to copy their unsent response bytes.
+    /// Asks the connections that hold memory of the selected response pool to copy their unsent
+    /// bytes.
     fn request_copies(&self, lags: bool) {
         self.registry.each(|control| {
             let usage = &control.usage;

@@ -1,10 +1,12 @@
-//! TLS for one connection, between the frame layer and the socket.
+//! The server side of TLS for one connection, between the reader of requests and the socket.
 //!
 //! [`Tls::accept`] performs the handshake, and [`Tls::poll_read`] and [`Tls::poll_write`] then
 //! carry the data. They use rustls's unbuffered API through `Records`, so that this module owns all
-//! buffers. Records are decrypted in place. Responses are encrypted from their own buffers into one
-//! buffer that the shard's connections share, a *step* of bytes at a time. Handshake cryptography
-//! runs on worker threads, limited by [`TlsShared`].
+//! buffers. Records are decrypted in place. Handshake cryptography runs on worker threads, limited
+//! by [`TlsShared`].
+//!
+//! A response is a list of byte slices (*pieces*). It is encrypted a limited number of bytes (a
+//! *step*) at a time, into one buffer that all connections of the *shard* (server thread) share.
 //!
 //! Between calls, a connection buffers at most:
 //!
@@ -119,7 +121,8 @@ struct Inner {
     plain: Bytes,
     /// Ciphertext that the socket has not accepted yet.
     unsent: Bytes,
-    /// The plaintext bytes that are encrypted but not yet reported as written.
+    /// The plaintext bytes that are encrypted but not yet reported as written. The caller of
+    /// `poll_write` passes these bytes again, and they must not be encrypted a second time.
     promised: usize,
     /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
     has_large_step: bool,
@@ -231,6 +234,7 @@ impl Records {
                 }
                 Ok(ConnectionState::WriteTraffic(_)) => Some(Ok(TlsProgress::Open)),
                 Ok(ConnectionState::BlockedHandshake) => Some(Ok(TlsProgress::NeedsInput)),
+                // Any other state, such as `Closed`, ends the session.
                 Ok(_) => {
                     self.has_ended = true;
                     Some(Ok(TlsProgress::NeedsInput))
@@ -471,8 +475,8 @@ impl Tls {
         let inner = &mut *inner;
         let mut scratch = self.shared.scratch.borrow_mut();
 
-        // Flush leftover TLS protocol messages. Application data is left to `poll_write`, which
-        // accounts for it.
+        // Flush leftover TLS protocol messages. If `promised` is nonzero, `unsent` holds
+        // application data, which only `poll_write` may send because it reports the progress.
         if inner.promised == 0
             && let Poll::Ready(Err(error)) = self.poll_flush(inner, stream, cx)
         {
@@ -533,6 +537,8 @@ impl Tls {
         }
 
         let flushed = self.poll_flush(inner, stream, cx)?;
+        // Report the progress in plaintext bytes. For example, if 1,000 bytes were encrypted and
+        // 300 bytes of ciphertext are still unsent, report 700 now and the rest in later calls.
         // Ciphertext is longer than its plaintext, so this never reports more than the socket has
         // accepted.
         let written = inner.promised.saturating_sub(inner.unsent.len());

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use tailwater_shards::{Instant, now};
 
-/// The most clients of a shard, and of a scrape.
+/// The most clients whose metrics one shard (server thread) keeps, and the most that one scrape of
+/// `/metrics` shows.
 pub(super) const CLIENTS_MAX: usize = 64;
 /// The most series of one client.
 const SERIES_MAX: usize = 128;
@@ -41,8 +42,9 @@ const WIRE_FIXED32: u64 = 5;
 /// The longest encoding of a varint.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// Values by their attributes, such as `node_id=1`, and their metric's name. Series without
-/// attributes sort first, so they are the last to be dropped at the limit.
+/// A client's values, keyed by the attributes and the metric's name, such as `("node_id=1",
+/// "request.latency.avg")`. Series without attributes sort first, so they are the last to be
+/// dropped at the limit.
 pub type ClientSeries = BTreeMap<(String, String), f64>;
 
 /// One client's latest push.
@@ -54,7 +56,7 @@ pub struct ClientReport {
     pub client_id: String,
     /// The client's gauges and sums.
     pub series: ClientSeries,
-    /// The number of further series.
+    /// The number of series that were dropped because they exceeded a limit.
     pub omitted: usize,
     pub(crate) principal: Arc<str>,
     pub(crate) expires: Instant,
@@ -65,8 +67,10 @@ pub struct ClientReport {
 pub(crate) struct ClientMetrics(RefCell<Vec<Arc<ClientReport>>>);
 
 impl ClientMetrics {
-    /// Stores a report. At the limit, the newest client of the principal that has the most is
-    /// dropped.
+    /// Stores a report, replacing the client's previous report.
+    ///
+    /// At the limit, the principal with the most clients loses its newest client. One principal
+    /// therefore cannot displace the clients of the others.
     pub(crate) fn insert(&self, report: ClientReport) {
         let mut all = self.0.borrow_mut();
         all.retain(|stored| stored.expires > now() && !stored.series.is_empty());
@@ -81,6 +85,8 @@ impl ClientMetrics {
             None => all.push(Arc::new(report)),
         }
 
+        // Evict at the limit. `max_by_key` returns the last of equal elements, which is the newest
+        // client.
         let clients_of = |index: &usize| {
             all.iter()
                 .filter(|stored| stored.principal == all[*index].principal)

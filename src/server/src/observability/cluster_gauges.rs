@@ -1,5 +1,8 @@
-//! The gauges of a cluster node. Shards publish them periodically, so that a scrape never waits for
-//! a shard.
+//! The gauges that describe a cluster node's replicas and its view of the cluster, for `/metrics`.
+//!
+//! Every *shard* (server thread) runs [`publish_replicas`], and shard 0 also runs
+//! [`publish_controller`]. Once a second, these tasks store their values in [`ClusterGauges`]. A
+//! scrape only reads the stored values, so it never waits for a shard.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -70,7 +73,8 @@ pub struct ControllerGauges {
     pub fenced_brokers: usize,
     /// The number of partitions without a leader.
     pub offline_partitions: usize,
-    /// On the active controller, the number of the balancer's moves in progress.
+    /// On the active controller, the number of replica moves that the automatic balancer has in
+    /// progress.
     pub balancer_moves: usize,
     /// On the active controller, whether the balancer needs an operator.
     pub is_balancer_blocked: bool,

@@ -1,8 +1,14 @@
-//! Computes the lag of the groups that this broker coordinates. Runs on shard 0, on demand.
+//! Computes the lag of the groups that this broker coordinates, when `/metrics` is scraped. Runs on
+//! shard 0, the first of the server's threads.
 //!
 //! A group has one coordinator, so only one node of a cluster reports the group. In each *round*
-//! ([`LagCollector::collect`]), that node reads the committed offsets, asks each partition's leader
-//! how many records follow them and how old the first is, and sums the results by group and topic.
+//! ([`LagCollector::collect`]), that node reads the committed offsets. It then asks each
+//! partition's leader how many records follow the committed offset, and how old the first of those
+//! records is. The results are summed by group and topic.
+//!
+//! Finding the age can take a disk read. Each round therefore remembers the batches that it found,
+//! and passes them along with the next round's queries. `ScrapePacer` sleeps after each slice of
+//! work, so that a round does not delay requests.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -60,6 +66,8 @@ impl GroupLag {
         };
         self.records = self.records.map(|sum| sum.saturating_add(lag.records));
 
+        // The age is that of the oldest unread batch, or zero if nothing is unread. It is unknown
+        // if the batch was not read in time or has no timestamp.
         let age = match lag.oldest {
             Some(batch) if batch.timestamp_ms >= 0 => {
                 let age_ms = u64::try_from(now_ms - batch.timestamp_ms).unwrap_or(0);
@@ -100,7 +108,7 @@ type Queries = Vec<PlannedQuery>;
 pub(crate) struct LagCollector {
     broker: Broker,
     node_id: i32,
-    /// Present on a cluster node.
+    /// The client for asking leaders on other nodes; `None` on a standalone broker.
     client: Option<PeerClients>,
     /// The batches that the last round found, so that an idle group causes no further reads.
     oldest: RefCell<OldestBatches>,
@@ -154,8 +162,9 @@ impl LagCollector {
         }
     }
 
-    /// Returns a zero lag for each group and topic, and the queries for each leader. Empties
-    /// [`Self::oldest`].
+    /// Returns a zero lag for each group and topic, and the queries for each leader. Each query
+    /// carries the batch that the last round found for its offset. [`Self::oldest`] is left empty
+    /// for this round to fill.
     async fn plan(&self, committed: Vec<TopicOffsets>) -> (Vec<GroupLag>, BTreeMap<i32, Queries>) {
         let image = self.broker.image();
         let mut oldest = self.oldest.take();
@@ -217,8 +226,9 @@ impl LagCollector {
                     Err(error) => return tracing::debug!(leader, %error, "lag query failed"),
                 };
 
-                // Only chunks that needed reads use up the time for reading. Otherwise the last
-                // chunks might never get any of it.
+                // Deduct the time only if the leader had to read batches for this chunk. Otherwise
+                // chunks that are answered from memory could use up `read_time` in every round, and
+                // the last chunks would never be read.
                 let mut results = chunk.iter().zip(&found);
                 if results.any(|(query, lag)| needed_read(query, *lag)) {
                     read_time = read_time.saturating_sub(now() - started);

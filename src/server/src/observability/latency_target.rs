@@ -1,11 +1,14 @@
-//! `--latency-target`: throttles background I/O while durable acknowledgements are slower than the
-//! target.
+//! Implements `--latency-target`: throttles background I/O while durable acknowledgements (produces
+//! that wait for an fsync) are slower than the target.
 //!
-//! Each shard runs its own feedback loop, but all observe the acknowledgements of the whole
-//! process, because shards share a device. Once a second the background's share of I/O is halved if
-//! more than one acknowledgement in a thousand was late, and raised by a step otherwise (AIMD). The
-//! share never falls below what is needed to free the WAL, and a nearly full WAL is flushed
-//! unthrottled: appends that wait for a free WAL file are delayed more than by any background I/O.
+//! The *share* is the fraction of time that background I/O may use, in thousandths. Once a second,
+//! the share is halved if more than one acknowledgement in a thousand was late, and raised by a
+//! step otherwise (AIMD). Each shard (server thread) runs its own loop. All loops observe the
+//! acknowledgements of the whole process, because the shards use the same device.
+//!
+//! Some background I/O frees space in the write-ahead log (WAL). The share never falls below what
+//! that I/O needs, and that I/O is not throttled at all while the WAL is nearly full. A full WAL
+//! would delay appends more than any background I/O does.
 //!
 //! The cost is two counters per shard and some integer arithmetic.
 
@@ -34,8 +37,9 @@ const SHARE_MIN: u32 = FULL_SHARE / 32;
 #[derive(Debug)]
 struct BackgroundIoThrottle {
     share: u32,
-    /// The remaining budget of late acknowledgements, in thousandths. Each acknowledgement adds one
-    /// thousandth.
+    /// The remaining budget of late acknowledgements, in thousandths. Every acknowledgement earns
+    /// 1, and a late acknowledgement costs 1,000. For example, 5,000 acknowledgements in a second
+    /// pay for 5 late ones.
     allowance: u64,
 }
 

@@ -1,5 +1,10 @@
-//! Collects the shards' reports for a scrape, adds them up and applies the series limits. Runs
-//! outside the shards.
+//! Collects the metrics that only the *shards* (the server's threads) know, for one scrape of
+//! `/metrics`.
+//!
+//! The admin API calls [`MetricsCollector::collect`] outside the shards. That call asks every shard
+//! for a report and adds the reports up. It then asks shard 0 for the consumer lag. Clients choose
+//! the names of topics and groups, so only a limited number of them get their own series (the
+//! *limit* in the comments below).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -83,13 +88,15 @@ pub struct BrokerTotals {
     /// The number of local replicas that have stopped tiering because the bucket does not match
     /// their logs.
     pub remote_conflicts: usize,
-    /// The longest time for which the snapshot of a compacted partition has been due.
+    /// The longest time for which a compacted partition's periodic copy to object storage (its
+    /// *snapshot*) has been due.
     pub snapshot_lag: Duration,
-    /// The size of the batches that wait for the journals.
+    /// The size of the batches of diskless partitions that wait to be uploaded to object storage.
+    /// The objects that hold a shard's newest batches are its *journal*.
     pub journal_pending_bytes: usize,
-    /// The number of diskless partitions that wait for their takeover.
+    /// The number of diskless partitions whose new leader has yet to load them from object storage.
     pub recovering_partitions: usize,
-    /// The number of times that a share group has passed deleted records.
+    /// The number of times that a share group has skipped records because they were deleted.
     pub share_gaps: u64,
 }
 
@@ -222,8 +229,9 @@ impl MetricsCollector {
     fn totals(&mut self, reports: &[Arc<ShardReport>]) -> BrokerTotals {
         let mut totals = BrokerTotals::default();
 
-        // Use the newest metadata of any shard, because that shard may have dropped the counters of
-        // a deleted topic.
+        // Take the list of topics from the newest metadata of any shard. A shard drops its counters
+        // when it learns that a topic was deleted. Older metadata would still list that topic, with
+        // counters that have decreased.
         let images = reports.iter().map(|report| &report.image);
         let Some(image) = images.max_by_key(|image| image.version()) else {
             return totals;

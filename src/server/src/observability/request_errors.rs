@@ -1,4 +1,8 @@
-//! Counts the error codes in responses to clients, by API.
+//! Counts the error codes in responses to clients, by API, for `/metrics`.
+//!
+//! The router passes most responses to [`RequestErrors::count_response`], which finds their error
+//! codes through the table in `visit_error_codes`. Produce and Fetch encode their responses
+//! directly, and call [`RequestErrors::count`] for each code.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -59,7 +63,9 @@ pub fn error_name(code: i16) -> String {
     name
 }
 
-/// Calls `$visit` with the field at the end of a path, in which every other field is a list.
+/// Calls `$visit` with the field at the end of a path. Every earlier field of the path is a list.
+/// For example, `topics partitions error_code` expands to a loop over the topics, a loop over their
+/// partitions, and a call with each partition's `error_code`.
 macro_rules! visit_path {
     ($visit:ident, $item:ident, $code:ident) => {
         $visit($item.$code)

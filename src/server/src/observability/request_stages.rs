@@ -4,6 +4,9 @@
 //! monotonic clock, and zero means that the stage was skipped. Once the response is sent,
 //! [`Stages::times`] turns the timestamps into durations, which are added to the shard's histograms
 //! at the cost of a few non-atomic additions; see `tailwater_shards::Latencies`.
+//!
+//! A *frame* is the length-prefixed bytes of a request. A *shard* is one of the server's threads,
+//! and *cross-shard* time is spent waiting for the shard that owns a partition.
 
 use std::time::Duration;
 
@@ -24,7 +27,8 @@ pub struct Stages {
     pub began_ns: u64,
     /// When the frame was complete.
     pub read_ns: u64,
-    /// The stage in which the frame waited before it was decoded, if it did, and until when.
+    /// Set if the frame had to wait before it was decoded: the reason (an earlier request, or
+    /// throttling), and when the wait ended.
     pub held: Option<(Stage, u64)>,
     /// When the request was decoded; equals `read_ns` for a produce that starts immediately.
     pub decoded_ns: u64,
@@ -77,8 +81,8 @@ impl Stages {
         self.cross_shard_ns = u64::try_from(away.as_nanos()).unwrap_or(u64::MAX);
     }
 
-    /// Records a completed produce. A produce that stayed on this shard reuses the broker's
-    /// completion time instead of reading the clock.
+    /// Records a completed produce. A produce that stayed on this shard (`sent_ns` is 0) reuses the
+    /// broker's completion time instead of reading the clock.
     pub(crate) fn stamp_produced(&mut self, times: ProduceTimes) {
         self.produce = times;
         if times.sent_ns == 0 && times.done_ns > 0 {
@@ -125,8 +129,8 @@ impl Stages {
         walker.until(Stage::Validate, self.decoded_ns);
         walker.until(Stage::RequestQueue, self.begun_ns);
 
-        // A produce has timestamps of its own. If it was sent to another shard, the way back is
-        // cross-shard time too.
+        // A produce that reached its partition's shard (`taken_ns`) has timestamps of its own. If
+        // that was another shard (`sent_ns`), the way back is cross-shard time too.
         if self.produce.taken_ns > 0 {
             walker.produce(&self.produce);
             if self.produce.sent_ns > 0 {
@@ -170,6 +174,8 @@ impl StageWalker {
 
     /// Attributes the time of a produce, from its validation until the broker completed it.
     fn produce(&mut self, produce: &ProduceTimes) {
+        // Validation ends when the batches are sent to another shard or, for a local partition,
+        // when this shard takes them.
         self.until(Stage::Validate, produce.sent_ns);
         let taken = if produce.sent_ns > 0 {
             Stage::CrossShard
@@ -187,6 +193,9 @@ impl StageWalker {
             self.until(Stage::Replication, produce.replicated_ns);
             self.times.set_slowest_node(produce.slowest_follower);
         }
+
+        // The rest is the wait for the journal, which is the upload of a diskless partition's
+        // batches to object storage. Without a journal, it is the delay until the waiting task ran.
         if produce.awaited_journal {
             self.until(Stage::Journal, produce.done_ns)
         } else {

@@ -1,4 +1,9 @@
-//! Limits the number of series whose labels clients choose. What exceeds a limit is added up under
+//! Limits the number of Prometheus series in `/metrics` whose labels clients choose: topics,
+//! partitions and groups.
+//!
+//! At every scrape, the metrics collector passes all topics to [`TopicSelection::update`] and all
+//! consumer lags to [`GroupSelection::update`]. Each selection has a fixed number of *places*. An
+//! item with a place gets its own series, and the remaining items are added up under the label
 //! [`OTHER`].
 
 use std::cmp::Reverse;
@@ -122,6 +127,7 @@ impl TopicSelection {
         let mut other_bytes = 0;
         let mut other_remote: Option<RemoteTotals> = None;
         for (id, topic) in topics {
+            // `in_other` is the topic's traffic that has already been counted under `OTHER`.
             let in_other = omitted_before.get(id).copied().unwrap_or_default();
             if self.selected.len() < topics_max {
                 self.selected.entry(*id).or_insert(in_other);
@@ -176,6 +182,7 @@ impl GroupSelection {
         lags: &[GroupLag],
         groups_max: usize,
     ) -> (Vec<GroupLag>, usize) {
+        // Free the places of the pairs that no longer exist.
         let pair = |lag: &GroupLag| (Arc::clone(&lag.group), Arc::clone(&lag.topic));
         let existing = lags.iter().map(pair);
         self.selected = existing.filter(|key| self.selected.contains(key)).collect();

@@ -1,5 +1,5 @@
-//! On-demand listing of the connections, partitions or metrics of all shards, for callers outside
-//! the shards.
+//! Lets callers on other threads, such as the admin API, list the connections, partitions or
+//! metrics of all *shards* (the server's threads). Only a shard can read its own state.
 //!
 //! Each shard runs a responder task ([`ShardQuery::serve`]), which costs nothing while it sleeps. A
 //! caller ([`ShardQuery::take`]) increments a sequence number and wakes the responders, each of
@@ -136,6 +136,7 @@ impl<T: Clone> ShardQuery<T> {
             is_woken.push(waker.is_some());
         }
 
+        // Wait until every woken shard has answered this query or a later query.
         let results = inner.results.lock().unwrap_or_else(PoisonError::into_inner);
         let is_missing = |results: &mut Results<T>| {
             let mut shards = is_woken.iter().zip(&**results);

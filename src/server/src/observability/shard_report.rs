@@ -1,4 +1,7 @@
-//! What one shard measures for a scrape.
+//! The measurements that one *shard* (server thread) contributes to a scrape of `/metrics`.
+//!
+//! Each shard runs [`ShardReport::collect`] when the metrics collector asks, and the collector adds
+//! up the reports of all shards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +24,8 @@ const DISK_TIMEOUT: Duration = Duration::from_millis(250);
 pub struct DiskSpace {
     /// The file system's size.
     pub size_bytes: u64,
-    /// The space that is available to the broker, including the reserve.
+    /// The space that is available to the broker, including the part that `--disk-reserve` keeps
+    /// free.
     pub free_bytes: u64,
 }
 
@@ -40,8 +44,8 @@ pub(crate) struct ShardReport {
 }
 
 impl ShardReport {
-    /// Measures the current shard. `server` is its server for clients, which exists from the first
-    /// connection on.
+    /// Measures the current shard. `server` has the shard's client connections and their memory
+    /// budgets. On a standalone broker, it is `None` until the shard's first connection.
     pub(crate) async fn collect(
         config: &ServerConfig,
         broker: &Broker,
@@ -67,8 +71,8 @@ impl ShardReport {
 
         Self {
             topics: broker.topic_metrics().await,
-            // Read the image last, so that it lacks every topic whose counters were dropped
-            // meanwhile.
+            // Read the metadata after the counters. If a topic is deleted meanwhile, its counters
+            // are dropped, and the metadata must not list the topic any more.
             image: broker.image(),
             clients: server
                 .map(|server| server.client_metrics.current())

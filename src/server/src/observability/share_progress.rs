@@ -1,4 +1,8 @@
-//! The metrics of the share groups that this node coordinates.
+//! Computes the metrics of the share groups (KIP-932) that this node coordinates, as part of the
+//! consumer lag in `/metrics`.
+//!
+//! For each group, [`collect`] gets the stored offsets from the coordinator, asks the partitions'
+//! leaders for their progress, and sums the results by topic. All groups share one deadline.
 
 use std::sync::Arc;
 
@@ -15,9 +19,9 @@ pub struct ShareProgress {
     pub group: Arc<str>,
     /// The topic.
     pub topic: Arc<str>,
-    /// The offsets that are not finished.
+    /// The number of offsets that the group has yet to finish processing.
     pub lag: u64,
-    /// The records that members hold.
+    /// The records that members have acquired and not yet acknowledged.
     pub in_flight: u64,
     /// Repeated deliveries since the offsets were last reset.
     pub redeliveries: u64,

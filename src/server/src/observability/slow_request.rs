@@ -1,7 +1,9 @@
-//! Records the client and partition of slow requests, with their stage timings, for the admin API.
+//! Records slow requests with their client, partition and stage timings, so that the admin API can
+//! list them. A request is *slow* if it is among the slowest on its thread.
 //!
-//! Slowness is evaluated when the response is ready, so a request that is slow only in sending is
-//! not recorded. Long-polling requests are never recorded.
+//! [`SlowRequestInfo::of`] decides when the response is ready, and [`SlowRequestInfo::record`]
+//! stores the timings once the response is sent. A request that is slow only in sending is
+//! therefore not recorded. Long-polling requests are never recorded.
 
 use std::sync::Arc;
 

@@ -26,7 +26,9 @@ use crate::shard::Shard;
 /// The scheduling and authorization properties of one API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Api {
-    /// When a request may start relative to others on its connection.
+    /// When a request may start relative to others on its connection. `Exclusive` waits for all
+    /// earlier responses. `ExclusiveLongPoll` does too, and may then run for a long time.
+    /// `Pipelined` overlaps with earlier requests.
     pub(crate) ordering: RequestOrdering,
     /// The size class of the response.
     pub(crate) response_class: ResponseClass,
@@ -34,8 +36,8 @@ pub(crate) struct Api {
     pub(crate) needs: RequiredPermissions,
 }
 
-/// The APIs of the cluster listener, in key order. Client listeners serve all APIs except
-/// ClusterRpc.
+/// The APIs of the cluster listener (the port for traffic between nodes), in key order. Client
+/// listeners serve all APIs except ClusterRpc.
 pub(crate) const PEER_APIS: &[ApiKey] = &[
     ApiKey::Fetch,
     ApiKey::SaslHandshake,
@@ -50,8 +52,9 @@ pub(crate) const PEER_APIS: &[ApiKey] = &[
 /// Pairs of an ACL operation and the resource type that it applies to.
 pub(crate) type RequiredPermissions = &'static [(Operation, ResourceType)];
 
-/// The size class of a response, which decides whether building it needs a permit from
-/// `large_responses`.
+/// The size class of a response. A thread builds only a few large responses at a time, so the class
+/// decides whether the request must first wait for a permit from `large_responses`, and in which
+/// queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseClass {
     /// The response is no larger than the request.
@@ -72,7 +75,8 @@ pub(crate) enum ResponseClass {
 }
 
 /// Defines the API table. Each row gives the ordering, response class, required permissions and
-/// handler.
+/// handler. The rows `by the router` have no handler here, because the router calls their handlers
+/// itself.
 macro_rules! api_table {
     (
         by the router { $($own:ident: $own_begins:ident, $own_response:ident, $own_needs:tt;)* }

@@ -1,4 +1,8 @@
 //! The context that a handler receives with each request.
+//!
+//! The router creates a [`RequestContext`] when it decodes a request. The context owns the
+//! request's memory reservations until [`RequestContext::reply`] hands them to the reply. The
+//! `security` module adds the methods for authorization and quotas.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,8 +21,9 @@ use crate::observability::slow_request::SlowRequestInfo;
 pub(crate) struct RequestContext {
     pub(crate) header: RequestHeader,
     pub(crate) client_id: Option<Arc<str>>,
+    /// The state of the connection, such as its principal.
     pub(crate) session: Rc<Session>,
-    /// The size of the request's frame, without its length prefix.
+    /// The size of the request as it was received, without its length prefix.
     pub(crate) frame_bytes: usize,
     /// The memory and the permits that the request holds.
     pub(crate) admission: RefCell<Admission>,

@@ -1,8 +1,9 @@
-//! The memory limits for responses other than Produce and Fetch.
+//! Limits the memory for responses other than Produce and Fetch. The router calls
+//! [`LargeResponses::acquire_permit`] before a handler, and [`LargeResponses::encode`] after it.
 //!
-//! The size of a response is known only after its handler has built it. A shard therefore builds
-//! only one potentially large response at a time per queue: the request waits for the queue's
-//! permit, and keeps the permit until response memory has been reserved for the encoded bytes.
+//! The size of a response is known only after its handler has built it. A *shard* (server thread)
+//! therefore builds only one potentially large response at a time per queue: the request waits for
+//! the queue's permit, and keeps the permit until memory has been reserved for the encoded bytes.
 //!
 //! There are four queues. Responses from the shard's own metadata image are separate from the
 //! others, so that they never wait for a disk or another shard. Each kind has one queue for slow
@@ -10,13 +11,13 @@
 //! waits behind a client that does not.
 //!
 //! Three limits apply, and a handler cannot bypass them:
-//! - The part of a response that mirrors its request is covered by the request's working memory
-//!   (`router`).
+//! - The part of a response that mirrors its request is covered by the request's *working memory*,
+//!   which the router reserves before it decodes a large request.
 //! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
 //! - [`LargeResponses::encode`] measures every response, and reserves memory before it encodes.
 //!
-//! A request that waits for the permit while another request waits for memory also counts as
-//! waiting for memory.
+//! Stalled connections are closed according to how many requests wait for memory. While the holder
+//! of a permit waits for memory, the requests that are queued behind it count as waiting too.
 
 use std::cell::Cell;
 
@@ -82,24 +83,31 @@ impl LargeResponses {
         }
     }
 
-    /// Waits until no other large request from a lagging client (a slow reader) is holding working
-    /// memory while waiting for response memory.
+    /// Admits the large requests of lagging clients one at a time. The router calls this before it
+    /// reserves a request's working memory.
+    ///
+    /// Such a request may hold its working memory while it waits a long time for response memory.
+    /// Several of them could take all working memory from the other clients.
     pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
+        // These requests are exempt: they hold no working memory while they wait in `encode`, or do
+        // not go through these queues.
         if let ResponseClass::FromMembers | ResponseClass::Charged =
             Api::of(context.header.api).response_class
         {
             return;
         }
 
+        // Count this request as a future waiter for the slow readers' pool (`true`) while it is
+        // queued.
         let _queued = self.memory.queue(self.bytes_last.get(), true);
         let permit = self.lagging_requests.acquire(1).await;
         context.admission.borrow_mut().take_lagging_permit(permit);
     }
 
-    /// Waits for the permit to build a response of this class, unless it needs none.
+    /// Waits for the permit to build a response of this class, unless the class needs none.
     ///
-    /// Small requests of all users wait for this permit, so its holder must not wait for anything
-    /// that a client controls.
+    /// The requests of all users queue for this permit. Its holder must therefore not wait for
+    /// anything that a client controls.
     pub(crate) async fn acquire_permit(
         &self,
         context: &RequestContext,
@@ -114,6 +122,8 @@ impl LargeResponses {
         };
 
         let queue = if lags { &queue.lagging } else { &queue.prompt };
+
+        // Count this request as a future waiter for response memory while it is queued.
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
         let permit = queue.acquire(1).await;
         context.admission.borrow_mut().take_build_permit(permit);

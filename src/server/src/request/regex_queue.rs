@@ -1,10 +1,13 @@
-//! Runs clients' regular expressions without blocking the shard.
+//! Runs clients' regular expressions, such as a consumer's subscription pattern, without blocking
+//! the *shard* (the thread that serves the connection).
 //!
-//! [`RegexQueue::compile`] compiles an expression on a helper thread, and [`ActiveRegex::filter`]
-//! then matches it on the shard, in slices. A shard has at most [`ACTIVE_MAX`] expressions at once,
-//! which bounds their memory and their share of the helper threads. Further requests wait, at most
-//! one per connection. Each principal has at most one expression active or in the shared queue, so
-//! its many connections cannot starve other principals.
+//! [`RegexQueue::compile`] compiles an expression on a helper thread. [`ActiveRegex::filter`] then
+//! matches it on the shard, and yields after each slice of work. A shard has at most [`ACTIVE_MAX`]
+//! expressions at once, which bounds their memory and their share of the helper threads.
+//!
+//! Further requests wait, at most one per connection. A request first waits behind the other
+//! requests of its own principal, and only then joins the *shared queue* of all principals. A
+//! principal with many connections therefore cannot starve the others.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -120,6 +123,8 @@ impl ActiveRegex<'_> {
         let mut matched = Vec::new();
         for item in items {
             let name = name_of(&item);
+
+            // Count the ACL check as work too, and yield when the slice is used up.
             if self
                 .matcher
                 .charge(ACL_CHECK_WORK + name.len())

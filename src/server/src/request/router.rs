@@ -11,8 +11,12 @@
 //! - **All other APIs** run there too, through `Router::handle`, which adds auditing, quotas and
 //!   the memory limits for responses.
 //!
-//! A *large* request, whose decoded form needs much memory, first waits for working memory and is
-//! decoded only then (`finish_large`).
+//! A *frame* is the length-prefixed bytes of one request. The *ordered stage* is the part of a
+//! request that must run in request order: handing over the batches of a produce, or the whole
+//! handler of any other API. A client *lags* if it is slow to read its responses.
+//!
+//! A request is *large* if its decoded form needs much memory. It first waits for a reservation of
+//! that *working memory*, and is decoded only then (`finish_large`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -275,6 +279,8 @@ impl Router {
             Err(error) => {
                 count(Counter::ClosedBadRequest);
                 tracing::debug!(%error, "closing connection: malformed request");
+
+                // A reply without a response closes the connection.
                 in_flight.reply = in_flight.request.context.reply(None, None);
                 return in_flight;
             }
@@ -339,15 +345,18 @@ impl Router {
         }
 
         if self.shard.serves_peers {
-            // Move the request out of the pools that others wait for. Transaction requests wait for
-            // followers, whose fetches may need that memory.
+            // The request came from another node. Move its memory reservation to the pool for
+            // waiting requests. A transaction request waits for followers, and their fetches may
+            // need the memory that the request holds now.
             context
                 .admission
                 .borrow_mut()
                 .try_park(&self.shard.request_memory);
         }
 
-        // During a failover, hold back the requests that look for a leader or coordinator.
+        // If a broker has just disconnected but is still active in the metadata, hold back the
+        // requests that look for a leader or coordinator, for at most a second. Their responses can
+        // then name the new leaders.
         if matches!(body, Request::Metadata(_) | Request::FindCoordinator(_)) {
             self.shard.broker.wait_for_failover().await;
         }
@@ -367,6 +376,7 @@ impl Router {
         }
         stages.stamp_done();
 
+        // Charge the CPU time to the client's request quota, and encode the response.
         let throttle_ms = context.throttle(&self.shard, None);
         if throttle_ms != 0 {
             response.throttle(throttle_ms);

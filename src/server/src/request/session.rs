@@ -1,4 +1,8 @@
-//! The state of a connection that outlives its requests: principal, client ID and quotas.
+//! The state of a connection that outlives its requests, such as the principal, the client ID and
+//! the quotas.
+//!
+//! A [`Session`] is created once any TLS handshake is complete, and every handler reaches it
+//! through its request's context.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -17,16 +21,20 @@ use crate::security::{Access, QuotaTracker, SaslAuthenticator};
 
 /// State shared by all requests of a connection.
 pub(crate) struct Session {
+    /// The state that the connection's task shares with the rest of the thread, such as its limits
+    /// and its throttling.
     pub(crate) control: Rc<ConnectionControl>,
     pub(crate) opened_at: Instant,
     /// The client ID of the latest request.
     client_id: RefCell<Option<Arc<str>>>,
-    /// Whether the client ID asks for the timings of every request to be recorded.
+    /// Whether the client ID starts with [`EXPLAINED_CLIENT`], which asks for the timings of every
+    /// request to be recorded.
     explains: Cell<bool>,
-    /// The ACL version at which the connection's fetch session was authorized, and the session's
-    /// ID.
+    /// The version of the ACLs under which the connection's fetch session was authorized, and that
+    /// session's ID. If ACLs or auditing are on, an incremental fetch is accepted only while both
+    /// match. Setting this to `None` then makes the client start a new fetch session.
     pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
-    /// The fetch session of a follower, on the cluster listener.
+    /// The fetch session of a follower, if this connection comes from another node.
     pub(crate) replica_fetch: ReplicaSession,
     pub(crate) share_sessions: ShareSessions,
     pub(crate) telemetry: TelemetrySession,
@@ -72,6 +80,7 @@ impl Session {
 
     /// Applies the principal after authentication succeeds, or when none is required.
     pub(crate) fn on_authenticated(&self) {
+        // The cached quotas belong to the previous principal.
         self.quotas.forget();
         let principal = self.access.principal();
         self.control.set_principal(Arc::clone(principal.full()));
@@ -94,8 +103,8 @@ impl Session {
         self.explains.get()
     }
 
-    /// Returns the request's client ID as a cached copy, which does not keep the frame alive.
-    /// Invalid UTF-8 is replaced as in Java.
+    /// Returns the request's client ID as a shared copy, which does not keep the request's buffer
+    /// alive. The copy is reused while the ID stays the same. Invalid UTF-8 is replaced as in Java.
     pub(super) fn client_id(&self, received: Option<&[u8]>) -> Option<Arc<str>> {
         let mut last = self.client_id.borrow_mut();
         if last.as_deref().map(str::as_bytes) != received {

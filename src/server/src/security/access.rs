@@ -250,12 +250,15 @@ impl Authorizer<'_> {
         decisions.topic_scope(self.image.access_version(), (rules, acls))
     }
 
-    /// Restricts the connection to what its principal may also do from `client`. Returns the hosts
-    /// in its ACLs.
+    /// Restricts the connection to what its principal may do both from the connection's address and
+    /// from `client`. A service asks for this when it makes requests on behalf of a client at that
+    /// address. Returns the hosts that the principal's ACLs name.
     pub(crate) fn forward_for(&self, client: IpAddr) -> AclHosts {
         let session = &self.context.session;
         let mut decisions = session.access.decisions.borrow_mut();
         decisions.forward_for(client);
+
+        // The permissions have changed, so the fetch session must be authorized again.
         session.fetches_at.set(None);
         self.rules().map_or_else(AclHosts::default, |rules| {
             decisions.acl_hosts(self.version(), (rules, &self.image.security().acls))
@@ -273,8 +276,9 @@ impl Authorizer<'_> {
         decisions.is_allowed_on_any(version, (rules, acls), operation, ResourceType::Topic)
     }
 
-    /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a
-    /// topic name exists.
+    /// Authorizes `operation` on a topic, and looks the topic up in the metadata. The result is
+    /// `Denied` for a denied name whether or not the topic exists, so that the client cannot probe
+    /// for names.
     pub(crate) fn topic(&self, operation: Operation, topic: &TopicRef) -> TopicTarget {
         let id = match topic {
             TopicRef::Name(name) => return self.topic_named(operation, name),

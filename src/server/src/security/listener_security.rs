@@ -1,4 +1,10 @@
-//! A listener's TLS and SASL state: its current certificate and its identity provider's keys.
+//! A listener's TLS and SASL state: its current certificate, and the public keys (JWKS) of its
+//! OAuth identity provider.
+//!
+//! Startup creates one [`ListenerSecurity`] per listener, which all threads share. New connections
+//! read it. A periodic task calls `renew` and `keys_due` to pick up a replaced certificate or
+//! rotated keys without a restart. A certificate counts as replaced when the *stamp* of its files
+//! (path, inode, size and modification time) has changed.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -22,8 +28,9 @@ pub(crate) struct ListenerSecurity {
     /// Whether the listener overrides the global keystore.
     pub(crate) has_own_keystore: bool,
     pub(crate) sasl: Option<Sasl>,
-    /// On the cluster listener, the accounts of the cluster secrets, which replace all users and
-    /// delegation tokens.
+    /// On the listener for other nodes, the SCRAM accounts that are derived from the cluster's
+    /// shared secrets. They are then the only accounts that can authenticate. Empty on client
+    /// listeners.
     pub(crate) peer_accounts: Vec<Account>,
     /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
@@ -199,6 +206,8 @@ impl ListenerSecurity {
             return Some(url.clone());
         }
 
+        // Reload early after a failed load, or after a token was signed with an unknown key. The
+        // minimum age limits how often such tokens can cause a request to the provider.
         if age >= PROVIDER_RETRY && (!last.succeeded || tokens.take_lacks_key()) {
             return Some(url.clone());
         }

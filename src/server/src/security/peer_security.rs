@@ -1,4 +1,6 @@
-//! Authentication and encryption between the nodes of a cluster.
+//! Authentication and encryption between the nodes of a cluster (*peers*). [`PeerSecurity::new`]
+//! sets up both directions at startup: the *cluster listener*, to which other nodes connect, and
+//! the connector with which this node connects to them.
 //!
 //! Nodes cannot authenticate as ordinary users, because users are stored in the metadata, which
 //! needs a quorum. The nodes instead share a secret, and authenticate each other with SCRAM-SHA-512
@@ -62,6 +64,7 @@ impl PeerSecurity {
             .map(derive);
 
         // Both directions take their TLS settings from the first client listener that has any.
+        // Peers present no client certificate, because they authenticate with the secret.
         let tls = config
             .listeners
             .iter()
@@ -153,6 +156,7 @@ impl PeerSecurity {
     /// Reloads both directions' TLS configuration if the listener's files have changed. Returns
     /// whether they had changed.
     fn renew(&self) -> Result<bool, String> {
+        // `None` ignores any keystore that was configured dynamically.
         let is_renewed = self.listener.renew(None)?;
         if is_renewed && let Some(tls) = &self.client_tls {
             self.connector.set_tls(tls.load()?);

@@ -5,6 +5,9 @@
 //! the bucket is overdrawn ([`RequestContext::throttle`]). As in Kafka, the response is sent
 //! immediately with that throttle time. The connection is then muted for that long, whether or not
 //! the client backs off.
+//!
+//! An *edge site* is a remote broker that forwards its records to this cluster, under a user name
+//! that starts with `site.`. Its quotas are enforced more strictly than those of other clients.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -28,8 +31,8 @@ struct Quota {
     rate: f64,
 }
 
-/// The inputs with which a connection's quotas were looked up. The quotas are valid until these
-/// change.
+/// The version of the access settings and the client ID for which a connection's quotas were looked
+/// up. The cached quotas are valid until either changes.
 struct LookupKey {
     access_version: u64,
     client_id: Option<Arc<str>>,
@@ -111,8 +114,9 @@ impl RequestContext {
             return true;
         };
 
-        // The first version of each API that knows THROTTLING_QUOTA_EXCEEDED. The third API is
-        // CreatePartitions.
+        // The first version of each API that knows THROTTLING_QUOTA_EXCEEDED. The last arm is for
+        // CreatePartitions. StreamsGroupHeartbeat, which creates internal topics, falls into that
+        // arm too.
         let rejects_from = match self.header.api {
             ApiKey::CreateTopics => 6,
             ApiKey::DeleteTopics => 5,
@@ -130,8 +134,11 @@ impl RequestContext {
         true
     }
 
-    /// Mutes a connection that has authenticated as an edge site until the site is within its
-    /// quotas. Otherwise, as in Kafka, each new connection could send one request.
+    /// Mutes a connection that has just authenticated as an edge site, until the site is within its
+    /// quotas.
+    ///
+    /// Otherwise, as in Kafka, each new connection could send one request before it is throttled,
+    /// and a site could exceed its quotas by reconnecting.
     pub(crate) fn inherit_site_throttle(&self, shard: &Shard) {
         if site_of_user(self.session.access.principal().name()).is_none() {
             return;
@@ -152,9 +159,11 @@ impl RequestContext {
         }
     }
 
-    /// Limits an edge site's fetch to one second of its quota. The throttle time after a larger
-    /// download would also apply to the site's heartbeats and forwarding, and would exceed their
-    /// timeouts.
+    /// Limits the `max_bytes` of an edge site's fetch to one second of its quota. For other
+    /// clients, returns `max_bytes` unchanged.
+    ///
+    /// A larger fetch would cause a long throttle time. That time would also delay the site's
+    /// heartbeats and its forwarding of records, beyond their timeouts.
     pub(crate) fn limit_site_fetch(&self, shard: &Shard, max_bytes: i32) -> i32 {
         let session = &self.session;
         if !shard.broker.has_quotas() || site_of_user(session.access.principal().name()).is_none() {

@@ -1,8 +1,9 @@
 //! Security tasks that no request drives: creating the configured users at startup, reloading
-//! certificates and JWKS keys, and deleting expired delegation tokens.
+//! certificates and OAuth keys (JWKS), and deleting expired delegation tokens.
 //!
-//! The tasks run on shard 0, with file and network I/O on worker threads. [`refresh_periodically`]
-//! is the loop for the recurring tasks.
+//! The *first user* is a SCRAM user that the configuration names, so that someone can authenticate
+//! to a new cluster. The tasks run on shard 0, the first of the server's threads, with file and
+//! network I/O on worker threads. [`refresh_periodically`] is the loop for the recurring tasks.
 
 use std::sync::Arc;
 
@@ -51,9 +52,10 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
 /// Creates the first user like [`create_first_user`], on a cluster node. Retries until the
 /// controller responds.
 ///
-/// Several nodes do this at once, and any may stop between two mechanisms. The salts are therefore
-/// derived from the cluster ID: all nodes store the same credentials, and can tell an incomplete
-/// first user from one that was changed.
+/// Several nodes do this at once, and a node may stop after it has stored the credential of only
+/// one SCRAM mechanism. The salts are therefore derived from the cluster ID instead of being
+/// random. All nodes then store the same credentials. They can also tell an incomplete first user,
+/// which has the derived salt, from a user whose password an operator has changed.
 ///
 /// # Errors
 /// A message that says why the name or password is invalid.
@@ -61,11 +63,12 @@ pub(crate) async fn create_first_user_in_cluster(
     broker: &Broker,
     user: &FirstUser,
 ) -> Result<(), String> {
+    // `Decoy` is used here only to derive a salt from the user's name and the cluster ID.
     let cluster_id = broker.cluster_id();
     let salt = |scram| Decoy::new(scram, &user.name, cluster_id.as_bytes(), &Shape::default()).salt;
 
-    // A credential is missing if the user lacks it and all of the user's other credentials have the
-    // derived salts. Any other salt means that someone has changed the user.
+    // A credential is to be created if the user lacks it and all of the user's other credentials
+    // have the derived salts. Any other salt means that someone has changed the user.
     let is_missing = |scram| {
         let image = broker.image();
         Scram::ALL.into_iter().all(|mechanism| {
@@ -264,6 +267,8 @@ pub(crate) async fn refresh_periodically(
 /// Deletes the expired delegation tokens, if the check interval has passed since `swept`.
 async fn delete_expired_tokens(broker: &Broker, swept: &mut Instant) {
     let image = broker.image();
+
+    // The third value is `delegation.token.expiry.check.interval.ms`.
     let [_, _, interval_ms] = image.settings().token_times_ms;
     let is_due = i64::try_from((now() - *swept).as_millis()).is_ok_and(|past| past >= interval_ms);
     if !is_due {

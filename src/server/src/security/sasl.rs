@@ -92,6 +92,7 @@ enum Phase {
 enum CredentialSource {
     User(Account),
     DelegationToken(Box<str>),
+    /// The secret that the nodes of a cluster share. Only the listener for other nodes accepts it.
     ClusterSecret,
 }
 
@@ -276,7 +277,9 @@ impl SaslAuthenticator {
         self.attempt.borrow_mut().name = Box::from(name);
 
         let (account, source) = if let Some(account) = self.listener.peer_accounts.first() {
-            // The cluster listener accepts nothing but the cluster secrets.
+            // This is the listener for other nodes, which accepts nothing but the cluster's shared
+            // secrets. Both secrets of a rotation have the same salt, so the first secret's
+            // challenge serves either.
             (account.clone(), CredentialSource::ClusterSecret)
         } else if first.by_token {
             let account = token_account(shard, name, scram).await;
@@ -483,7 +486,8 @@ fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
 }
 
 /// Looks up the account of a delegation token. The users' credentials are never consulted. An
-/// invalid token gets a decoy account, so that the challenge does not reveal it as invalid.
+/// invalid token gets a *decoy*, an account with a made-up salt that no proof matches. The
+/// challenge therefore does not reveal that the token is invalid.
 async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
     let Some(secret) = shard.security.token_secret.clone() else {
         return Account::Unknown(Token::decoy(id, ""));

@@ -1,4 +1,8 @@
-//! The security state of one shard.
+//! The security state that the connections of one *shard* (server thread) share.
+//!
+//! Besides holding that state, [`ShardSecurity`] limits what unauthenticated clients can cost: it
+//! bounds the concurrent password verifications, and rate-limits the warnings about failed
+//! attempts.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -54,8 +58,8 @@ impl ShardSecurity {
         }
     }
 
-    /// Returns the state for the cluster listener, which shares only the audit log with the
-    /// clients' state. Clients then cannot delay the handshakes of other nodes.
+    /// Returns the state for the listener to which other nodes connect. Only the audit log is
+    /// shared with the clients' state, so clients cannot delay the handshakes of other nodes.
     pub(crate) fn for_peers(&self) -> Self {
         Self {
             audit: self.audit.clone(),

@@ -1,4 +1,9 @@
-//! A simulated machine with one server on it.
+//! Runs one server in the deterministic simulator, for the end-to-end tests.
+//!
+//! A test starts a [`Cluster`] with [`config`], and runs its requests with [`Cluster::client`]. The
+//! network, the disk and the clock are simulated, and advance only while the test runs the
+//! simulation. `stop` and `kill` return the simulation, so that a test can restart the server on
+//! the same disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,8 @@
-//! Slow requests do not delay other connections' small requests.
+//! Tests that slow requests do not delay the small requests of other connections.
+//!
+//! Many connections queue for the broker's few slots for regular expressions. Two large requests
+//! then take, or wait for, all *working memory* (the budget for large requests in decoded form).
+//! Small requests must still finish while that queue is being served.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,4 +1,13 @@
-//! Connection state that is visible to the rest of the shard, and commands to the connection.
+//! The part of a connection's state that other tasks on the same thread (*shard*) can see and
+//! change.
+//!
+//! The connection's task records its activity in a [`ConnectionControl`], and checks for a
+//! [`ConnectionCommand`] at every poll. The idle timeout, the slow client evictor and shutdown read
+//! that activity and send the commands. Handlers use the same state to throttle the client and to
+//! lift the limits that apply before authentication.
+//!
+//! A *long poll* is a request that may wait for a long time, such as a fetch. A request is *read
+//! ahead* if it has been read while the previous request is still running.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -129,7 +138,8 @@ impl ConnectionControl {
         }
     }
 
-    /// Waits until the client has sent another request. Must be awaited on the connection's task.
+    /// Waits until the client has sent another request. A follower's waiting fetch uses this to end
+    /// early. Must be awaited on the connection's task.
     pub(crate) async fn next_request(&self) {
         poll_fn(|cx| {
             if self.has_next_request.get() {

@@ -1,5 +1,10 @@
-//! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory.
-//! Does not interpret their contents.
+//! Splits a connection's byte stream into *frames*, each of which is one length-prefixed request.
+//! The contents of a frame are not interpreted here.
+//!
+//! The reader also *charges* each frame: it reserves the frame's size from the request memory that
+//! all connections of the *shard* (server thread) share. While memory is short, the frame stays in
+//! the socket. `control.usage.reading` records whether the reader is waiting for the peer, so that
+//! a peer that stalls in the middle of a frame can be disconnected.
 //!
 //! [`FrameReader::poll_next`] is the entry point. Between frames, it reads into the shard's scratch
 //! buffer, because it does not know yet how much will arrive. One read can hold several frames:
@@ -64,7 +69,8 @@ pub(crate) trait ByteSource {
     ) -> Poll<io::Result<usize>>;
 
     /// Takes the next bytes without copying, if the source has them in an owned buffer that is at
-    /// least half full.
+    /// least half full. `Ok(None)` means that there is no such buffer, and the caller must read as
+    /// usual.
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Poll::Ready(Ok(None))
     }
@@ -283,6 +289,9 @@ impl<R: ByteSource> FrameReader<R> {
     /// once.
     fn take_in(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
         self.control.record_received(received.len());
+
+        // Leftover bytes in `ahead` are the start of a length prefix. `received` then continues
+        // that prefix, and is only appended below.
         let frame = if self.ahead.bytes.is_empty() {
             self.begin(&mut received, now())?
         } else {
@@ -293,6 +302,8 @@ impl<R: ByteSource> FrameReader<R> {
             self.ahead.bytes.reserve_exact(received.len());
             self.ahead.bytes.extend_from_slice(received);
         }
+
+        // Charge a large remainder. The read was that large only because memory was free.
         if received.len() > READ_STEP_UNCHARGED_BYTES {
             let memory = &self.resources.request_memory;
             self.ahead.charge = memory.try_charge_ahead(received.len(), &self.control.usage);
@@ -453,8 +464,11 @@ impl Arriving {
         Poll::Ready(Ok(()))
     }
 
-    /// Reserves memory for the whole frame. A large frame reserves nothing while it is queued
-    /// behind a long-polling request; the frame is polled again when that request completes.
+    /// Reserves memory for the whole frame.
+    ///
+    /// A large frame does not start to reserve while a long poll, such as a fetch, is running on
+    /// its connection. The frame would hold its memory for as long as that request waits. The
+    /// connection polls the frame again when the long poll completes.
     fn poll_charge(
         &mut self,
         cx: &mut Context<'_>,

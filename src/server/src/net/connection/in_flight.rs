@@ -4,6 +4,11 @@
 //! Only the oldest request without a response is polled: later ones cannot be sent before it, and
 //! they make progress without being polled.
 //!
+//! The connection checks `admits` before it starts a request, and then calls `push`. To respond, it
+//! calls `poll_ready`, writes the responses, and removes their requests with `pop_sent`. Only a
+//! *pipelined* request (a produce) can join a queue that has other requests. Any other request is
+//! *exclusive*: it starts only when the queue is empty.
+//!
 //! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one
 //! larger request) are in flight.
 

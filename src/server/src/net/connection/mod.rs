@@ -18,6 +18,11 @@
 //!   handler.
 //! - *Writing* waits for the responses, oldest first, and sends all that are ready together.
 //!
+//! A *frame* is the length-prefixed bytes of one request. Only produce requests are *pipelined*,
+//! which means that several can be in flight at once. A *long poll* is a request that may wait for
+//! a long time, such as a fetch; the connection is *parked* while a long poll runs. The *shard* is
+//! the thread on which this connection and many others run.
+//!
 //! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request
 //! that is not pipelined starts only after all earlier responses are sent; responses are sent in
 //! request order.
@@ -174,8 +179,8 @@ struct Connection<'a, S: Service> {
     next: Option<Frame>,
     /// How long `next` waited in the socket before it was read.
     next_socket_wait: Duration,
-    /// The stage to which the wait of `next` is attributed in the metrics, if the frame cannot be
-    /// decoded at once.
+    /// The stage under which the metrics count the time that `next` waits to be decoded: behind an
+    /// earlier request, or because of throttling. `None` if the frame can be decoded at once.
     next_held_in: Option<Stage>,
     socket_waits: SocketWaits,
     /// When the last response was sent.
@@ -214,6 +219,8 @@ enum Ordered<'a, R> {
 impl<S: Service> Connection<'_, S> {
     /// Advances all three steps as far as possible. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
+        // Check for a command from the shard first. A drain discards the frame that was read ahead,
+        // because its request has not started.
         self.control.register(cx);
         match self.control.command() {
             ConnectionCommand::Serve => {}
@@ -297,12 +304,13 @@ impl<S: Service> Connection<'_, S> {
     }
 
     /// Estimates, for the metrics, how long a frame that was just read had waited in the socket.
-    /// The estimate needs a system call, which is made only after a pause of the shard or for a
-    /// connection that has been idle for a while.
+    ///
+    /// The estimate needs a system call, which is made in only two cases: after a *pause* (a period
+    /// in which this thread did not run), or for a connection that has been idle for a while.
     #[inline]
     fn socket_wait(&mut self, frame: &Frame) -> Duration {
-        // If the read did not fill its buffer, it emptied the socket. Estimate the requests that
-        // followed this one from the size of this one.
+        // If the read did not fill its buffer, it emptied the socket. In that case, estimate how
+        // many requests followed this request, assuming that they have the same size.
         let bytes_ahead = self.frames.bytes_ahead();
         let has_emptied_socket =
             size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES;
@@ -330,6 +338,8 @@ impl<S: Service> Connection<'_, S> {
             return Duration::ZERO;
         }
 
+        // The kernel reports the time since the last bytes arrived. Subtract the time since the
+        // frame was read.
         let wait = self
             .transport
             .since_last_receive()
@@ -388,7 +398,8 @@ impl<S: Service> Connection<'_, S> {
         if let Ordered::Running(running, _) = &mut self.ordered {
             self.in_flight.push(ready!(running.poll_unpin(cx)));
             self.ordered = Ordered::Idle;
-            // A large frame may have been waiting for the long poll to finish.
+            // The frame reader reserves no memory for a large frame during a long poll. Now that
+            // the long poll has finished, let the reader try again.
             self.may_read |= self.control.is_parked();
             self.control.set_parked(false);
         }
@@ -454,8 +465,11 @@ impl<S: Service> Connection<'_, S> {
     }
 
     /// Returns whether the long poll should be cancelled, because the client disconnected or the
-    /// server is shutting down. A frame that was read ahead hides the end of the stream, so in that
-    /// case the socket is checked every [`DISCONNECT_CHECK_INTERVAL`].
+    /// server is shutting down.
+    ///
+    /// A disconnect normally shows as the end of the stream. But once a frame has been read ahead,
+    /// the connection stops reading and would never see that end. In that case, the socket is
+    /// checked every [`DISCONNECT_CHECK_INTERVAL`].
     fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
         while let (Ordered::Running(_, disconnect_check), Some(_)) = (&mut self.ordered, &self.next)
         {
@@ -503,7 +517,8 @@ impl<S: Service> Connection<'_, S> {
             }
 
             if closes {
-                // Drop all later requests. This close reason overrides any other.
+                // A reply asked to close the connection. Drop all later requests, and clear any
+                // earlier close reason so that `RequestFailed` is reported.
                 self.next = None;
                 self.close_reason = None;
                 self.ordered = Ordered::Ended;

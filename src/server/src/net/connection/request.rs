@@ -1,4 +1,8 @@
-//! The state of one request on a connection, from its frame until its response is sent.
+//! The state of one request on a connection, from its decoding until its response is sent.
+//!
+//! The connection's `Service` creates an [`InFlightRequest`] and later fills in its [`Reply`]. The
+//! connection reads the [`RequestOrdering`] to decide when the request may start, and sends the
+//! reply.
 
 use tailwater_shards::Instant;
 use tailwater_wire::Encoded;
@@ -12,7 +16,9 @@ pub(crate) struct InFlightRequest<R> {
     /// The service's state for the request.
     pub(crate) request: R,
     pub(crate) ordering: RequestOrdering,
+    /// The size of the request as it was received, without its length prefix.
     pub(crate) frame_bytes: usize,
+    /// The timestamps for the latency metrics.
     pub(crate) stages: Stages,
     /// Empty until the service reports that the response is ready.
     pub(crate) reply: Reply,
@@ -33,9 +39,10 @@ pub(crate) enum RequestOrdering {
 /// The outgoing result of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
-    /// The encoded response. Empty for pipelined requests and for requests without a response.
+    /// The encoded response. Empty if there is no response, and for a pipelined request, whose
+    /// response goes to a buffer of the connection.
     pub(crate) response: Encoded,
-    /// Resources held until the response is sent.
+    /// The memory reservations that are held until the response is sent.
     pub(crate) admission: Admission,
     /// Whether to close the connection after sending. This is the only way to signal an error to an
     /// `acks=0` producer.

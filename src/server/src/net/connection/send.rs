@@ -1,9 +1,14 @@
 //! Writes responses to the socket with vectored I/O and a timeout.
 //!
-//! [`send`] tries one write, which usually takes everything and allocates nothing. Whatever the
-//! socket does not accept becomes an [`Unsent`], which the connection polls until it is written.
-//! The pieces of a response reference shared buffers, such as WAL batches, and are copied only
-//! under memory pressure.
+//! The connection calls [`send`] when responses are ready. That function tries one write, which
+//! usually takes everything and allocates nothing. Whatever the socket does not accept becomes an
+//! [`Unsent`], which the connection polls until it is written. The client must read a *step* of
+//! [`SEND_STEP_BYTES`] within each timeout.
+//!
+//! A response is a list of *pieces*, which reference shared buffers such as WAL batches. A small
+//! piece can thus keep a large buffer alive. When other connections wait for memory, the slow
+//! client evictor sets `usage.copies`, and the pieces are then copied. Produce responses are
+//! instead collected in one buffer, `pipelined_responses`.
 
 use std::io;
 use std::rc::Rc;
@@ -94,8 +99,8 @@ pub(super) struct Unsent {
     pieces: Vec<Bytes>,
     /// The number of `pieces` that have been fully written.
     pieces_sent: usize,
-    /// The first response's resources. The later responses are produce responses, which hold no
-    /// resources.
+    /// The memory reservations of the first response. The later responses are produce responses,
+    /// which have no reservations.
     admission: Admission,
     usage: Rc<ConnectionUsage>,
     /// The bytes written since the send timeout last restarted.
@@ -210,7 +215,8 @@ impl Unsent {
             held.shrink_to(unsent_bytes(&self.pieces));
         }
 
-        // Report the reservation under the pool that it belongs to.
+        // Report the reservation under its pool: index 0 for clients that read promptly, and index
+        // 1 for slow readers.
         let mut bytes = [0; 2];
         bytes[usize::from(held.lags())] = held.bytes();
         self.usage.replies.set(bytes);

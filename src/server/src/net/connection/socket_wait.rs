@@ -1,11 +1,13 @@
-//! Measures how long requests waited in their sockets because the shard did not run. The result
-//! goes only into the metrics.
+//! Estimates how long requests waited in their sockets because their *shard* (server thread) did
+//! not run. The result goes only into the latency metrics.
 //!
 //! A *pause* is a period in which the shard did not run, which [`PauseDetector`] notices from a
-//! late timer. The kernel keeps only the time of a connection's latest arrival, which is exact for
-//! a single request. If the client kept sending during the pause, its first request is taken to
-//! have arrived when the pause began, and the other requests to be evenly spaced up to the latest
-//! arrival:
+//! late timer. A connection is *sending* if it has recently received a produce request. For each
+//! request that it reads, a connection asks [`SocketWaits::arrival_in_pause`] for the arrival time.
+//!
+//! The kernel keeps only the time of a connection's latest arrival, which is exact for a single
+//! request. If the client kept sending during the pause, its first request is taken to have arrived
+//! when the pause began, and the other requests to be evenly spaced up to the latest arrival:
 //!
 //! ```text
 //!   pause begins                  latest arrival     pause ends
@@ -144,15 +146,15 @@ impl SocketWaits {
         }
 
         // Otherwise this may be the first request after a pause. The connection must have been
-        // sending when the pause began.
+        // sending when the pause began, and must not have read a produce request since.
         let start = self.pauses.pause_before(at)?;
         if self.last_produce > Some(start) || !is_sending(self.last_produce, start) {
             return None;
         }
 
         let end = last_arrival().clamp(start, at);
-        // With so few requests the client has not kept sending, and only the wait since the last
-        // arrival is certain.
+        // A client that keeps sending has a request at least every `SENDING_FOR`. With fewer
+        // requests than that, only the wait since the last arrival is certain.
         let is_sparse =
             requests_ahead.is_some_and(|count| SENDING_FOR * (count as u32) < end - start);
         let start = if is_sparse { end } else { start };

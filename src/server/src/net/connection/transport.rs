@@ -1,7 +1,10 @@
-//! A connection's socket, with optional TLS.
+//! A connection's socket, with optional TLS. The connection reads and writes through a
+//! [`Transport`] without knowing whether TLS is in use.
 //!
-//! Tracks how many sent bytes the peer has received. The kernel is asked for that count only when
-//! many bytes may still be undelivered.
+//! The transport also tracks how far the peer is behind in reading: `given` counts the bytes
+//! written to the socket, and `taken` the bytes that the peer has received. A peer that is far
+//! behind *lags*, and its responses are charged to a separate memory pool. The kernel is asked for
+//! the undelivered bytes only when there may be many.
 
 use std::cell::Cell;
 use std::io;

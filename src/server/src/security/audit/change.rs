@@ -1,5 +1,8 @@
-//! The effects of administrative requests, as recorded in the audit log. No variant has a field
-//! that could hold a password, salt or HMAC.
+//! The effects of administrative requests, as recorded in the audit log.
+//!
+//! The recorder or a handler builds one [`Change`] for each effect, such as a created topic or a
+//! deleted ACL. When the change is written, `operation`, `resource` and `details` supply the fields
+//! of its JSON line. No variant has a field that could hold a password, salt or HMAC.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,10 @@
-//! Buffers authentications and authorization decisions between two audit log writes. Identical
-//! events are merged, and the number of distinct events is limited.
+//! Buffers authentications and authorization decisions (*events*) between two writes of the audit
+//! log.
+//!
+//! Each [`Category`] of events has an [`EventTable`]. Connections call `insert` for every event,
+//! and the task that writes the log periodically calls `take`. Identical events are merged into one
+//! entry with a count, so a thousand produces of one client to one topic become one line. The
+//! number of distinct entries is limited, and further events are only counted.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -178,6 +183,8 @@ impl EventTable {
 
     /// Reserves room for a new entry, if the category and the client are within their limits.
     fn reserve(&mut self, event: &Event<'_>) -> bool {
+        // Successes have only a total limit. Failures are also limited per client, so that one
+        // client cannot crowd out the failures of others.
         let client = match self.category {
             Category::Denial => self.hash(&(event.user, event.host)),
             // Identify the client by address only, because an unauthenticated client can claim any

@@ -1,6 +1,6 @@
 //! The audit log: who did what to which resource from where, as JSON lines in the Open
-//! Cybersecurity Schema Framework (OCSF 1.3). Each shard buffers its own part in an [`Audit`],
-//! whose task ([`Audit::run`]) writes it to the sink.
+//! Cybersecurity Schema Framework (OCSF 1.3). Each *shard* (server thread) buffers its own part in
+//! an [`Audit`], whose task ([`Audit::run`]) writes it to the *sink*, a file or a topic.
 //!
 //! *Events* are authentications and authorization decisions. Equal events are merged, each
 //! [`Category`] has a limit of its own, and the excess is counted. No request waits for events to
@@ -8,8 +8,8 @@
 //!
 //! *Changes* are the effects of administrative requests, and are never dropped. While
 //! [`AUDIT_CHANGES_MAX`] changes are unwritten, further administrative requests wait. If the sink
-//! fails, the changes are retried. Once the queue is full, and at shutdown, they go to the broker's
-//! log instead, so that a broken sink can still be repaired.
+//! fails, the changes are retried. Once the queue is full, and at shutdown, they are *spilled* to
+//! the broker's log instead. Otherwise a broken sink would block the requests that could repair it.
 
 mod change;
 mod events;
@@ -75,7 +75,7 @@ impl Audit {
         }
     }
 
-    /// Records an event. Allocates only for its first occurrence, with which repeats are merged.
+    /// Records an event. Only its first occurrence allocates, and repeats increment a count.
     pub(crate) fn record(&self, event: &Event<'_>) {
         let table = self.events.get(event.category() as usize);
         let table = table.expect("each category has a table");
@@ -135,6 +135,7 @@ impl Audit {
             let _woken = timeout(AUDIT_INTERVAL, self.has_changes.notified()).await;
 
             // Changes are written in every round, and events only when their interval has passed.
+            // Allowed reads and writes (`Access`) have a longer interval than the other events.
             let at = now();
             let is_due = |category| match category {
                 Category::Access => at >= access_due,

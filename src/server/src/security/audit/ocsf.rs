@@ -1,5 +1,13 @@
-//! The lines of the audit log, in OCSF 1.3: class 3002 (Authentication), 6003 (API Activity) and 0
-//! (Base Event).
+//! Formats the lines of the audit log as JSON, in the Open Cybersecurity Schema Framework (OCSF
+//! 1.3).
+//!
+//! [`event`] formats an authentication or an authorization decision, [`change`] the effect of an
+//! administrative request, and [`dropped`] a count of lost events. Each line is merged from several
+//! JSON objects.
+//!
+//! The numbers are OCSF's. The classes (`class_uid`) are 3002 (Authentication), 6003 (API Activity)
+//! and 0 (Base Event). Each class numbers its activities, with 99 for "Other", and `type_uid` is
+//! `class_uid * 100 + activity_id`.
 
 use std::net::IpAddr;
 
@@ -85,12 +93,15 @@ pub(super) fn change(record: &ChangeRecord) -> String {
     line(&merge(parts))
 }
 
-/// Returns the API's name if this audit log line records an administrative change.
+/// Returns the API's name if this audit log line records an administrative change. File rotation
+/// uses the name to archive old changes by API.
 pub(super) fn api_of_change(line: &str) -> Option<&str> {
     // A client cannot forge the two substrings searched for here: inside a JSON string their quotes
     // would be escaped.
     let (_, rest) = line.split_once(r#""api":{"operation":""#)?;
     let (api, _) = rest.split_once('"')?;
+
+    // The name becomes part of a file name, so accept only letters and digits.
     let is_name = api.bytes().all(|byte| byte.is_ascii_alphanumeric());
     (is_name && line.contains(r#""message":"change""#)).then_some(api)
 }

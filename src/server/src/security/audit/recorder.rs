@@ -1,8 +1,10 @@
-//! Derives the changes of an administrative request from the request and its response.
+//! Records in the audit log what an administrative request has changed, such as a created topic or
+//! a deleted ACL.
 //!
 //! The router calls [`Recorder::begin`] before a handler and [`Recorder::finish`] after it. The
 //! recorder keeps a copy of the request, which says what was to change, and takes each item's error
-//! code from the response. Most handlers therefore need no audit code of their own.
+//! code from the response. An item is recorded unless its error code proves that it had no effect.
+//! Most handlers therefore need no audit code of their own.
 
 use std::collections::BTreeMap;
 
@@ -397,6 +399,8 @@ impl<'a> Recorder<'a> {
 
 impl Drop for Recorder<'_> {
     fn drop(&mut self) {
+        // A request that is still here was cancelled before it had a response. UNKNOWN_SERVER_ERROR
+        // makes the audit log report the outcome as unknown.
         if self.request.is_some() {
             self.record(UNKNOWN_SERVER_ERROR, || Change::Interrupted);
         }
@@ -497,8 +501,9 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
 struct Outcomes<K>(BTreeMap<K, i16>);
 
 impl<K: Ord> Outcomes<K> {
-    /// Keeps the best outcome of a resource that occurs twice, so that a failing duplicate cannot
-    /// hide a change.
+    /// Keeps only the resources that may have changed. A resource that occurs twice keeps its best
+    /// outcome: success, or else an uncertain error such as a timeout. A failing duplicate
+    /// therefore cannot hide a change.
     fn new(results: impl Iterator<Item = (K, i16)>) -> Self {
         let mut codes = BTreeMap::new();
         for (key, code) in results {

@@ -1,4 +1,11 @@
-//! The destination of the audit log: a rotated file or a topic.
+//! Writes the JSON lines of the audit log to their destination: a file or a topic.
+//!
+//! The audit task of each *shard* (server thread) calls `write` with a few lines at a time. A file
+//! is shared by all shards and is rotated by size. In a topic, each line becomes one record.
+//!
+//! Most lines are *events* (authentications and authorization decisions), which any client can
+//! cause in bulk. The other lines are *changes*, the effects of administrative requests. Rotation
+//! keeps the changes for longer; see `rotate`.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -76,7 +83,7 @@ pub(super) async fn write(
 }
 
 /// Appends lines, after rotating the file if it is full. `file` keeps the file open between calls.
-/// `keeps_changes` is as for [`rotate`].
+/// `keeps_changes` is true for the audit log itself, and false for an archive; see [`rotate`].
 #[expect(clippy::disallowed_methods, reason = "runs on a worker thread")]
 fn append(
     path: &Path,
@@ -219,6 +226,8 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
 
     // Each shard writes to a fixed partition, which keeps its lines in order.
     let partition = i32::from(shard().0) % found.partitions.max(1);
+
+    // Produce the batch with acks=all (-1), and wait for the result.
     let batch = (TopicTarget::Known(found.id), partition, batch.build());
     let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);
     let outcome = submitted.await.wait_for_results().await;

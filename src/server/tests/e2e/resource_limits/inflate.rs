@@ -1,5 +1,14 @@
-//! Builds requests in which one array has many elements, for any API and version, from the message
-//! schemas.
+//! Builds requests in which one array has many elements (is *inflated*), for any API and version.
+//! The resource limit tests send these requests to look for handlers that use too much memory or
+//! time.
+//!
+//! [`Schema::of`] parses a request's layout from the text file that the `wire` crate uses for
+//! validation. [`Schema::frame`] then walks that layout and writes a plausible value for each
+//! field, chosen by the field's name.
+//!
+//! In the file, a structure is `(name:type name:type)` and an array is `[type]`. The prefix `c`
+//! marks a compact encoding, the suffix `?` a nullable type, and `~` the tagged fields at the end
+//! of a structure.
 
 use bytes::{BufMut, Bytes};
 use tailwater_client::Frame;
@@ -98,10 +107,12 @@ impl Schema {
     }
 }
 
+/// Removes `token` from the start of `text`, and returns whether it was there.
 fn eat(text: &mut &'static str, token: &str) -> bool {
     text.strip_prefix(token).map(|rest| *text = rest).is_some()
 }
 
+/// Takes an identifier from the start of `text`.
 fn word(text: &mut &'static str) -> &'static str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let (word, rest) = text.split_at(end.unwrap_or(text.len()));
@@ -109,6 +120,7 @@ fn word(text: &mut &'static str) -> &'static str {
     word
 }
 
+/// Takes one type from the start of `text`.
 fn parse(text: &mut &'static str) -> Type {
     let compact = text.starts_with('c');
     let parsed = if eat(text, "(") {
@@ -246,6 +258,7 @@ impl Inflated<'_> {
                 (0..count).for_each(|_| self.put(element, path, index, out));
             }
             Type::Struct { fields, tagged } => {
+                // Send a null cursor, which asks for the first page.
                 if name == "cursor" {
                     return out.put_i8(-1);
                 }
@@ -253,7 +266,8 @@ impl Inflated<'_> {
                     // These nullable structures are present.
                     out.put_i8(1);
                 }
-                // Unlike a group, a share session needs a member ID.
+                // Unlike a group, a share session needs a member ID. Rename the field, so that it
+                // does not get the empty string that `member_id` gets above.
                 let is_session = fields.iter().any(|field| field.0 == "share_session_epoch");
                 for (name, field) in fields {
                     let name = if is_session && *name == "member_id" {

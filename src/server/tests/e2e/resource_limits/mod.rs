@@ -1,8 +1,11 @@
-//! No request exhausts a broker's memory or holds a shard for long.
+//! Tests that no request exhausts a broker's memory or occupies a shard (server thread) for long.
 //!
-//! These tests walk the API table, so a new API is covered as soon as it is served. The simulator
-//! runs one task poll at a time, which gives exact allocation counts per poll. They stand in for
-//! time, which tests never assert.
+//! For every API, `violations` builds the largest requests that the broker accepts, and `measure`
+//! records what handling them allocates. These tests walk the API table, so a new API is covered as
+//! soon as it is served.
+//!
+//! The simulator runs one task poll at a time, which gives exact allocation counts per poll. Those
+//! counts stand in for time, which tests never assert.
 
 mod inflate;
 mod state;
@@ -29,7 +32,8 @@ use crate::requests::*;
 const POLICY_VIOLATION: i16 = 44;
 const REQUEST_TIMED_OUT: i16 = 7;
 
-/// The working memory that a request may need on the test's broker.
+/// The most memory that a request may need in decoded form on the test's broker. The broker rejects
+/// a request whose estimate is higher.
 const WORKING_BYTES_MAX: usize = 8 << 20;
 
 /// The most that one request may allocate at a time, including its frame and its response. The
@@ -54,6 +58,8 @@ struct Usage {
     has_response: bool,
 }
 
+/// Starts a server that enforces ACLs. `allow_everyone` decides whether a resource without ACLs is
+/// open to all clients or to none.
 fn start(allow_everyone: bool) -> Cluster {
     let mut config = config(2);
     let authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
@@ -74,6 +80,8 @@ fn start(allow_everyone: bool) -> Cluster {
 
 /// Sends `frame` on a new connection, and measures every step until the response has been read.
 fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
+    // After each step of the simulation, `shard_task` names the server's task that was polled, if
+    // any.
     let shard_task = Rc::new(Cell::new(None));
     let outcome = Rc::new(Cell::new(None));
     let polled = Rc::clone(&shard_task);
@@ -83,6 +91,8 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
             StepKind::Event => None,
         });
     });
+
+    // Send the request from a client task.
     let done = Rc::clone(&outcome);
     let sent = frame.clone();
     let _client = cluster.simulation.spawn("client", async move {
@@ -90,6 +100,8 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
             Client::connect().await.exchange_discarding(sent).await,
         ));
     });
+
+    // Run the simulation one step at a time, and count each step's allocations.
     let mut usage = Usage::default();
     let mut allocated = 0;
     while outcome.get().is_none() {
@@ -104,6 +116,8 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
             None => {}
         }
     }
+
+    // What is still allocated has become broker state, and is not the cost of handling the request.
     usage.peak_bytes -= allocated.max(0);
     usage.has_response = outcome.get() == Some(true);
     usage

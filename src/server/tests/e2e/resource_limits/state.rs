@@ -1,4 +1,8 @@
-//! Broker state that makes responses large. Every kind of resource has one named [`BIG`].
+//! Fills a broker with state that makes responses large, before the resource limit tests send their
+//! requests.
+//!
+//! [`populate`] creates a topic, a group and a transaction that are all named [`BIG`]. A request
+//! that repeats this name asks for the same large state many times.
 
 use std::time::Duration;
 
@@ -37,6 +41,9 @@ pub(super) async fn populate(client: &Client, api: ApiKey) -> Uuid {
     let topic = create(BIG, PARTITIONS, &[("cleanup.policy", &policy)]);
     let created = client.call(CREATE_TOPICS, &topic).await;
     assert_eq!(created.topics[0].error_code, 0, "{created:?}");
+
+    // Finding a group's coordinator (0) and a transaction's coordinator (1) creates their internal
+    // topics.
     for key_type in [0, 1] {
         let find = FindCoordinatorRequest::default().with_key(text(BIG));
         client.call(3, &find.with_key_type(key_type)).await;

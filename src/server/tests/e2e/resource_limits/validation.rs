@@ -1,4 +1,9 @@
-//! Every stage of batch validation gives the same results, with and without schema ID validation.
+//! Tests that the validation of a produced batch gives the same result wherever it runs, with and
+//! without schema ID validation.
+//!
+//! The broker passes a batch through *stages*, each of which allows more work than the one before.
+//! The last stage on the serving thread allows one *slice* of work, and a batch that needs more
+//! goes to a worker thread. Each entry of `SHAPES` is sized so that a particular stage finishes it.
 
 use bytes::Bytes;
 use tailwater_metadata::error_code::{CORRUPT_MESSAGE, INVALID_RECORD, NONE};
