@@ -1,7 +1,10 @@
-//! JSON views of connections, partitions and links for the admin API.
+//! JSON views of connections, partitions and links for the admin HTTP API.
 //!
-//! The `admin` crate does not know the server's types. [`views`] therefore gives it callbacks, each
-//! of which queries the running server and converts the result.
+//! The `admin` crate does not know the server's types. After startup, [`views`] therefore gives it
+//! callbacks. Each callback queries the running server and converts the result.
+//!
+//! A *shard* is one of the broker's per-CPU threads. A *link* mirrors topics from another Kafka
+//! cluster, until each topic is *promoted* to an ordinary, writable topic.
 
 use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
@@ -50,6 +53,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
                 .map_or(0, |node| node.replicas_catching_up())
         }),
         links: Box::new(move || link_rows(&links.local_statuses(), topics_max)),
+        // Each `take` requests a fresh list from the shards.
         connections: Box::new(move || connections.take().iter().map(connection).collect()),
         partitions: Box::new(move || {
             let to_json = |(shard, stats): &(u16, _)| partition(*shard, stats);
@@ -78,7 +82,8 @@ fn cluster_gauges(gauges: &ClusterGauges) -> Value {
     })
 }
 
-/// Returns a row for each link, and for the `topics_max` topics with the worst state.
+/// Returns the rows for the link metrics: one for each link, and one for each of the `topics_max`
+/// mirrored topics in the worst state. A link's own row has an empty `topic`.
 fn link_rows(links: &[LinkStatus], topics_max: usize) -> Vec<Value> {
     let mut rows = Vec::new();
     for link in links {
@@ -116,6 +121,8 @@ fn link_rows(links: &[LinkStatus], topics_max: usize) -> Vec<Value> {
     rows
 }
 
+/// Converts the statistics of a partition. Only a replicated partition has the ISR fields, and only
+/// a partition that uses object storage has the remote fields.
 fn partition(shard: u16, stats: &PartitionStats) -> Value {
     let mut view = json!({
         "partition": stats.name,

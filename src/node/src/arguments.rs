@@ -1,7 +1,10 @@
-//! The commands of every edition: `serve`, `doctor`, `tune`, `keys`, `config` and `verify`.
+//! Defines and dispatches the commands that every build of the binary has: `serve`, `doctor`,
+//! `tune`, `keys`, `config` and `verify`.
 //!
-//! [`augment`] defines the commands and [`run`] dispatches them. The flags of `serve`, which
-//! `doctor` and `tune` also accept, are generated from the configuration keys.
+//! The binary calls [`augment`] to define the commands, and [`run`] after parsing. The flags of
+//! `serve`, which `doctor` and `tune` also accept, are generated from the configuration keys. The
+//! parameter `service_keys` holds the additional keys of the optional services, such as the console
+//! and the schema registry.
 
 use std::path::PathBuf;
 
@@ -40,8 +43,10 @@ pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Comma
     CommandLine::augment(command, service_keys).arg(secure())
 }
 
-/// Runs the command `name`, or returns `None` if it is `serve` or not one of these commands. The
-/// error is a message for the user. A usage error exits the process.
+/// Runs the command `name`. Returns `None` if the caller must run the command itself, which is the
+/// case for `serve` and for any command that this module does not define.
+///
+/// The error is a message for the user. A usage error exits the process.
 pub fn run(
     name: &str,
     matches: &ArgMatches,
@@ -156,6 +161,7 @@ fn run_verify(matches: &ArgMatches) -> Result<(), String> {
     let keys = KeyArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     let target = Target::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
 
+    // Report flags that do not fit the argument as a usage error, which exits the process.
     let conflict = |message| {
         verify_command()
             .error(clap::error::ErrorKind::ArgumentConflict, message)

@@ -1,4 +1,8 @@
-//! The startup banner, which [`startup_banner`] formats as one line for each subject:
+//! Formats the banner that `tailwater serve` prints once the broker has started.
+//!
+//! [`startup_banner`] writes one line for each subject. *Shards* are the broker's per-CPU threads,
+//! the *engine* is their I/O backend, and the *poll* mode says whether an idle shard sleeps
+//! (`park`) or busy-polls.
 //!
 //! ```text
 //!   tailwater VERSION on ADDRESS (advertised as ADDRESS)
@@ -78,7 +82,8 @@ fn runtime_lines(running: &RunningServer) -> String {
     lines
 }
 
-/// Formats the lines about the data directory, the staging directory and the bucket.
+/// Formats the lines about the data directory, the object storage bucket and the staging buffers.
+/// Those are memory-mapped files that hold acks=1 records until the records reach the WAL.
 fn storage_lines(running: &RunningServer) -> String {
     let info = running.info();
     let data_dir = info.data_dir.display();
@@ -143,8 +148,8 @@ fn skipped_engine_lines(skipped: &[SkippedEngine]) -> String {
     lines
 }
 
-/// Formats a listener's address, advertised address and protocol, and one line for each shard's own
-/// port (`shard-direct`).
+/// Formats a listener's address, advertised address and protocol. With `shard-direct`, each shard
+/// has its own port and is advertised as a separate broker, so each shard gets a line too.
 fn listener(info: &ListenerInfo) -> String {
     let advertised = match &info.advertised {
         Some(advertised) => format!("advertised as {advertised}"),

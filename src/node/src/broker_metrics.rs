@@ -1,5 +1,9 @@
-//! The names, labels and help texts of the metrics that the server collects from its shards. See
-//! `docs/metrics.md`.
+//! Gives names, labels and help texts to the metrics that the server collects from its *shards*
+//! (its per-CPU threads).
+//!
+//! When the admin API renders `/metrics`, it obtains a [`MetricsReport`] and converts it with
+//! [`families`]. Each of the other functions builds the metrics of one subject. `docs/metrics.md`
+//! lists them all.
 
 use std::time::Duration;
 
@@ -9,13 +13,13 @@ use tailwater_server::{
     TopicSeries, error_name,
 };
 
-/// Converts a report for the admin API.
+/// Converts a report to the metric families that the admin API renders.
 pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     let totals = report.totals.as_ref();
     let lag = report.lag.as_ref();
     let is_complete = totals.is_some() && lag.is_some();
 
-    // Count the series that a limit has left out.
+    // Count the series that were left out because of a limit, such as `metrics-max-topics`.
     let mut omitted = Vec::new();
     if let Some(totals) = totals {
         omitted.push(("topic", totals.topics_omitted));
@@ -180,6 +184,8 @@ fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
     ]
 }
 
+/// Builds the metrics of the topics that use object storage. These include *diskless* topics, whose
+/// records are acknowledged once they are in the bucket.
 fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
     let by_topic = |name, help, value: fn(RemoteTotals) -> SampleValue| {
         let sample = |topic: &TopicSeries| {

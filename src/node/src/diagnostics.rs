@@ -1,4 +1,8 @@
-//! Makes a broker's admin API, log, configuration and host checks available to the commands.
+//! Connects a broker to the commands that diagnose it from outside. Startup sets up three things:
+//!
+//! - [`advertise`] lets a command find the broker's admin HTTP API through the Kafka protocol.
+//! - [`collector`] provides the data that `tailwater bundle` downloads from that API.
+//! - [`ProcessLoggers`] lets Kafka clients read and change the log levels (KIP-412).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +19,11 @@ use uuid::Uuid;
 
 use crate::doctor::CheckInputs;
 
-/// Lets clients discover `admin` through the server that will be started with `config`.
+/// Makes the server that will be started with `config` report the address of `admin` to Kafka
+/// clients, as the read-only broker configuration `admin.listener`.
 ///
-/// Both get the same random instance ID, so a client can check that an admin API belongs to this
-/// process.
+/// A loopback or translated address can lead a client to another broker's admin API. The server and
+/// the admin API therefore both report the same random instance ID, which the client compares.
 pub(crate) fn advertise(
     admin: &Admin,
     uses_tls: bool,

@@ -1,5 +1,8 @@
-//! Starts a broker in another program's process, for the `tailwater` library. It validates settings
-//! like `serve`, but reads no environment and sets up no logging, signal handlers or panic hook.
+//! Starts a broker inside another program's process, for the `tailwater` library.
+//!
+//! [`start`] validates the settings as `tailwater serve` does, and then starts the admin HTTP API
+//! and the server. The process belongs to the program, so this module reads no settings from the
+//! environment and sets up no logging, signal handlers or panic hook.
 
 use tailwater_admin::Admin;
 use tailwater_server::{RunningServer, Server};
@@ -71,6 +74,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     });
     let admin = admin.transpose().map_err(EmbeddedError::Start)?;
     if let Some(admin) = &admin {
+        // Pass no diagnostics callback, so the admin API does not serve `/v1/diagnostics`.
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }
 
@@ -111,7 +115,8 @@ fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
         return Err(settings.bad(name, value, &Source::Builder, reason.to_owned()));
     }
 
-    // Default to a free port, little memory and one unpinned shard.
+    // Default to a free port, little memory, and one shard (broker thread) that is not pinned to a
+    // CPU.
     settings.put_default("listen", "127.0.0.1:0");
     settings.put_default("memory", "256MiB");
     if !settings.is_set("cpus") {

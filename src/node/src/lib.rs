@@ -1,8 +1,10 @@
-//! A broker as a process or inside one, and the commands that work on its host, files and bucket.
+//! Runs a broker, as its own process or inside another program. Also implements the commands that
+//! work directly on a broker's host, data directory or object storage bucket.
 //!
-//! `boot` converts settings to the server's configuration. [`Node`] runs the result as
-//! `tailwater serve` does, and [`embedded`] in another program. This crate does not depend on the
-//! client commands or the services.
+//! The `boot` module converts settings to the server's configuration. [`Node`] runs that
+//! configuration for `tailwater serve`, and [`embedded`] runs it in another program. This crate
+//! does not depend on the client commands, or on the *services* that can run beside a broker, such
+//! as the console and the schema registry.
 //!
 //! ```no_run
 //! let line = tailwater_settings::CommandLine::default();

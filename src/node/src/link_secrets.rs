@@ -1,4 +1,7 @@
-//! The client properties files in `--link-secrets-dir`.
+//! Loads the credentials of *links*, which mirror topics from another Kafka cluster.
+//!
+//! A link's configuration holds only the name of a *secret*. The secret is the client properties
+//! file of that name in `--link-secrets-dir`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,8 @@
-//! Resources available on this host or in this process's cgroup.
+//! Finds the CPUs, memory and file descriptors that this process may use, on its host and within
+//! its cgroup.
+//!
+//! At startup, these determine the default memory budget, the connection limit and the default
+//! number of *shards*, which are the broker's per-CPU threads.
 
 use tailwater_shards as shards;
 
@@ -27,9 +31,10 @@ pub(crate) fn host_name() -> String {
     }
 }
 
-/// Returns the default shard count: one per CPU, within the cgroup's quota. Spinning shards leave
-/// one CPU free, because they would otherwise starve the kernel's interrupt handling and worker
-/// threads.
+/// Returns the default shard count: one per CPU, within the cgroup's quota.
+///
+/// `spinning` means that idle shards busy-poll instead of sleeping. One CPU is then left free,
+/// because the shards would otherwise starve the kernel's interrupt handling and worker threads.
 pub(crate) fn shards_default(spinning: bool) -> u16 {
     let shards = shards::default_shards().unwrap_or(1);
     if spinning {
@@ -39,8 +44,9 @@ pub(crate) fn shards_default(spinning: bool) -> u16 {
     }
 }
 
-/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB or 640
-/// MiB per shard, whichever is more.
+/// Returns the default memory budget: half of the host's or cgroup's memory, up to a cap. The cap
+/// is the larger of 4 GiB and 640 MiB per shard. For example, a 64 GiB host gives 4 GiB with 4
+/// shards, and 10 GiB with 16.
 pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
     let least = [machine_memory_bytes(), cgroup_memory_bytes()]
         .into_iter()
@@ -58,8 +64,8 @@ pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
 /// directory's `root` file.
 const BROKER_RESERVED_FILES: u64 = 64;
 
-/// File descriptors reserved per shard: up to 128 for the read cache, 64 for the appends that
-/// bypass the WAL, and 32 for other files being written.
+/// File descriptors reserved per shard: up to 128 for the read cache, 64 for large appends that are
+/// written directly to their segments, and 32 for other files being written.
 const SHARD_RESERVED_FILES: u64 = 224;
 
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.

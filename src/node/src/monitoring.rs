@@ -1,4 +1,9 @@
-//! Starts the two readers of a broker's metrics: the admin API and the OpenTelemetry exporter.
+//! Starts the two readers of a broker's metrics: the admin HTTP API and the OpenTelemetry (OTLP)
+//! exporter. Both are optional.
+//!
+//! Both depend on the *admin thread*, which samples the broker's state and also serves the admin
+//! API. `tailwater serve` calls [`Monitoring::start`] before it starts the server, and
+//! [`Monitoring::start_exporter`] once the server is serving.
 
 use std::net::SocketAddr;
 
@@ -10,6 +15,7 @@ pub(crate) struct Monitoring {
     // The exporter is declared first so that it is dropped first: its last export needs the admin
     // thread.
     exporter: Option<OtlpExporter>,
+    /// The exporter's configuration, until `start_exporter` takes it.
     otlp: Option<OtlpConfig>,
     admin: Option<Admin>,
     /// The admin thread if only the exporter needs it, because the admin API is disabled.

@@ -1,4 +1,8 @@
-//! Runs the commands that work on files or a bucket without a broker.
+//! Runs async storage code for the commands that work without a broker, such as `verify` and
+//! `restore`.
+//!
+//! The broker's code for files and object storage must run on a *shard*, which is a thread with its
+//! own async executor. [`run_on_shard`] starts a temporary shard and blocks until the work is done.
 
 use std::sync::{Arc, Mutex, mpsc};
 

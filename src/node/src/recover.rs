@@ -1,8 +1,9 @@
-//! `tailwater cluster recover`: forms a new quorum from one surviving node, after most voters have
-//! lost their disks.
+//! `tailwater cluster recover`: forms a new metadata quorum from one surviving node, after most
+//! voters have lost their disks.
 //!
-//! [`Recover::run`] first does a dry run and prints the partitions that may lose records. It
-//! changes the data directory only if no other node is running and the user confirms.
+//! [`Recover::run`] works on the data directory of the stopped survivor. It first does a dry run
+//! and prints the partitions that may lose records. It changes the data directory only if no other
+//! node is running and the user confirms.
 
 #![allow(
     clippy::disallowed_types,
@@ -68,6 +69,9 @@ impl Recover {
             wal_dir: self.wal_dir.clone(),
             ..StorageConfig::new(&self.data_dir)
         };
+
+        // Storage code runs on a shard, which is a thread with the broker's async executor. The
+        // outer error means that the shard failed, and the inner one that the recovery did.
         let recover = |is_dry_run| -> anyhow::Result<Survivor> {
             let config = config.clone();
             Ok(
@@ -89,7 +93,8 @@ impl Recover {
             );
         }
 
-        // Another node that still runs would go on as a second cluster.
+        // Make sure that every other node is stopped. A node that still runs would continue as a
+        // second cluster.
         let id = survivor.node_id;
         let mut other_ids = Vec::new();
         if let Some(cluster) = survivor.image.cluster() {
@@ -109,6 +114,8 @@ impl Recover {
              remote.storage.conflict=detach"
                 .to_owned(),
         ];
+
+        // Once the user has confirmed, repeat the recovery for real.
         if confirm(&steps)? {
             recover(false)?;
             print_next_steps(&survivor);

@@ -1,4 +1,11 @@
-//! Opens the object store that a URL names, and checks that it can be read.
+//! Opens the *bucket*, which is the object store and prefix that a URL such as `s3://BUCKET/PREFIX`
+//! names, and checks that it can be read.
+//!
+//! Startup and the offline commands use [`open`]. The checks run on a temporary *shard*, a thread
+//! with the broker's async executor.
+//!
+//! A cluster keeps a backup of its metadata in its bucket. A *read-only* broker (`--read-only`)
+//! uses that backup to serve another cluster's topics, and never writes to the bucket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +20,12 @@ use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
 use crate::offline::run_on_shard;
 
-/// Opens the store at `url` without sending it a request. Call it off the shards: the store's
-/// threads get the caller's CPU affinity.
+/// Opens the store at `url` without sending it a request. Do not call this on a shard, because the
+/// store's threads would inherit the shard's CPU affinity.
 ///
 /// # Errors
 /// The URL or the provider's environment variables are invalid, or the build lacks the `cloud`
-/// feature. The message does not repeat the URL, into which a user may have put credentials.
+/// feature. The message does not repeat the URL, which may contain credentials.
 pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, String> {
     match url.split_once("://") {
         Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path))),
@@ -62,14 +69,16 @@ pub(crate) fn check_readable(
 
 /// Checks the bucket before a broker's first startup.
 ///
-/// A read-only broker must be able to read it. Otherwise a wrong or missing master key would be
-/// recorded in the new data directory, which would then reject the right one.
+/// A read-only broker must be able to read the bucket with its master encryption key. Without this
+/// check, the new data directory would record a wrong or missing key, and would later reject the
+/// right key.
 pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), String> {
     let Some(remote) = &config.remote else {
         return Ok(());
     };
 
-    // Only a data directory that a broker has used has a root file.
+    // Skip the check on later startups. The first startup creates the file `root` in the data
+    // directory.
     if config.data_dir.join("root").exists() {
         return Ok(());
     }
@@ -83,8 +92,9 @@ pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), St
 
 /// Rejects a bucket that a development build before 0.1.0 has used.
 ///
-/// A broker must start while its bucket is unavailable, so a check without a result passes. That
-/// is safe because the new cluster reads and writes only below its own ID.
+/// The check passes if the bucket times out or fails, because a broker must be able to start while
+/// its bucket is unavailable. That is safe: the new cluster reads and writes only objects under its
+/// own cluster ID.
 fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
     const WAIT_MAX: Duration = Duration::from_secs(2);
 

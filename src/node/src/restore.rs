@@ -1,9 +1,16 @@
-//! `tailwater restore URL`: rebuilds a data directory or a topic from a bucket, and reports what it
-//! recovered.
+//! `tailwater restore URL`: rebuilds a data directory or a topic from a cluster's object storage
+//! bucket, and reports what it recovered.
 //!
 //! [`Restore::run`] has two targets. With `--data-dir` it writes a new data directory through
 //! [`restore`]. With `--topic` alone it produces that topic's records to a running cluster through
 //! [`restore_topic`].
+//!
+//! The bucket holds a backup of the metadata, and three kinds of records:
+//!
+//! - Tiered topics have their uploaded segments.
+//! - Compacted topics have periodic *snapshots*.
+//! - *Diskless* topics acknowledge records only once they are in the bucket. Their newest records
+//!   are in *journal* objects.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -109,6 +116,8 @@ impl Restore {
             ..RemoteConfig::new(store, self.url.clone())
         };
 
+        // `--topic` without `--data-dir` restores into a running cluster. Only that case may have
+        // flags that name a cluster, such as `-b`.
         if let (Some(topic), None) = (&self.topic, &self.data_dir) {
             return self.copy_to_cluster(remote, topic.clone());
         }
@@ -133,6 +142,7 @@ impl Restore {
             is_dry_run: self.dry_run,
         };
 
+        // Run the restore on a shard, which is a thread with the broker's async executor.
         let progress = Progress::waiting("reading the bucket");
         let report =
             run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
@@ -221,6 +231,7 @@ impl Restore {
             self.node_id
         );
 
+        // Only a full restore takes over the bucket.
         if self.topic.is_none() {
             command += &format!(" --remote-storage {}", shell_word(&self.url));
         }
@@ -290,7 +301,8 @@ impl Restore {
             }
         };
 
-        // Report how the restore made offsets and transactions agree with the restored records.
+        // Report how the restore adjusted committed offsets and transactions to match the restored
+        // records.
         notice!(
             "{} lowered to the end of the restored records",
             counted(report.clamped_offsets, "committed offset")
@@ -373,8 +385,8 @@ fn format_time(unix_ms: i64) -> String {
     time.map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
 }
 
-/// Returns the partitions for the table. It omits the empty ones of internal topics, of which there
-/// are dozens.
+/// Returns the partitions to show in the table. Omits the empty partitions of internal topics,
+/// because there are dozens of them.
 fn listed_partitions(report: &RestoreReport) -> impl Iterator<Item = &RestoredPartition> {
     let is_internal = |topic: &str| matches!(topic, OFFSETS_TOPIC | TRANSACTIONS_TOPIC);
     report

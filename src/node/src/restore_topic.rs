@@ -1,9 +1,10 @@
-//! `tailwater restore URL --topic NAME -b HOST`: produces one topic's committed records to a
-//! running cluster.
+//! `tailwater restore URL --topic NAME -b HOST`: reads one topic's committed records from an old
+//! cluster's object storage bucket, and produces them to a running cluster, the *target*.
 //!
-//! The target sees an ordinary idempotent producer. It therefore authorizes, replicates and
-//! encrypts the records as usual, and none of the old cluster's producer IDs and leader epochs
-//! reach it.
+//! [`copy_topic`] creates the topic, sends each record to its former partition, and then applies
+//! the topic's final configuration. The target sees an ordinary idempotent producer. It therefore
+//! authorizes, replicates and encrypts the records as usual, and never sees the old cluster's
+//! producer IDs or leader epochs.
 
 use std::sync::Arc;
 
@@ -30,8 +31,8 @@ pub(crate) const COLUMNS: [Column; 6] = [
 
 const TIMESTAMP_TYPE: (&str, &str) = ("message.timestamp.type", "CreateTime");
 const UNLIMITED_MS: &str = "9223372036854775807";
-/// The topic settings with which a topic accepts and keeps old timestamps. They replace the topic's
-/// own overrides during the copy.
+/// The topic settings that make a topic accept old timestamps and keep them unchanged. They replace
+/// the topic's own values during the copy.
 const COPY_CONFIGS: [(&str, &str); 2] = [
     TIMESTAMP_TYPE,
     ("message.timestamp.before.max.ms", UNLIMITED_MS),
@@ -77,7 +78,10 @@ impl TargetTopic {
 }
 
 /// Copies `backup` to the topic `name`, which must be missing or empty, and returns a row of
-/// [`COLUMNS`] for each partition. The client blocks the shard, which has nothing else to do.
+/// [`COLUMNS`] for each partition.
+///
+/// The client's calls block the async executor. That is harmless, because this command runs no
+/// other task.
 pub(crate) async fn copy_topic(
     backup: &TopicBackup,
     mut client: BlockingClient,
@@ -93,6 +97,8 @@ pub(crate) async fn copy_topic(
         expired_records: 0,
     };
 
+    // Send every committed record. The reader skips the transactions that were still open, and
+    // returns their number.
     let mut sink =
         |record: BackupRecord<'_>| copy.send(&record).map_err(|error| format!("{error:#}"));
     let copied = match backup.read_committed(&mut sink).await {
@@ -137,12 +143,14 @@ fn prepare_topic(
     }
 
     let mut configs = backup.configs.clone();
-    // These name the old cluster's brokers and racks.
+    // Drop the settings that name the old cluster's brokers and racks.
     configs.retain(|key, _| !key.ends_with(".throttled.replicas") && key != LEADER_RACK_CONFIG);
-    // Clients cannot set the hidden overrides of links.
+    // Drop the `link.*` settings. They are the internal state of mirroring from another cluster,
+    // and clients cannot set them.
     configs.retain(|key, _| !key.starts_with("link."));
 
-    // Create the topic with `COPY_CONFIGS`, and note the changes that will undo them.
+    // Create the topic with `COPY_CONFIGS`, and note the changes that will bring back the former
+    // values after the copy.
     let changes =
         COPY_CONFIGS.map(
             |(key, value)| match configs.insert(key.to_owned(), value.to_owned()) {
@@ -155,8 +163,9 @@ fn prepare_topic(
     let limit = configs.remove_entry(PARTITION_LIMIT_CONFIG);
     let limit = limit.map(|(key, value)| ConfigChange::Set(key, value));
     let changes = Vec::from_iter(changes.into_iter().chain(limit));
-    // Validate the changes now, so that a missing permission is found before the copy. Brokers
-    // authorize a change before they look for its topic.
+    // Validate the changes without applying them (`true`), so that a missing permission is found
+    // before the copy. Brokers authorize a change before they look for its topic, so "unknown
+    // topic" means that the change is permitted.
     match block_on(client.alter_configs(name, &changes, true)) {
         Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition.code()) => {}
         result => result.with_context(|| {
@@ -305,8 +314,11 @@ impl TopicCopy {
     }
 }
 
-/// Counts acknowledged batches, and fails if another producer has written between them. Compaction
-/// would replace that producer's records by the older values that are restored after them.
+/// Counts acknowledged batches, and fails if another producer has written between them. The topic
+/// started empty, so each batch must start at the number of records delivered so far.
+///
+/// The other producer's records would be at risk: the restore appends older values after them, and
+/// compaction would keep those older values.
 fn check_delivered(
     partitions: &mut [PartitionProgress],
     batches: &[Delivered],

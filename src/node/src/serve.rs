@@ -1,8 +1,13 @@
-//! Runs a broker that has the process to itself: it sets up logging, signal handlers and the panic
-//! hook.
+//! Runs the broker of `tailwater serve`. That broker has the process to itself, so this module also
+//! sets up logging, signal handlers and the panic hook.
 //!
-//! [`Node::configure`] validates the settings, [`Node::start`] recovers the data directory and
-//! opens the listeners, and [`RunningNode::join`] waits for the shutdown.
+//! The binary calls three functions in order. [`Node::configure`] validates the settings,
+//! [`Node::start`] recovers the data directory and opens the listeners, and [`RunningNode::join`]
+//! waits for the shutdown.
+//!
+//! The *admin API* is the HTTP server for metrics and health checks. The *banner* is the summary
+//! that is printed after startup. *Services* are optional programs beside the broker, such as the
+//! web console.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,7 +30,7 @@ use crate::monitoring::Monitoring;
 use crate::offline::run_on_shard;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
 
-/// By the shells' convention, a process that a signal ends exits with this plus the signal's
+/// The base of the exit code after a signal. As in shells, the code is 128 plus the signal's
 /// number.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
@@ -35,7 +40,7 @@ pub struct Node {
     pub settings: Settings,
     /// The server's configuration.
     pub config: ServerConfig,
-    /// The protection of the admin API.
+    /// The authentication and TLS settings of the admin API.
     pub admin_auth: AdminAuth,
     /// The name and URL of each service that runs beside the broker, for the banner and the admin
     /// API.
@@ -44,9 +49,11 @@ pub struct Node {
     /// outlive its terminal.
     pub stops_on_hangup: bool,
     admin_address: Option<SocketAddr>,
+    /// The settings of the OpenTelemetry exporter, if it is enabled.
     otlp: Option<OtlpConfig>,
-    /// The commands that `--secure` suggests after the banner.
+    /// The example commands to print after the banner. Empty without `--secure`.
     next_steps: String,
+    /// The temporary data directory of `--in-memory`, which is deleted on drop.
     memory_dir: Option<MemoryDir>,
 }
 
@@ -54,16 +61,24 @@ pub struct Node {
 pub struct RunningNode {
     server: RunningServer,
     monitoring: Monitoring,
+    /// The handle that stops the signal thread.
     signals: Handle,
     admin_url: Option<String>,
     service_urls: Vec<(String, String)>,
+    /// The Kafka configuration keys that the user has set but that this broker ignores. The banner
+    /// lists them.
     without_effect: Vec<String>,
+    /// The example commands to print after the banner. Empty without `--secure`.
     next_steps: String,
+    /// Keeps the data directory of `--in-memory` until the broker has stopped.
     _memory_dir: Option<MemoryDir>,
 }
 
-/// Checks that this version can read the data directory's root file, if there is one. Recovery does
-/// the same, but only after `--secure` has written its files into the directory.
+/// Checks that this version can read an existing data directory, by loading its top-level file
+/// `root`.
+///
+/// Recovery makes the same check, but too late for `--secure`, which by then has written its files
+/// into the directory.
 fn check_root_file(settings: &Settings) -> Result<(), String> {
     let data_dir = settings.parse("data-dir", |text| {
         std::path::absolute(text).map_err(to_message)
@@ -72,6 +87,9 @@ fn check_root_file(settings: &Settings) -> Result<(), String> {
     if !data_dir.join("root").exists() {
         return Ok(());
     }
+
+    // The file is loaded for its errors only. Whether the broker is standalone does not matter
+    // here.
     let config = StorageConfig::new(data_dir);
     let loaded = run_on_shard(async move || is_standalone_directory(&config).await)?;
     loaded.map(drop).map_err(to_message)
@@ -87,7 +105,8 @@ impl Node {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
 
-        // `--secure` adds settings, so it comes before their conversion.
+        // `--secure` adds TLS, SASL and authorizer settings, so it must run before the settings are
+        // converted to the server's configuration.
         let secure = if secure {
             check_root_file(&settings)?;
             Some(secure::prepare(&mut settings)?)
@@ -96,6 +115,8 @@ impl Node {
         };
 
         let mut config = boot::server_config(&settings)?;
+
+        // Have the broker create the SASL user that `--secure` has generated for the services.
         if let Some(secure) = &secure {
             let user = &mut config.security.services_user;
             user.clone_from(&secure.services_user);
@@ -105,6 +126,8 @@ impl Node {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,
             otlp: boot::otlp_config(&settings, &config)?,
+            // `Secure::next` formats the "what to do next" text: commands that connect with the
+            // generated credentials.
             next_steps: secure.map_or_else(String::new, |secure| secure.next()),
             service_urls: Vec::new(),
             stops_on_hangup: false,
@@ -119,10 +142,12 @@ impl Node {
     /// # Errors
     /// A port, the data directory or the host is unusable. The error is a message for the user.
     pub fn start(mut self) -> Result<RunningNode, String> {
+        // Start logging, and let Kafka clients change the log levels at run time (KIP-412).
         let log_config = LogConfig::of(&self.settings)?;
         let log = logging::start(&log_config)?;
         self.config.process.loggers = Some(Arc::new(ProcessLoggers(log.levels)));
-        // A collector of JSON events does not see the banner.
+        // The banner warns of an unoptimized build. Log that warning too if the log is JSON,
+        // because a log collector does not see the banner.
         if log_config.format == LogFormat::Json {
             logging::log_build();
         }
@@ -132,9 +157,13 @@ impl Node {
         logging::log_warnings(&self.settings);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
         let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
+
+        // Check the object storage bucket, if this is a new data directory.
         remote_storage::check_before_first_startup(&self.config)?;
         let signals = signals().map_err(to_message)?;
 
+        // Note what the banner needs, before the configuration is moved into the server.
+        // `without_effect` lists the Kafka keys that are set but ignored.
         let uses_tls = self.admin_auth.tls.is_some();
         let scheme = if uses_tls { "https" } else { "http" };
         let without_effect = boot::without_effect(&self.config);
@@ -142,10 +171,13 @@ impl Node {
         // Start the admin API before the server, so that it answers health checks during recovery.
         let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
         if let Some(admin) = monitoring.admin() {
+            // Let commands such as `tailwater bundle` find the admin API and download diagnostics
+            // from it.
             let collector = diagnostics::collector(&self.settings, &self.config, log.recent);
             diagnostics::advertise(admin, uses_tls, Some(collector), &mut self.config);
         }
 
+        // Recover the data directory and open the listeners.
         let dirs_in_memory = dirs_in_memory(&self.config);
         let server = Server::start(self.config).map_err(to_message)?;
         for dir in dirs_in_memory {
@@ -170,8 +202,8 @@ impl Node {
         is_starting.store(false, Ordering::SeqCst);
 
         if let Some(status) = monitoring.status() {
-            // Set the views before reporting "serving", because they tell whether a cluster node is
-            // ready.
+            // The *views* are callbacks through which the admin API queries the server. Set them
+            // before reporting "serving", or a fenced cluster node would briefly appear ready.
             status.set_views(admin_views::views(&server));
             status.set_serving(server.metrics());
             if let Some((_, url)) = self.service_urls.iter().find(|(name, _)| name == "console") {
@@ -206,8 +238,8 @@ impl RunningNode {
         self.monitoring.admin_address()
     }
 
-    /// Prints the banner. Start everything else first, because a script that waits for it may stop
-    /// the broker at once.
+    /// Prints the banner. Call this after everything else has started, because a script that waits
+    /// for the banner may stop the broker at once.
     pub fn print_banner(&self) {
         print_banner(&banner::startup_banner(
             &self.server,

@@ -1,4 +1,7 @@
-//! `tailwater verify DIR`: runs the offline consistency check on one shard and prints the results.
+//! `tailwater verify DIR`: checks the data directory of a stopped broker, and prints the results.
+//!
+//! The storage crate does the checking. [`verify`] runs it on a temporary *shard*, which is a
+//! thread with the broker's async executor, and formats its report as text or JSON.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +27,7 @@ pub(crate) fn verify(
     keys: &KeyArgs,
     is_json: bool,
 ) -> Result<(), String> {
+    // Every data directory has a file named `root`, which the first startup creates.
     if !dir.join("root").is_file() {
         return Err(format!(
             "{} is not a data directory: it has no root file; to check a bucket, give its URL, such as file:///PATH",

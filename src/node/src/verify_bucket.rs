@@ -1,8 +1,13 @@
-//! `tailwater verify URL`: checks a cluster's objects in a bucket and prints the results.
+//! `tailwater verify URL`: checks a cluster's objects in an object storage bucket, and prints the
+//! results.
 //!
 //! [`check`] verifies every object, and then looks for missing objects in two ways. The newest
-//! metadata backup says which partitions should have objects. The running cluster, if the user
-//! names it, says how far each diskless partition must reach (see [`crate::verify_ends`]).
+//! metadata backup in the bucket says which partitions should have objects. The running cluster, if
+//! the user names it, says how far each diskless partition must reach (see [`crate::verify_ends`]).
+//!
+//! A *diskless* topic acknowledges records only once they are in the bucket, and keeps its newest
+//! records in *journal* objects. A *manifest* is the object that lists a partition's segments. An
+//! *orphan* is an object that no manifest names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,7 +58,8 @@ impl Findings {
 /// Verifies a bucket without modifying it. Returns an error if problems are found; orphans are not
 /// problems.
 ///
-/// If `target` is explicit, diskless topics are compared with that cluster.
+/// If a flag such as `-b` selects a cluster in `target`, diskless topics are compared with that
+/// cluster.
 pub(crate) fn verify(
     url: &str,
     cluster_id: Option<Uuid>,
@@ -171,15 +177,17 @@ async fn check(
         Err(error) => return Err(error.into()),
     };
 
-    // Request the high watermarks before reading the objects, so that the objects must reach them.
+    // Request the high watermarks before reading the objects. Every record below them is then
+    // already in the bucket, even while producers keep writing.
     let watermarks = if target.is_explicit() {
         HighWatermarks::load(target, cluster_id)?
     } else {
         HighWatermarks::default()
     };
 
-    // Verify the objects. A topic may be deleted meanwhile, and then leaves the backup before its
-    // objects are deleted.
+    // Verify the objects. A topic may be deleted meanwhile, and its missing objects are not a
+    // problem. The cluster removes a topic from the backup before it deletes the objects, so
+    // reloading the backup reveals such a deletion.
     let is_deleted = async |topic| match load_metadata(&bucket).await {
         Ok(Some((_, state))) => state.image().topic_by_id(topic).is_none(),
         _ => false,
@@ -205,8 +213,8 @@ async fn check(
 
     // Report the diskless partitions that end below their high watermarks.
     for (topic, problems) in watermarks.problems(&report.end_offsets) {
-        // A topic is also absent from the backup if the newest backup was lost, so ask the cluster
-        // whether the topic still exists.
+        // Skip a topic only if it was deleted. Its absence from the backup does not prove that,
+        // because the newest backup may have been lost, so also ask the cluster.
         if !is_deleted(topic).await || HighWatermarks::load(target, cluster_id)?.contains(topic) {
             backup_problems.extend(problems);
         }
@@ -274,7 +282,8 @@ fn describe_partitions(indexes: &[i32]) -> String {
     )
 }
 
-/// Loads and decodes the newest metadata backup. The set of topics does not depend on any setting.
+/// Loads and decodes the newest metadata backup. Returns `None` if there is no backup. Decoding
+/// uses default broker settings, because the set of topics does not depend on any setting.
 async fn load_metadata(
     bucket: &Bucket,
 ) -> Result<Option<(MetadataBackup, MetadataState)>, BackupError> {

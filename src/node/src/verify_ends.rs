@@ -1,8 +1,13 @@
-//! The comparison of diskless partitions in a bucket with their running cluster.
+//! Checks, for `tailwater verify URL -b HOST`, that a bucket has every acknowledged record of its
+//! diskless topics.
 //!
-//! A bucket that has lost its newest journal objects looks like an earlier, valid one. But a high
-//! watermark covers only records that were in the bucket, so the bucket must reach every high
-//! watermark that was requested before it was read.
+//! A *diskless* topic acknowledges records only once they are in the object storage bucket, where
+//! the newest are in *journal* objects. A bucket that has lost its newest journal objects looks
+//! like an earlier, valid state of itself. Only the running cluster can reveal the loss.
+//!
+//! The caller first gets the high watermarks with [`HighWatermarks::load`], then reads the bucket,
+//! and then calls [`HighWatermarks::problems`]. For example, if the high watermark was 100 and the
+//! bucket ends at offset 90, then offsets 90 to 99 are lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +19,7 @@ use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-/// The diskless topics that a cluster shows to the user, with their high watermarks.
+/// The high watermarks of the diskless topics that the user may describe, by topic ID.
 #[derive(Default)]
 pub(crate) struct HighWatermarks(BTreeMap<Uuid, TopicWatermarks>);
 
@@ -54,8 +59,8 @@ impl HighWatermarks {
         Ok(Self(topics.collect()))
     }
 
-    /// Returns whether a topic that [`Self::load`] has omitted may exist, because the user lacks a
-    /// permission. Blocks.
+    /// Returns whether [`Self::load`] may have omitted a topic only because the user lacks a
+    /// permission, and not because the topic was deleted. Blocks.
     pub(crate) fn is_hidden(target: &Target, name: &str, id: Uuid) -> anyhow::Result<bool> {
         let cluster = block_on(target.connect()?.describe(Some(&[name])))?;
         let denied = ErrorCode::TopicAuthorizationFailed.code();

@@ -1,8 +1,10 @@
-//! The settings of a cluster node: its voters, its cluster listener and its timing.
+//! Parses and validates the settings of a cluster node at startup: its voters, its cluster listener
+//! and its timing.
 //!
-//! Setting `voters` makes a broker a cluster node. [`cluster_config`] takes the node's own address
-//! from its entry in that list, unless `cluster-advertise` is set, and listens on that address's
-//! port by default.
+//! The *voters* are the members of the metadata quorum, and the *cluster listener* is the port for
+//! all traffic between nodes. Setting `voters` makes a broker a cluster node; otherwise it is
+//! *standalone*. [`cluster_config`] takes the node's own address from its entry in `voters`, unless
+//! `cluster-advertise` is set, and listens on that address's port by default.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -71,6 +73,8 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
         return Ok(None);
     };
 
+    // `convert-to-cluster` turns a standalone broker's data directory into the first node of a new
+    // cluster.
     let node_id = required(settings, "node-id", |text| number(text, 0, i32::MAX))?;
     if convert && !matches!(&voters[..], [only] if only.node_id == node_id) {
         let reason = format!(
@@ -246,9 +250,12 @@ fn set_timing(settings: &Settings, config: &mut ClusterConfig) -> Result<(), Set
     Err(settings.reject(name, reason))
 }
 
-/// Makes a node that other hosts reach serve clients under the same host name, unless its client
-/// addresses are set. A standalone broker's default is loopback, which would send the clients of
-/// other nodes to the wrong machine.
+/// Changes the defaults of `listen` and `advertise` for a node in a cluster that spans several
+/// hosts.
+///
+/// The usual default is loopback, which would send the clients of other nodes to the wrong machine.
+/// A node that the other nodes reach at `h1:9093` instead listens for clients on all interfaces,
+/// and advertises `h1:9092`.
 ///
 /// # Errors
 /// Same as [`cluster_config`].
@@ -282,8 +289,8 @@ pub(super) fn default_client_addresses(settings: &mut Settings) -> Result<(), Se
     Ok(())
 }
 
-/// Rejects a node that other hosts reach, if all its client listeners are on loopback and
-/// `advertise` is not set.
+/// Rejects a node that would advertise only loopback addresses to clients, although its cluster
+/// spans several hosts. Setting `advertise` explicitly passes the check.
 ///
 /// # Errors
 /// Same as [`cluster_config`].

@@ -1,5 +1,9 @@
-//! Translates Kafka's keys for the data directory, node ID, rack, voters and listeners to
-//! Tailwater's own keys, and validates the controller settings.
+//! Lets the broker start from a Kafka `server.properties` file.
+//!
+//! At startup, [`translate`] moves Kafka's keys for the data directory, node ID, rack, voters and
+//! listeners to Tailwater's own keys. For example, `log.dirs` becomes `data-dir`. It also validates
+//! the controller settings. A *standalone* broker, which has no `voters`, is its own controller.
+//! Cluster nodes talk to each other through their *cluster listener*.
 //!
 //! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or
 //! split a cluster.
@@ -117,6 +121,7 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         without_host = all.into_iter().filter(lacks_host).collect();
     }
 
+    // Translate the advertised addresses. An empty host stands for this machine's name.
     if text(settings, ADVERTISED).is_none_or(str::is_empty) {
         settings.remove(ADVERTISED);
     }
@@ -132,6 +137,8 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         Ok(list(&all))
     })?;
 
+    // Translate the bound addresses. An empty host stands for all interfaces. With `shard-direct`,
+    // the broker advertises one port per thread instead of the listener.
     let is_shard_direct = text(settings, "shard-direct") == Some("true");
     let is_advertised = settings.value("advertise").is_some() || is_shard_direct;
     let is_translated = settings.translate_key(LISTENERS, "listen", |text| {

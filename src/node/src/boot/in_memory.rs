@@ -1,4 +1,10 @@
-//! `--in-memory`: the ordinary storage engine in a private directory on tmpfs, with a size limit.
+//! Implements `--in-memory`, which runs the ordinary storage engine in a private directory on
+//! tmpfs, with a size limit.
+//!
+//! At startup, [`apply_defaults`] shrinks the defaults, [`create_dir`] creates the directory, and
+//! [`size_limit`] checks that the limit fits. Each *shard* (broker thread) has its own write-ahead
+//! log (WAL), which counts against the limit. So does `disk-reserve`, the free space below which
+//! produce requests are rejected.
 
 use std::path::Path;
 
@@ -52,7 +58,7 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
     for (name, value) in DEFAULTS {
         settings.put_default(name, value);
     }
-    // Each shard's WAL counts against the limit.
+    // Default to one shard, because each shard's WAL counts against the limit.
     if !settings.is_set("cpus") {
         settings.put_default("shards", "1");
     }

@@ -1,8 +1,9 @@
-//! Checks that no listener setting which restricts access is silently ignored.
+//! Checks at startup that no listener setting which restricts access is silently ignored.
 //!
-//! Startup fails if a restriction is meant for an existing listener but would not take effect. A
-//! key for a listener or protocol that this broker does not serve only causes a warning, because
-//! there is nothing for it to protect.
+//! [`check`] goes through the JAAS configurations and Kafka's per-listener keys, such as
+//! `listener.name.external.ssl.client.auth`. Startup fails if a restriction is meant for an
+//! existing listener but would not take effect. A key for a listener or protocol that this broker
+//! does not serve only causes a warning, because there is nothing for it to protect.
 
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
@@ -93,6 +94,8 @@ impl<'a> Scope<'a> {
             return Some("it has no effect: write the listener and the mechanism in lower case");
         }
 
+        // Without a mechanism in the name, the key applies. With one, the key must be a setting
+        // that can differ between mechanisms.
         let mechanism = self.mechanism?;
         let is_known =
             mechanism == "gssapi" || Mechanism::from_name(&mechanism.to_uppercase()).is_some();
@@ -173,6 +176,8 @@ fn check_sasl_listener(
         return Err(settings.reject(name, reason));
     }
 
+    // Warn if the user asked for client certificates broker-wide, but this listener does not
+    // request them.
     let per_listener = format!("{prefix}{CLIENT_AUTH}");
     let is_requested = settings
         .value(CLIENT_AUTH)

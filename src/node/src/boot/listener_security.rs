@@ -146,9 +146,11 @@ fn advertised_addresses(
     Ok(all.unwrap_or_else(|| vec![None; names.len()]))
 }
 
-/// Returns each listener's `shard-direct` configuration, which gives every shard its own port.
-/// Listeners take consecutive port ranges. Settings that need `shard-direct` are rejected if it is
-/// off.
+/// Returns each listener's `shard-direct` configuration, which gives every *shard* (broker thread)
+/// its own port. Settings that need `shard-direct` are rejected if it is off.
+///
+/// Listeners take consecutive port ranges. With listeners on 9092 and 9093 and two shards, the
+/// first listener's shards get 9094 and 9095, and the second listener's get 9096 and 9097.
 fn shard_direct(
     settings: &Settings,
     names: &[&Listener],
@@ -157,6 +159,8 @@ fn shard_direct(
 ) -> Result<Vec<Option<ShardDirect>>, SettingsError> {
     let words = |text: &str| words(text, &[("true", true), ("false", false)]);
     if !required(settings, "shard-direct", words)? {
+        // Reject the dependent keys with a parser that always fails. It runs only if the key is
+        // set.
         let without = |_: &str| Err::<(), _>("this setting requires shard-direct".to_owned());
         settings.parse("shard-port-base", without)?;
         settings.parse("advertise-shards", without)?;

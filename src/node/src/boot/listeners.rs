@@ -1,5 +1,9 @@
-//! Parses listener lists: `NAME://HOST:PORT,...`, where each name maps to a security protocol.
-//! Tailwater's own keys may omit the name.
+//! Parses the listener lists in the broker's settings: `NAME://HOST:PORT,...`.
+//!
+//! As in Kafka, `listener.security.protocol.map` maps each name to a security protocol.
+//! [`Listeners`] holds that map, and separates the client listeners from the controller listeners.
+//! Kafka's `listeners` key requires the names, whereas Tailwater's `listen` key also accepts a
+//! *bare* `HOST:PORT`.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +62,10 @@ impl Listeners {
     }
 
     /// Returns the client listeners in `list`, in order. There must be at least one, and names must
-    /// be unique. An address without a name uses the protocol `bare` and is named after it.
+    /// be unique.
+    ///
+    /// An address without a name uses the protocol `bare` and is named after it. If `bare` is
+    /// `None`, such an address is an error.
     ///
     /// # Errors
     /// Describes the first invalid entry.

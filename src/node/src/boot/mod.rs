@@ -1,9 +1,14 @@
-//! Converts settings to the server's typed configuration.
+//! Converts the user's settings to the server's typed configuration, before a broker starts.
+//! `doctor`, `tune` and `quickstart` use the same conversion.
 //!
-//! [`settings`] loads the keys as text and translates Kafka's keys to Tailwater's.
-//! [`server_config`] then parses each value, applies the defaults that depend on the host, and does
-//! all validation that does not need the data directory. Every error names the key, its value and
-//! where it was set.
+//! [`settings`] loads the keys as text and translates Kafka's keys (`log.dirs`) to Tailwater's
+//! (`data-dir`). [`server_config`] then parses each value, applies the defaults that depend on the
+//! host, and does all validation that does not need the data directory. Every error names the key,
+//! its value and where it was set.
+//!
+//! A *shard* is one of the broker's per-CPU threads. Each shard appends the records of all its
+//! partitions to its own write-ahead log (WAL), and a *WAL batch* is one write to that log. A
+//! *standalone* broker is one that is not part of a cluster.
 
 mod clamp;
 mod cluster;
@@ -123,13 +128,15 @@ pub(crate) fn kafka_keys()
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
-/// The allowed range of the WAL batch size. The upper bound lets `WAL_IN_FLIGHT_MAX` full WAL
-/// batches fit in one file of the smallest WAL, so that no WAL batch has to wait for the previous
-/// file. A single Kafka record batch may exceed the bound, and then does wait.
+/// The allowed range of the WAL batch size.
+///
+/// The upper bound lets `WAL_IN_FLIGHT_MAX` full WAL batches fit in one file of the smallest WAL. A
+/// WAL batch therefore never has to wait for the previous file, unless it holds a single Kafka
+/// record batch that exceeds the bound.
 const WAL_BATCH_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
 
-/// The smallest `--wal-bypass-size`. The WAL still gets up to one block of every append that
-/// bypasses it.
+/// The smallest `--wal-bypass-size`, which is the size from which an append is written directly to
+/// its segment. Even such an append still writes up to one block to the WAL.
 const WAL_BYPASS_BYTES_MIN: u64 = 8 << 10;
 const WAL_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
@@ -173,6 +180,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     limits.connections_max =
         connections_max(settings, &limits, cpus.len(), wal_bytes, cluster.is_some())?;
 
+    // Build the client listeners, and reject the settings that do not suit this kind of broker.
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
     if let Some(cluster) = &cluster {
@@ -245,6 +253,7 @@ fn series_limits(settings: &Settings) -> Result<SeriesLimits, SettingsError> {
     })
 }
 
+/// Parses `NAME=FILE`, where the first line of the file is the user's password.
 fn user_with_password(text: &str) -> Result<FirstUser, String> {
     let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
     Ok(FirstUser {
@@ -413,8 +422,11 @@ fn directory(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Parses `staging-dir`. The path is persisted for the next startup, which may have a different
-/// working directory, so it is either absolute or relative to the data directory.
+/// Parses `staging-dir`, the directory of the memory-mapped files that hold acks=1 records until
+/// they reach the WAL. Returns `None` if staging is turned off.
+///
+/// The path is stored for the next startup, which may have a different working directory. The
+/// result is therefore either absolute or relative to the data directory.
 fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     match text {
         "none" => return Ok(None),
@@ -425,6 +437,8 @@ fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     absolute.map(Some).map_err(|error| error.to_string())
 }
 
+/// Parses how long the kernel polls the network card before a shard sleeps. Returns `None` if that
+/// is turned off.
 fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>, SettingsError> {
     required(settings, "napi-busy-poll-us", |text| {
         let busy_poll_us = number(text, 0, NAPI_BUSY_POLL_US_MAX)?;
@@ -440,6 +454,8 @@ fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>,
     })
 }
 
+/// Parses what an idle shard does: sleep (`park`), busy-poll for a while (`adaptive`) or always
+/// busy-poll (`spin`).
 fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
     let spin = required(settings, "spin-us", |text| number(text, 1, SPIN_US_MAX))?;
     let spin = Duration::from_micros(spin);
@@ -524,7 +540,8 @@ fn connections_max(
 ) -> Result<usize, SettingsError> {
     let requested = limits.connections_max;
 
-    // Connections get the file descriptors that the logs, the cluster and the bucket leave over.
+    // Connections get the file descriptors that remain after reserving those for the logs, for
+    // other nodes and for object storage.
     let files = machine::open_file_limit(settings.is_embedded);
     let mut capacity = machine::connections_within(files, shards, wal_bytes);
     if is_cluster_node {

@@ -1,4 +1,7 @@
-//! The settings of the OpenTelemetry exporter.
+//! Converts the `otlp-*` settings to the configuration of the OpenTelemetry exporter, at startup.
+//!
+//! The exporter sends metrics and traces to a collector. A request is traced if it is slower than
+//! `otlp-slow-threshold`, and `otlp-sample-rate` further requests per second are traced as samples.
 
 use std::time::Duration;
 
@@ -15,7 +18,8 @@ use crate::machine;
 /// The timeout of one request to the collector, which is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The highest sample rate. It leaves more than half of a shard's queue for slow requests.
+/// The highest sample rate. Each shard (broker thread) has a bounded queue of traced requests, and
+/// this rate leaves more than half of that queue for slow requests.
 const SAMPLES_PER_SECOND_MAX: u32 = 100;
 
 /// Builds the exporter's configuration, if `otlp-endpoint` is set.

@@ -1,4 +1,8 @@
-//! The settings of tiered storage.
+//! Converts the settings of tiered storage to a [`RemoteConfig`], at startup.
+//!
+//! The *bucket* is the object store and prefix that a URL names. `remote-storage` names the
+//! cluster's own bucket. `read-only` instead names another cluster's bucket, which this broker
+//! serves without writing to it.
 
 use std::time::Duration;
 
@@ -16,8 +20,8 @@ const FILE_DESCRIPTORS: usize = 80;
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Opens the bucket, if one is configured, without sending it a request. The server adds the master
-/// keys, and limits its memory to a share of `--memory`.
+/// Opens the bucket, if one is configured, without sending it a request. The server later adds the
+/// master encryption keys to the result.
 pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
     let config = open_bucket(settings)?;
     check_kafka_switch(settings, config.is_some())?;
@@ -39,6 +43,8 @@ pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>,
         .map_err(|error| settings.reject(url_key, error.to_string()))?;
 
     apply_intervals(settings, &mut config)?;
+
+    // Set no memory limit here. The server lowers this value to a share of `--memory`.
     config.memory_bytes = usize::MAX;
     Ok(Some(config))
 }

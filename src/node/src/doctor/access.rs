@@ -1,4 +1,8 @@
-//! Security checks: unauthenticated listeners, private key permissions and SCRAM iteration counts.
+//! The security checks of `tailwater doctor`.
+//!
+//! [`run_checks`] looks for listeners that accept unauthenticated remote clients, and for private
+//! keys that other users can read. [`passwords`] connects to a running broker and looks for low
+//! SCRAM iteration counts.
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;

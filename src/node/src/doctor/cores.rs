@@ -1,4 +1,10 @@
-//! CPU checks: availability, sharing between shards, frequency scaling and interrupt affinity.
+//! The CPU checks of `tailwater doctor`: availability, sharing between shards, frequency scaling
+//! and interrupt affinity.
+//!
+//! A *shard* is a broker thread that is normally pinned to one CPU. An idle shard either sleeps
+//! (`PollMode::Park`), busy-polls for a while, or always busy-polls (`PollMode::Spin`).
+//! [`run_checks`] compares the shards' CPUs with what /proc and /sys report, and returns one
+//! finding for each check.
 
 use std::collections::BTreeSet;
 
@@ -128,8 +134,11 @@ fn governor(system: &System, inputs: &CheckInputs) -> Finding {
     )
 }
 
-/// Checks which CPUs handle the interrupts of the WAL's disk. A shard that sleeps is woken sooner
-/// on such a CPU, whereas a shard that spins competes with the interrupts there.
+/// Checks which CPUs handle the interrupts of the disk with the write-ahead log.
+///
+/// The best placement depends on the poll mode. A sleeping shard wakes sooner if its own CPU
+/// handles the interrupt. A spinning shard needs no wakeup, and would only compete with the
+/// interrupts.
 fn disk_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
     let device = disk::wal_mount(system, inputs).and_then(|mount| disk::device(system, &mount));
     let Some(device) = device else {

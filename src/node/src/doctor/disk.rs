@@ -1,5 +1,9 @@
-//! Checks the file system and block device of the data directory, and of the WAL directory if it is
-//! separate.
+//! The disk checks of `tailwater doctor`: file system, mount options, I/O scheduler, write cache,
+//! direct I/O and free space.
+//!
+//! [`run_checks`] finds the data directory's mount in /proc/self/mountinfo and its block device in
+//! /sys, and returns the findings for both. It does the same for the directory of the write-ahead
+//! log (WAL), if that is separate.
 
 use std::path::{Path, PathBuf};
 
@@ -330,6 +334,8 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     }
 }
 
+/// Checks that there is room for the write-ahead logs, one for each shard (broker thread), and for
+/// the *reserve*. The broker rejects produce requests when free space falls below the reserve.
 fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
     let Some(space) = probes.space else {
         return Finding::not_readable(SPACE, inputs.data_dir.display().to_string());

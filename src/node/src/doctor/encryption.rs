@@ -1,5 +1,8 @@
-//! Checks of encryption at rest: whether the master key fits the data directory, and where it is
-//! kept.
+//! The checks of encryption at rest in `tailwater doctor`.
+//!
+//! The data directory stores its data keys *wrapped*, that is, encrypted with the operator's
+//! *master key*. [`run_checks`] checks that the configured master key can unwrap them, and that the
+//! master key's file is kept safely.
 
 use super::access::GROUP_AND_OTHER_PERMISSIONS;
 use std::os::unix::fs::MetadataExt as _;
@@ -22,6 +25,7 @@ pub(super) fn run_checks(config: &ServerConfig, settings: &Settings) -> Vec<Find
     let data_dir = &config.data_dir;
     let id = keys.current_id();
 
+    // Only a data directory that a broker has used has the file `root`, and any keys to unwrap.
     let first = if data_dir.join("root").exists() {
         match check_keys(data_dir, keys) {
             Ok(()) => Finding::ok(CHECK, "every key in the data directory can be unwrapped"),

@@ -1,4 +1,10 @@
-//! Checks the kernel version, io_uring, the clock source and this process's resource limits.
+//! The kernel checks of `tailwater doctor`: the kernel version, io_uring, the clock source and this
+//! process's resource limits.
+//!
+//! The requirements depend on the *engine*, which is the I/O backend of the broker's per-CPU
+//! threads (*shards*). Unless the user selects an engine with `--engine`, the broker falls back to
+//! one that works. An unmet requirement is therefore a problem for a selected engine, and otherwise
+//! only advice.
 
 use tailwater_server::Engine;
 use tailwater_shards as shards;
@@ -138,7 +144,8 @@ fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
         return Finding::ok(LOCKED, observed);
     }
 
-    // In a user namespace the capability has no effect, which only the probe shows.
+    // `CAP_SYS_RESOURCE` lets the broker raise the hard limit, except in a user namespace. The
+    // io_uring probe has tried to start the engine, so its error shows whether raising works here.
     let failed_to_raise = probes
         .io_uring
         .as_ref()

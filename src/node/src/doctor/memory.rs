@@ -1,4 +1,8 @@
-//! Memory checks: available memory, swap, transparent huge pages and tmpfs for the staging buffers.
+//! The memory checks of `tailwater doctor`: available memory, swap, transparent huge pages and a
+//! tmpfs for the staging buffers.
+//!
+//! *Staging buffers* are memory-mapped files that hold acknowledged acks=1 records until they reach
+//! the disk. [`run_checks`] reads /proc and /sys, and returns one finding for each check.
 
 use super::disk::mount_of;
 use super::finding::Finding;
@@ -13,8 +17,7 @@ const TMPFS: &str = "tmpfs";
 /// The usual location of a tmpfs.
 pub(crate) const SHM: &str = "/dev/shm";
 
-/// A tmpfs with less free space than this is of little use for the staging buffers, which hold
-/// acknowledged records until they reach the disk.
+/// The least free space that makes a tmpfs useful for the staging buffers.
 const SHM_BYTES_FEW: u64 = 64 << 20;
 
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {

@@ -1,12 +1,17 @@
 //! `tailwater doctor`: checks the host settings that affect the broker's latency and suggests
 //! fixes.
 //!
-//! Each check reports what it observed. A value that cannot be read is reported as such, never as
-//! ok. The checks change nothing: they read /proc and /sys, create and close io_uring rings, open
-//! an unnamed temporary file in the data directory, and list the bucket.
+//! [`doctor`] takes the same settings as `tailwater serve`, runs the checks of each submodule, and
+//! prints one [`Finding`] for each. A value that cannot be read is reported as such, never as ok.
+//! The checks change nothing: they read /proc and /sys, create and close io_uring rings, open an
+//! unnamed temporary file in the data directory, and list the object storage bucket.
 //!
 //! Checks get their input through [`System`] and [`Probes`], so tests can substitute a fake root
 //! directory and fake probe results.
+//!
+//! A *shard* is one of the broker's per-CPU threads, and the *engine* is the shards' I/O backend.
+//! *Staging buffers* are memory-mapped files that hold acks=1 records until they reach the
+//! write-ahead log (WAL).
 
 mod access;
 mod bucket;
@@ -43,7 +48,9 @@ pub(crate) struct CheckInputs {
     /// The directory to check for the staging buffers (`staging-dir`): the configured one, or
     /// /dev/shm if the buffers are in the data directory or disabled.
     staging_dir: PathBuf,
+    /// The size of each shard's WAL.
     wal_bytes: u64,
+    /// The free disk space below which produce requests are rejected.
     reserve_bytes: u64,
     cpus: Vec<usize>,
     is_pinned: bool,
@@ -87,6 +94,9 @@ pub(crate) struct Probes {
 
 /// Runs all checks for the given broker settings and prints the results. Returns an error if
 /// problems are found, so that scripts can detect them.
+///
+/// `secure` is the flag `--secure`. `client` is a client properties file for the running broker,
+/// and enables the check of its users' passwords.
 pub(crate) fn doctor(
     line: &CommandLine,
     secure: bool,

@@ -1,4 +1,7 @@
-//! Reads system information from /proc and /sys.
+//! Reads system information from /proc and /sys, for `tailwater doctor` and `tailwater tune`.
+//!
+//! All paths are resolved through a [`System`], so that tests can supply a fake directory tree. A
+//! file that is missing or cannot be parsed gives `None` or an empty list, never an error.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

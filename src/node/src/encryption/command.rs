@@ -1,4 +1,10 @@
-//! `tailwater keys generate` and `tailwater keys rotate`.
+//! `tailwater keys generate` and `tailwater keys rotate`, which manage the master key of encryption
+//! at rest.
+//!
+//! Data is encrypted with *data keys*, which are stored *wrapped*, that is, encrypted with the
+//! operator's *master key*. `generate` creates a master key. `rotate` unwraps the data keys in a
+//! data directory or an object storage bucket with the previous master key, and wraps them with the
+//! new one. The data itself is not rewritten.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -110,8 +116,9 @@ impl KeysCommand {
                      --encryption-previous-key",
                 )?;
 
-                // Rotate the directory first, because its lock shows whether the broker is still
-                // running with the old key.
+                // Rotate the directory before the bucket. If the broker is still running with the
+                // old key, it holds the directory's lock, so this step fails before the bucket is
+                // changed.
                 if let Some(data_dir) = data_dir {
                     rotate_directory(&data_dir, &keys)?;
                 }
@@ -180,8 +187,8 @@ fn rotate_directory(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
     Ok(())
 }
 
-/// Rotates the keys of one cluster only, because others under the same prefix may not have the new
-/// key.
+/// Rotates the keys of one cluster in a bucket. Other clusters under the same prefix are left
+/// alone, because their brokers may not have the new key.
 fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Result<(), String> {
     let mut config = RemoteConfig::new(crate::remote_storage::open(url)?, url.to_owned());
     config.keys = Some(keys.clone());

@@ -1,4 +1,10 @@
-//! The master keys of encryption at rest: their settings, and `tailwater keys`.
+//! Loads the master keys of encryption at rest, for the broker and for the commands that read its
+//! files or its bucket.
+//!
+//! A *master key* encrypts only the keys that encrypt the data. The setting `encryption-key` says
+//! where to read it: from a file, an environment variable or a command. During a rotation,
+//! `encryption-previous-key` names the old key too. The broker calls [`master_keys`], and the
+//! commands use [`KeyArgs`].
 
 mod command;
 mod key_source;
@@ -56,7 +62,8 @@ pub(crate) fn key_files(settings: &Settings) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// Returns the environment variables that hold a master key or say how to get one.
+/// Returns the environment variables that hold a master key or say how to get one. The broker
+/// removes them from the environment of its child process for the services.
 pub fn key_variables(settings: &Settings) -> Vec<String> {
     let named = sources(settings).filter_map(|source| match source {
         KeySource::Environment(name) => Some(name),
@@ -73,6 +80,8 @@ impl KeyArgs {
     /// Loads the keys from the flags, or else from their environment variables. The error is a
     /// message for the user.
     pub(crate) fn load(&self) -> Result<Option<MasterKeys>, String> {
+        // Load the two keys through `Settings`, so that precedence and errors are the same as for
+        // the broker.
         let line = CommandLine {
             flags: self.0.clone(),
             ..CommandLine::default()

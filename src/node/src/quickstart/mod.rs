@@ -1,5 +1,8 @@
-//! `quickstart`: asks a few questions, checks the host, writes a configuration file and prints the
-//! next commands.
+//! `tailwater quickstart`: sets up a first broker.
+//!
+//! [`Quickstart::run`] asks a few questions and collects the answers in a [`Plan`]. It validates
+//! the plan as `tailwater serve` would, and checks the host as `tailwater doctor` does. It then
+//! writes a configuration file and prints the commands to run next. It does not start the broker.
 
 mod plan;
 mod questions;
@@ -65,7 +68,10 @@ pub struct Quickstart {
 }
 
 impl Quickstart {
-    /// Asks the questions and writes the file. The environment may also set `service_keys`.
+    /// Asks the questions and writes the file.
+    ///
+    /// `service_keys` are the configuration keys of the optional services. Validation needs them,
+    /// because `TAILWATER_*` environment variables may set them.
     ///
     /// # Errors
     /// An answer is invalid, the file cannot be created, or the host has problems.
@@ -104,7 +110,8 @@ impl Quickstart {
         let config = boot::settings(&line).and_then(|settings| boot::server_config(&settings));
         config.map_err(|error| Usage(format!("{error}; nothing was written")))?;
 
-        // Problems of the host fail the command only at the end, because the file is still valid.
+        // Check the host, with text output (`false`) and without connecting to a broker (`None`).
+        // Any problems fail the command only at the end, because the file is still valid.
         writeln!(
             io::stdout(),
             "\nChecking this host, as `tailwater doctor` does:"

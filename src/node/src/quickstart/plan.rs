@@ -1,4 +1,7 @@
-//! The configuration file and the next commands that follow from the answers to `quickstart`.
+//! Turns the answers to `tailwater quickstart` into its output.
+//!
+//! A [`Plan`] holds the answers. [`Plan::toml`] renders the configuration file, and
+//! [`Plan::next_steps`] renders the commands that start the broker and try it.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -12,8 +15,11 @@ use tailwater_storage::SECURE_DIR_NAME;
 /// The kind of installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Setup {
+    /// A broker for trying Tailwater on this machine.
     Try,
+    /// One production broker.
     Node,
+    /// A node of a replicated cluster.
     Cluster,
 }
 
@@ -22,6 +28,8 @@ pub(super) enum Setup {
 pub(super) struct Membership {
     /// The value of `voters`.
     pub(super) voters: String,
+    /// The ID of the first node in `voters`. In a secure cluster, that node generates the CA and
+    /// the secrets.
     pub(super) first_voter: i32,
     pub(super) node_id: i32,
 }
@@ -36,6 +44,7 @@ pub(super) struct Plan {
     /// The address at which clients reach the broker.
     pub(super) address: Address,
     pub(super) admin: SocketAddr,
+    /// Whether the broker is to run with `--secure`, which requires TLS and a password.
     pub(super) is_secure: bool,
 }
 
@@ -152,8 +161,8 @@ impl Plan {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "\n# {comment}");
             if key == "listen" && self.is_secure {
-                // With the protocol in the file, forgetting --secure is an error instead of an open
-                // broker.
+                // Write the protocol into the file. If the user then forgets `--secure`, startup
+                // fails for lack of a certificate instead of opening an unprotected listener.
                 value.insert_str(0, "SASL_SSL://");
                 text.push_str(
                     "# Start the broker with --secure, which generates the certificates and the \

@@ -1,4 +1,5 @@
-//! Asks questions on a terminal.
+//! Gets the answer to each question of `tailwater quickstart`: from its flag, or else from the
+//! terminal, or else from its default.
 
 use std::io::{self, BufRead, Write};
 

@@ -42,7 +42,8 @@ pub(crate) struct Secure {
     dir: PathBuf,
     /// The advertised HOST:PORT.
     address: String,
-    /// The user of the enabled services and its ACLs, if they need one.
+    /// The SASL user and the ACLs to create for the services beside the broker, such as the schema
+    /// registry. `None` if no enabled service needs them.
     pub(crate) services_user: Option<(FirstUser, Vec<Acl>)>,
 }
 
@@ -153,7 +154,7 @@ pub(crate) fn key_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program
-/// collects the dump.
+/// collects the dump. This applies with or without `--secure`.
 pub(crate) fn exclude_secrets_from_core_dump(
     settings: &Settings,
     config: &ServerConfig,
@@ -377,7 +378,8 @@ impl Secure {
         ]
     }
 
-    /// Returns the usage instructions that are printed after startup.
+    /// Returns the "what to do next" text that is printed after startup: example commands that
+    /// connect with the generated files.
     pub(crate) fn next(&self) -> String {
         let dir = self.dir.display();
         let address = &self.address;

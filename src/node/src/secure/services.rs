@@ -1,5 +1,9 @@
-//! The Kafka user with which the schema registry, the jobs and the MQTT gateway use their topics.
-//! It comes from `--secure` or `--services-user`.
+//! Sets up the SASL user and the ACLs for the *services*, which run beside the broker as Kafka
+//! clients and keep their state in topics.
+//!
+//! Three services need such a user: the schema registry, the MQTT gateway, and `analytics`, which
+//! runs its users' background *jobs*. With `--secure`, [`prepare`] generates the user. With
+//! `--services-user`, the operator names it. In both cases [`acls`] lists its permissions.
 
 use std::path::Path;
 use std::{fs, io};
@@ -30,7 +34,8 @@ struct Grant<'a> {
     operations: &'static [Operation],
 }
 
-/// What each service may do. The MQTT gateway also gets the topics of its routes.
+/// What each service may do. The MQTT gateway also gets the Kafka topics in `services-routes`,
+/// which maps MQTT topics to Kafka topics.
 const GRANTS: [Grant<'static>; 7] = [
     Grant {
         service: "registry",
@@ -76,10 +81,14 @@ const GRANTS: [Grant<'static>; 7] = [
     },
 ];
 
-/// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services
-/// that have none. Returns their user and its ACLs, which the broker must create.
+/// Enables delegation tokens, because analytics jobs log in with them. Also writes a client
+/// properties file for the enabled services that have none.
 ///
-/// The secrets are derived from the CA's key, because all nodes of a cluster already share that.
+/// Returns the user in that file and its ACLs, which the broker must create, or `None` if no
+/// service needs the file.
+///
+/// The secrets must be the same on all nodes of a cluster. They are therefore derived from the CA's
+/// key, which the nodes already share.
 pub(super) fn prepare(
     dir: &Path,
     settings: &mut Settings,

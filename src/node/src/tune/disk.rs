@@ -1,8 +1,8 @@
-//! Measures a disk with direct I/O on an unnamed file.
+//! Measures a disk for `tailwater tune`, with direct I/O on an unnamed file.
 //!
 //! [`DiskSpeed::measure`] times single durable writes, and then saturates the disk four times: with
-//! small and large writes, and with small and large reads. It uses plain threads, because a shard's
-//! I/O scheduler would limit the rates.
+//! small and large writes, and with small and large reads. It uses plain threads, because the
+//! broker's own I/O scheduler would limit the rates.
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -71,8 +71,11 @@ impl DiskSpeed {
         })
     }
 
-    /// Returns the provisioned limit of a resource, which shows as reads and writes that are within
-    /// 2% of each other. Hardware reads faster than it writes, so one limit would not describe it.
+    /// Returns the provisioned limit on IOPS or bandwidth, or `None` if the disk shows none.
+    ///
+    /// A provisioned volume, as in a cloud, caps reads and writes at the same rate. Rates within 2%
+    /// of each other therefore count as a limit. Unthrottled hardware reads faster than it writes,
+    /// so no single limit describes it.
     pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
         let writes = self.writes[resource];
         let reads = self.reads[resource];
@@ -111,7 +114,8 @@ fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Du
 }
 
 /// Returns how many operations of `len` bytes at random positions complete per second. The first
-/// half of the time is not counted, because it uses up burst credit.
+/// half of the time is not counted, because a cloud volume may exceed its limit until its burst
+/// credit is used up.
 fn rate(data: &[u8], len: usize, duration: Duration, operation: &Operation<'_>) -> io::Result<u64> {
     let began = Instant::now();
     let counted = began + duration / 2..began + duration;

@@ -1,4 +1,9 @@
-//! Plans, applies and reverts the kernel settings that lower a shard's latency.
+//! Plans, applies and reverts the kernel settings that lower the latency of *shards*, the broker's
+//! threads that are each pinned to a CPU.
+//!
+//! `tailwater tune` calls [`plan`] to list the files in /proc and /sys that should change. With
+//! `--apply-host`, [`apply`] saves their current values to a JSON file and writes the new ones.
+//! With `--revert-host`, [`revert`] writes the saved values back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,8 +15,8 @@ use crate::doctor::system::{System, cores, list};
 const CPUS: &str = "/sys/devices/system/cpu";
 const NUMA_BALANCING: &str = "/proc/sys/kernel/numa_balancing";
 
-/// The only files that are ever written. The numbers of CPUs, idle states and IRQs are removed from
-/// their paths.
+/// The only files that are ever written, with the digits removed from their paths. For example,
+/// `/proc/irq//smp_affinity_list` stands for `/proc/irq/24/smp_affinity_list`.
 const SETTINGS: [&str; 4] = [
     "/sys/devices/system/cpu/cpu/cpufreq/scaling_governor",
     "/sys/devices/system/cpu/cpu/cpuidle/state/disable",

@@ -1,11 +1,14 @@
 //! `tailwater tune`: measures the disk and the network, and prints the settings that suit them as
 //! TOML, with reasons.
 //!
-//! [`Tune::run`] collects the measurements in a [`TuneReport`], from which three things follow:
+//! [`Tune::run`] collects the measurements in a [`TuneReport`], which recommends these settings:
 //!
-//! - `disk-iops` and `disk-bandwidth`, if the disk shows a provisioned limit.
-//! - `shards`, from the IOPS of the WAL's disk, because each shard writes its own WAL.
-//! - `poll`, from the time that an acknowledgement takes: a durable write and a round trip.
+//! - `disk-iops` and `disk-bandwidth`, if the disk shows a provisioned limit, as a cloud volume
+//!   does.
+//! - `shards`, the number of broker threads. Each writes its own write-ahead log (WAL), so the IOPS
+//!   of the WAL's disk limit their number.
+//! - `poll`, which says whether an idle shard sleeps or busy-polls. It depends on the time that an
+//!   acknowledgement takes: a durable write and a round trip to another node.
 //!
 //! [`host`] adds the kernel settings, which do not depend on the measurements.
 
@@ -31,8 +34,8 @@ use crate::doctor::system::System;
 use crate::report_format::{ReportFormat, print_line, print_output};
 use disk::DiskSpeed;
 
-/// Busy-polling is recommended if an acknowledgement takes less than this. Only then do the 25 µs
-/// matter that a sleeping shard needs to wake up.
+/// Busy-polling is recommended if an acknowledgement takes less than this. A sleeping shard needs
+/// 25 µs to wake up, which is not noticeable in a slower acknowledgement.
 const POLLING_PAYS_BELOW: Duration = Duration::from_micros(250);
 
 /// The number of round trips to each voter, of which the median is reported.
@@ -236,8 +239,8 @@ fn round_trips(config: &ServerConfig) -> Vec<RoundTrip> {
         .collect()
 }
 
-/// Returns the median time of a TCP handshake. A refused connection takes as long, so the other
-/// node need not be running.
+/// Returns the median time of a TCP handshake. A refused connection also takes one round trip, so
+/// the other node need not be running.
 #[expect(clippy::disallowed_types, reason = "this runs outside the shards")]
 fn round_trip(address: &str) -> std::io::Result<Duration> {
     let address = address
