@@ -1,4 +1,8 @@
-//! The flags that set configuration keys.
+//! Defines a command-line flag for each configuration key, and reads the flags back after parsing.
+//!
+//! A command that takes the broker's settings calls [`CommandLine::augment`] on its definition and
+//! [`CommandLine::of`] on its matches. `Settings::load` then merges the result with the
+//! configuration file and the environment.
 
 use std::path::PathBuf;
 
@@ -6,7 +10,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::{Key, SWITCH, keys};
 
-/// The headings of the help. A key is listed under the heading that has the first word of its name.
+/// The headings of the help, each with the first words of the keys that it lists. For example,
+/// `tls-cert` starts with `tls`, so it is listed under "Security".
 const HEADINGS: [(&str, &[&str]); 12] = [
     ("Listeners", &["listen", "advertise", "shard"]),
     (
@@ -48,7 +53,8 @@ pub struct CommandLine {
     pub flags: Vec<(&'static str, String)>,
     /// `--set KEY=VALUE`, in order.
     pub pairs: Vec<String>,
-    /// The keys that the services declare, which every source may set too.
+    /// The additional keys that optional services declare, such as the console. The file and the
+    /// environment may set these too.
     pub service_keys: &'static [Key],
 }
 

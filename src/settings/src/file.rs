@@ -11,9 +11,9 @@ use super::{SettingsError, properties, secrets};
 /// Returns the file's keys and values. In a properties file a key may occur twice, and the last
 /// value wins.
 ///
-/// A key of a properties file that `is_known` rejects is returned only if it looks like a mistyped
-/// key. Otherwise it may be part of a secret, so the call fails with an error that gives only the
-/// line number.
+/// A properties file may have a key that `is_known` rejects. If it looks like a mistyped key, it is
+/// returned, so that the caller can name it in an error. Otherwise it may be a stray line of a
+/// secret, such as a PEM key. The call then fails with an error that gives only the line number.
 pub(super) fn read(
     path: &Path,
     is_known: impl Fn(&str) -> bool,

@@ -1,4 +1,9 @@
-//! Parser for the value of `sasl.jaas.config`: `MODULE FLAG (NAME=VALUE)*;`.
+//! Parses the value of `sasl.jaas.config`, for both the broker's listeners and the client commands.
+//! The syntax is `MODULE FLAG (NAME=VALUE)*;`, as in:
+//!
+//! ```text
+//!   org.apache.kafka.common.security.plain.PlainLoginModule required username="a" password="b";
+//! ```
 //!
 //! Tokens follow `java.io.StreamTokenizer` as Kafka configures it. The text contains passwords, so
 //! errors are fixed strings that quote none of it.

@@ -1,11 +1,17 @@
 //! Recognizes the environment variables that Kubernetes injects for each service in the namespace.
-//! For a service named `tailwater` or `tailwater-*`, they have the same prefix as Tailwater's own
-//! variables.
+//!
+//! An unknown `TAILWATER_*` variable is normally a startup error. But a Kubernetes service named
+//! `tailwater` or `tailwater-*` causes variables with that prefix, such as
+//! `TAILWATER_SERVICE_HOST=10.0.0.1` and `TAILWATER_PORT=tcp://10.0.0.1:9092`. These must be
+//! ignored.
 
 /// Returns whether Kubernetes injected this variable. `rest` is its name after `TAILWATER_`. The
 /// value is checked too, so that `TAILWATER_PORT=9092` is still reported as an unknown key.
 pub fn set_by_kubernetes(rest: &str, value: &str) -> bool {
     let words: Vec<&str> = rest.split('_').collect();
+
+    // The service's name may have further words, as in `TAILWATER_ADMIN_SERVICE_HOST`, so try every
+    // suffix of the name.
     (0..words.len()).any(|at| match words.get(at..).unwrap_or_default() {
         ["SERVICE", "HOST"] => value.parse::<std::net::IpAddr>().is_ok(),
         // Also matches `SERVICE_PORT_<NAME>`, for named ports.

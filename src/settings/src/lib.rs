@@ -2,9 +2,10 @@
 //! precedence.
 //!
 //! [`Settings::load`] merges the sources into one map from each key to its text and [`Source`].
-//! `tailwater-node` and the services interpret the text with [`Settings::parse`], whose errors say
-//! where a value was set. A key is either one of Tailwater's own (see [`keys()`]) or one of Kafka's
-//! broker keys (see [`BrokerKeys`]).
+//! `tailwater-node` and the *services* (optional programs beside the broker, such as the console)
+//! interpret the text with [`Settings::parse`], whose errors say where a value was set. A key is
+//! either one of Tailwater's *own*, such as `data-dir` (see [`keys()`]), or one of Kafka's *broker
+//! keys*, such as `num.partitions` (see [`BrokerKeys`]).
 //!
 //! [`client`] has the settings with which a command or a service connects to a cluster.
 //!
@@ -226,8 +227,9 @@ impl Settings {
             settings.put(name, value.clone(), Source::Flag(format!("--{name}")));
         }
         for (position, pair) in (1..).zip(&command_line.pairs) {
-            // In `KEY:SECRET==`, the text before the equals sign contains the secret and must not
-            // be echoed as a key.
+            // Reject an argument such as `KEY:SECRET==`, where the user typed a colon for the
+            // equals sign. The text before the first `=` contains the secret, so an "unknown key"
+            // error would print it.
             let pair = pair
                 .split_once('=')
                 .filter(|(name, _)| !name.contains([':', ' ']));
@@ -325,8 +327,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Applies the `TAILWATER_*` variables. Any that names no key is an error, unless it is known
-    /// to have another purpose.
+    /// Applies the `TAILWATER_*` variables. A variable that names no key is an error, unless it is
+    /// known to have another purpose.
     fn read_environment(
         &mut self,
         environment: impl Iterator<Item = (OsString, OsString)>,

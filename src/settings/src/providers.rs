@@ -1,5 +1,8 @@
-//! Kafka's built-in config providers (KIP-297, KIP-421, KIP-887): `${NAME:PATH:KEY}` placeholders
-//! in values.
+//! Implements Kafka's built-in config providers (KIP-297, KIP-421, KIP-887), which replace
+//! placeholders such as `${file:/etc/secrets.properties:password}` in configuration values.
+//!
+//! [`Providers::declared`] reads which providers a configuration enables, and
+//! [`Providers::resolve`] then expands each value.
 //!
 //! Kafka leaves a placeholder that it cannot resolve in the value. Here that is an error, because
 //! the placeholder would otherwise become a guessable secret. Only local configuration is resolved,

@@ -1,5 +1,8 @@
-//! Secret values: which keys hold them, how they are resolved, and how they are kept out of
-//! messages.
+//! Resolves secret values, and keeps them out of error messages and diagnostics.
+//!
+//! Loading the settings ends with `Settings::resolve_secrets`, which expands Kafka's
+//! `${PROVIDER:...}` placeholders. Error messages hide a value if `is_hidden` says so. Diagnostics
+//! that a user sends to others go through the stricter [`redact`].
 
 use std::collections::BTreeMap;
 
@@ -45,8 +48,13 @@ pub fn redact<'a>(name: &str, value: &'a str) -> &'a str {
     }
 }
 
-/// Returns whether a value contains a private key or another setting's secret. The latter happens
-/// when a stray trailing backslash joins the next line of a properties file to this value.
+/// Returns whether a value contains a private key or another setting's secret. For example, a stray
+/// backslash in a properties file makes the password part of the value of `log.dirs`:
+///
+/// ```text
+///   log.dirs=/data\
+///   ssl.key.password=secret
+/// ```
 fn embeds_secret(value: &str) -> bool {
     let markers = [
         "PRIVATE KEY-----",

@@ -1,4 +1,8 @@
-//! The client properties file of `-F`, read as Kafka's tools read `--command-config`.
+//! Reads the client properties file that a command gets with `-F`, as Kafka's tools read
+//! `--command-config`.
+//!
+//! The file may be written for Java clients or for librdkafka. [`read`] keeps the keys that this
+//! client supports, and resolves their `${PROVIDER:...}` placeholders.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,7 +43,8 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
     let entries = properties::parse(&properties::decode(bytes))?;
 
     // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode
-    // that key the same way, so that we send the same password.
+    // that key the same way, so that a non-ASCII password is sent as Java would send it. Its
+    // Latin-1 entry comes last, and so replaces the other one in the map.
     let as_java = properties::parse(&properties::decode_latin1(bytes))?;
     let all = entries
         .iter()

@@ -1,5 +1,8 @@
-//! Client security settings, under both their Java and librdkafka names. Secrets can be given by
-//! reference (`file:PATH`, `env:NAME`, `command:WORDS`) and are read only when needed.
+//! Converts a client's security properties to its TLS and SASL configuration.
+//!
+//! The caller offers each property to [`Credentials::take`], which accepts both the Java and the
+//! librdkafka names, and then calls [`Credentials::apply`]. Secrets can be given by *reference*
+//! (`file:PATH`, `env:NAME`, `command:WORDS`) and are read only when needed.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -40,7 +43,8 @@ pub fn warn_of_command_line_secret(argument: &str) {
     );
 }
 
-/// Rejects a setting that contains a literal secret, which must not be stored in a profile.
+/// Rejects a `KEY=VALUE` setting that contains a literal secret. Such a setting must not be saved
+/// in a connection profile.
 pub fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
     if SECRETS.contains(&key) && !is_reference(value) {
@@ -200,7 +204,7 @@ impl Credentials {
             )));
         }
 
-        // A `file:` reference to a secret would give only the file's first line.
+        // Handle `file:` here, because `secret` would read only the first line of the PEM file.
         Ok(Some(match pem.strip_prefix("file:") {
             Some(path) => Keystore::file(path),
             None => Keystore::Text(secret(pem)?),

@@ -1,5 +1,8 @@
-//! Named connection profiles, stored in `$XDG_CONFIG_HOME/tailwater/profiles.json` or
-//! `~/.config/tailwater/profiles.json`.
+//! Reads and writes the user's connection profiles.
+//!
+//! A *profile* saves a cluster's bootstrap servers and client properties under a name. The client
+//! commands use the profile that `--profile` names, or else the *active* one. Profiles are stored
+//! in `$XDG_CONFIG_HOME/tailwater/profiles.json` or `~/.config/tailwater/profiles.json`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

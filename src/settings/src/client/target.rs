@@ -1,5 +1,9 @@
-//! Resolves the bootstrap servers and client settings from flags, files, the environment and
-//! profiles.
+//! Decides which cluster a client command connects to, and with which client properties.
+//!
+//! [`Target`] holds the flags: `-b` for the bootstrap servers, `-F` for a properties file, `-X` for
+//! single properties, and `--profile`. A *profile* is a saved set of servers and properties, and
+//! the *active* profile applies by default. [`Target::resolved`] merges these sources and the
+//! environment, and [`client_config`] converts the result to a client configuration.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -108,6 +112,8 @@ impl Target {
         if let Some(path) = &self.file {
             let file = client_file::read(path, is_supported)?;
             ignored_keys = file.ignored_security_keys;
+
+            // If the file names its own servers, drop the active profile's settings, as above.
             if !is_named && file.settings.iter().any(|(key, _)| is_servers_key(key)) {
                 profile.settings.clear();
             }
@@ -120,6 +126,7 @@ impl Target {
             }
         }
 
+        // Add the `-X` settings last, so that they override the others.
         let settings = self
             .setting
             .iter()
@@ -230,11 +237,12 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
 }
 
 /// Builds a client configuration for `bootstrap` from a properties file alone, without profiles or
-/// the environment.
+/// the environment. The broker uses this to mirror topics from another cluster.
 ///
 /// # Errors
-/// Fails like [`client_config`], if the file has a security setting that is not supported, or if it
-/// names other servers, which must not get its credentials.
+/// Fails like [`client_config`]. Also fails if the file has an unsupported security setting, or if
+/// it names servers other than `bootstrap`, because its credentials are meant only for those
+/// servers.
 pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result<Config> {
     let file = client_file::read(path, is_supported)?;
     // The key is not shown, because in a line without a separator it includes the value.
@@ -256,6 +264,7 @@ pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result
 
 /// Returns whether this client supports the setting `key`, regardless of whether `value` is valid.
 fn is_supported(key: &str, value: &str) -> bool {
+    // Try the setting on throwaway values. `set` returns `Ok(false)` only for an unknown key.
     is_servers_key(key)
         || Credentials::default().take(key, value)
         || !matches!(set(&mut Config::new(Vec::new()), key, value), Ok(false))

@@ -1,4 +1,11 @@
-//! Log levels that can be changed at run time.
+//! Holds the log levels, and lets an operator change them while the broker runs (KIP-412), as in
+//! `kafka-configs.sh --entity-type broker-loggers --alter --add-config root=DEBUG`.
+//!
+//! A *logger* is Kafka's name for something that has a level. Here it is a prefix of `tracing`
+//! targets, such as `tailwater_storage`, or else `root`. The broker calls [`Levels::list`] and
+//! [`Levels::set`] to serve those requests, and the log's filter calls [`Levels::enables`]. The
+//! levels from the `log-level` setting are kept apart from later overrides, so that an override can
+//! be undone.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -12,13 +19,15 @@ use super::{COUNTERS_TARGET, STATE_TARGET};
 /// The logger whose level applies to all targets that have none of their own, named as in Kafka.
 const ROOT: &str = "root";
 
-/// The Raft library's log target, which is off unless `log-level` names it. It would log every
-/// failed heartbeat, 20 times a second for each stopped broker. Its fatal errors are reported by
-/// the broker.
+/// The Raft library's log target, which is off unless `log-level` names it. The library would log
+/// every failed heartbeat, 20 times a second for each stopped broker. The broker itself reports the
+/// library's fatal errors.
 const RAFT_TARGET: &str = "openraft";
 
-/// The loggers, besides the targets in `log-level`. `kafka-configs` changes only those that the
-/// broker lists.
+/// The loggers that [`Levels::list`] always reports, in addition to those that `log-level` names.
+///
+/// `kafka-configs` refuses to change a logger that the broker does not list. A crate must therefore
+/// be named here for its level to be adjustable without a restart.
 const LOGGERS: [&str; 14] = [
     ROOT,
     COUNTERS_TARGET,
@@ -39,14 +48,17 @@ const LOGGERS: [&str; 14] = [
 /// The level of each logger. A logger is `root`, or a prefix of log targets.
 #[derive(Debug)]
 pub struct Levels {
+    /// The levels from the `log-level` setting.
     at_startup: Targets,
     current: RwLock<Current>,
-    /// Held while `tracing` caches new levels, so that it cannot end up with older ones.
+    /// Serializes the calls of `set`. Otherwise a slow call could fill `tracing`'s cache with
+    /// levels that a later call has already replaced.
     changing: Mutex<()>,
 }
 
 #[derive(Debug)]
 struct Current {
+    /// The levels that were set at run time, by logger.
     overrides: BTreeMap<String, LevelFilter>,
     /// The levels at startup with `overrides` applied.
     targets: Targets,
@@ -65,7 +77,8 @@ impl Levels {
     /// Returns the effective level of every logger.
     pub fn list(&self) -> BTreeMap<String, LevelFilter> {
         let configured = self.at_startup.iter().map(|(target, _)| target);
-        // The console runs in the services process, whose levels cannot be changed.
+        // Leave out the web console, although the default `log-level` names it. The console runs in
+        // a separate process, so a change here would not reach it.
         let loggers = configured
             .filter(|target| *target != "tailwater_console")
             .chain(LOGGERS);
@@ -90,8 +103,8 @@ impl Levels {
             .collect()
     }
 
-    /// Sets the level of one of the [listed](Self::list) loggers until the process ends. `None`
-    /// undoes that.
+    /// Overrides the level of one of the [listed](Self::list) loggers until the process ends.
+    /// `None` removes the override.
     pub fn set(&self, logger: &str, level: Option<LevelFilter>) {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
@@ -102,7 +115,8 @@ impl Levels {
         };
         *current = Current::new(&self.at_startup, overrides);
 
-        // Release the lock first, because rebuilding the cache reads the levels.
+        // `tracing` caches for each call site whether it is enabled, so rebuild that cache. Release
+        // the write lock first, because the rebuild reads the levels.
         drop(current);
         tracing::callsite::rebuild_interest_cache();
     }

@@ -1,9 +1,10 @@
-//! The log of the broker and of the services: one line on standard error for each event, whatever
-//! its fields contain.
+//! Sets up logging for the broker and for the process that runs its services, such as the console.
+//! Each event becomes one line on standard error, even if its fields contain line breaks.
 //!
-//! [`start`] installs one `tracing` layer, `EventRouter`. It drops the events below the current
-//! [`Levels`], limits the rate of state changes, and writes each remaining event both to standard
-//! error and to [`RecentLines`].
+//! [`start`] installs one `tracing` layer, `EventRouter`. That layer drops the events below the
+//! current [`Levels`], and limits the rate of the events that report state changes (see
+//! [`STATE_TARGET`]). It writes each remaining event both to standard error and to [`RecentLines`],
+//! an in-memory buffer for diagnostics.
 
 mod levels;
 mod recent;
@@ -87,8 +88,10 @@ impl LogConfig {
     }
 }
 
-/// Parses `log-level`. The parser of [`Targets`] would take a mistyped level for a logger, and turn
-/// all others off.
+/// Parses `log-level`, such as `info,tailwater_storage=debug`.
+///
+/// The parser of [`Targets`] is not used. It would take a mistyped level such as `inof` for the
+/// name of a logger, and turn all other loggers off.
 fn parse_filter(text: &str) -> Result<Targets, String> {
     let level = |text: &str| {
         text.parse::<LevelFilter>().map_err(|_| {
@@ -209,8 +212,9 @@ impl Layer<Registry> for EventRouter {
     }
 }
 
-/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records
-/// of the `log` crate, with which a peer could make the TLS library flood the log.
+/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, this does not forward the
+/// records of the `log` crate. The TLS library logs through that crate, so a hostile peer could
+/// otherwise flood the log.
 fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), String> {
     tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())
 }

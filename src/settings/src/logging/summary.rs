@@ -1,9 +1,10 @@
-//! Limits the log of state changes. One failover can change every partition, and clients can
-//! rebalance at will.
+//! Limits the rate of the log events that report changes to topics, partitions, groups and
+//! transactions. Without a limit they could flood the log: one failover can change every partition,
+//! and clients can rebalance at will.
 //!
-//! [`Summarizer::admit`] counts the events of each kind in windows of five seconds, and admits the
-//! first [`EVENTS_MAX`]. The first omitted event starts a thread, which logs the omitted counts
-//! when the window ends.
+//! The log's filter passes each such event to [`Summarizer::admit`]. It counts the events of each
+//! kind in windows of five seconds, and admits the first [`EVENTS_MAX`]. The first omitted event
+//! starts a thread, which logs the omitted counts when the window ends.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
