@@ -1,5 +1,8 @@
-//! Authentication for the admin API. Local clients need none; remote clients need a token or a
-//! client certificate. The liveness and readiness endpoints are open to everyone.
+//! Authenticates the clients of the admin HTTP API.
+//!
+//! The HTTP server calls [`AdminAuth::rejection`] for each request that does not arrive over
+//! loopback. Such a request needs a token or a client certificate, unless it is a liveness or
+//! readiness check.
 
 use std::sync::Arc;
 
@@ -13,7 +16,8 @@ use tailwater_security::tls::Secret;
 pub struct AdminAuth {
     /// The token that remote clients must present.
     pub token: Option<Secret>,
-    /// A second token, generated at startup for the broker's services process.
+    /// A second token, generated at startup for the child process that runs the broker's services,
+    /// such as the web console.
     pub services_token: Option<Secret>,
     /// The TLS configuration, if the admin API uses TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,

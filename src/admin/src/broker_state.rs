@@ -1,9 +1,10 @@
-//! The broker's state as last reported to, or sampled by, the admin server.
+//! Holds what the admin HTTP server knows about the broker, and keeps it up to date.
 //!
-//! The broker reports its phases to [`BrokerState`] through a
-//! [`StatusHandle`](crate::StatusHandle). Once it is serving, [`ShardSampler`] reads the shards'
-//! counters every second, and derives their utilization, their stalls and the latency error budget
-//! from the differences.
+//! The broker reports its phases (starting, serving, stopping) to [`BrokerState`] through a
+//! [`StatusHandle`](crate::StatusHandle). Once it is serving, [`ShardSampler`] reads the counters
+//! of the *shards*, the broker's per-CPU threads, every second. From the differences it derives
+//! each shard's utilization, whether a shard is *stalled* (has run no task), and the *latency error
+//! budget*, which allows one acknowledgement in 1,000 to miss `--latency-target`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -48,16 +49,16 @@ struct CachedMetrics {
     readiness: Readiness,
 }
 
-/// Callbacks that list the broker's connections, partitions and mirror topics as JSON objects. They
-/// are called on a thread that may block.
+/// Callbacks through which the admin server queries the running broker, mostly for JSON objects.
+/// They are called on a thread that may block.
 pub struct BrokerViews {
     /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and
     /// `bytes_sent`.
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds`, `stalled`
-    /// and `warnings`. Must not block.
+    /// Lists the *links*, which mirror topics from another cluster, and their topics. Each has
+    /// `link`, `topic`, `lag_records`, `lag_seconds`, `stalled` and `warnings`. Must not block.
     pub links: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker.
     /// Must not block.
@@ -85,7 +86,9 @@ pub(crate) struct ServingState {
     pub(crate) metrics: ShardMetrics,
     /// Request latency history.
     pub(crate) history: History,
+    /// The time at which the broker began serving.
     pub(crate) began: Instant,
+    /// How long the broker has been short of CPU time or quota, for `/v1/diagnosis`.
     pub(crate) pressure: Pressure,
     /// Per shard, the busy fraction of the last second, in millionths.
     utilization: Box<[AtomicU64]>,
@@ -141,7 +144,9 @@ impl BrokerState {
         let text = Bytes::from(metrics::text(self));
         *cached_metrics = Some(CachedMetrics {
             text: text.clone(),
-            // Requests that arrived during a slow rendering share its result.
+            // If rendering took longer than the cache lifetime, extend the expiry to the present.
+            // The requests that arrived meanwhile then share this result instead of rendering
+            // again.
             expiry: (now + METRICS_AGE_MAX).max(Instant::now()),
             readiness,
         });

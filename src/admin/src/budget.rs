@@ -1,7 +1,11 @@
 //! Tracks the remaining latency error budget over the last hour.
 //!
-//! One in 1,000 acknowledgements may miss the latency target. The totals are sampled once a minute,
-//! and at most [`MINUTES`] samples are kept.
+//! The *budget* allows one acknowledgement in 1,000 to be *late*, that is, slower than
+//! `--latency-target`. For example, 100,000 acknowledgements allow 100 late ones. If 25 were late,
+//! 0.75 of the budget remains.
+//!
+//! The admin thread calls [`ErrorBudget::remaining`] every second with the totals since startup.
+//! The totals are sampled once a minute, and at most [`MINUTES`] samples are kept.
 
 use std::collections::VecDeque;
 use std::time::Duration;

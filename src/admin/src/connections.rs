@@ -1,4 +1,8 @@
-//! Tracks open admin connections and evicts the longest-idle one at the connection limit.
+//! Tracks the open connections of the admin HTTP API, and evicts the longest-idle one at the
+//! connection limit.
+//!
+//! The accept loop calls [`Connections::register`] for each connection. The connection's task
+//! records its activity with [`Connection::touch`], and ends when [`Connection::closed`] completes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,6 +20,7 @@ pub(crate) struct Connections {
 
 #[derive(Debug, Default)]
 struct Registry {
+    /// The number to give to the next connection.
     next: u64,
     /// Holds at most [`CONNECTIONS_MAX`] entries.
     by_number: BTreeMap<u64, ConnectionEntry>,
@@ -25,6 +30,7 @@ struct Registry {
 struct ConnectionEntry {
     /// Time of the last accept, request or response.
     last: Instant,
+    /// Notified to make the connection's task close the connection.
     closed: Arc<Notify>,
 }
 

@@ -1,9 +1,13 @@
 //! `/v1/diagnosis`: the likely causes of the latency at a percentile, each with a remedy.
 //!
+//! The broker divides each request's latency into *stages*, such as `wal_write` and `replication`,
+//! and keeps the times per *shard* (broker thread). A [*shortage*](Shortage) is a time during which
+//! a resource, such as a disk or a shard's CPU, was exhausted.
+//!
 //! The endpoint takes the parameters of `/v1/latency`, and uses the first API and the last
 //! percentile. [`Evidence::collect`] gathers three things from the same period: the stage times of
-//! the requests at that percentile, the [shortages](Shortage) of resources, and the slowest
-//! requests. [`Evidence::diagnose`] then tests each known cause against that evidence.
+//! the requests at that percentile, the shortages, and the slowest requests. [`Evidence::diagnose`]
+//! then tests each known cause against that evidence.
 //!
 //! The stages alone would mislead: a request that waits for the disk while its shard is paused or
 //! preempted looks like a slow write. So the longest stages are named only if no other cause is
@@ -24,26 +28,29 @@ use crate::latency::LatencyQuery;
 use crate::pressure::{PAUSE_MIN, Shortage, Shortages};
 use crate::rates::{self, RateSubject};
 
-/// The shortest shortage that counts as a cause. Preparing the WAL at startup saturates a disk for
-/// less.
+/// The shortest shortage that counts as a cause. It is longer than the time for which preparing the
+/// WAL saturates a disk at startup.
 const SHORTAGE_MIN: Duration = Duration::from_millis(1_500);
 
-/// The share of the latency from which a group of stages counts as its main cause.
+/// The minimum share of the latency that makes a group of stages its main cause.
 const MAIN_SHARE_MIN: f64 = 0.5;
 
-/// The share of the latency from which throttling, or a disk at its limit, is reported.
+/// The minimum share of the latency for reporting throttling, or a disk at its limit.
 const NOTABLE_SHARE_MIN: f64 = 0.25;
 
-/// The share of the latency in [`Stage::Handle`] from which a request is taken to wait by design.
+/// A request counts as a long poll if it spends at least this share of its latency in
+/// [`Stage::Handle`].
 const LONG_POLL_SHARE_MIN: f64 = 0.9;
 
-/// The share of all replication waits from which one follower is named as slow.
+/// A follower is named as slow if it causes at least this share of all replication waits.
 const SLOW_FOLLOWER_SHARE_MIN: f64 = 0.8;
 
-/// The share of the broker's traffic from which one partition or client is named as its source.
+/// A partition or client is named as the source of the load if it causes at least this share of the
+/// broker's traffic.
 const LOAD_SOURCE_SHARE_MIN: f64 = 0.7;
 
-/// The utilization from which a shard counts as still busy, so that its load is worth measuring.
+/// The minimum utilization of a shard that counts as still busy, so that its load is worth
+/// measuring.
 const STILL_BUSY_FROM: f64 = 0.5;
 
 const DISK_STAGES: &[Stage] = &[
@@ -53,8 +60,8 @@ const DISK_STAGES: &[Stage] = &[
     Stage::WalFsync,
 ];
 
-/// The stages in which a request can wait for the disk indirectly, mostly behind earlier ones on
-/// its connection.
+/// The stages in which a request can wait for the disk indirectly, mostly behind earlier requests
+/// on its connection.
 const INDIRECT_DISK_STAGES: &[Stage] = &[Stage::RequestQueue, Stage::Wakeup, Stage::Handle];
 
 /// One cause of latency.
@@ -109,9 +116,9 @@ impl Evidence {
         let (requests, _) = query.snapshot(serving, api, shards)?;
         let (mut shortages, period) = serving.history.shortages(serving, query.last);
 
-        // Keep the shortages that can explain the percentile. A shortage of disk or CPU must last
-        // for a quarter of the time that the slower requests stand for: at p99, for 0.25% of the
-        // period.
+        // Keep the shortages that lasted long enough to explain the percentile. At p99, 1% of the
+        // requests are slower, so a shortage of disk or CPU must last for a quarter of 1% of the
+        // period. That is 9 s of an hour. Pauses and throttling always count.
         let duration_min = period
             .mul_f64((100.0 - percentile) / 400.0)
             .max(SHORTAGE_MIN);
@@ -143,7 +150,8 @@ impl Evidence {
 
     /// Returns the findings in the order in which they are shown.
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
-        // Look for waits that the stages show: for records, for followers and for the journal.
+        // Look for waits that the stages show directly: for new records, for followers and for
+        // object storage.
         let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
         findings.extend(self.journal());
 
@@ -169,8 +177,8 @@ impl Evidence {
             ));
         }
 
-        // Fall back to the longest stages if nothing explains the latency. A pause explains only
-        // the requests that are slow enough to have met it.
+        // Fall back to the longest stages if nothing explains the latency. A pause lasts at least
+        // `PAUSE_MIN`, so it cannot explain a percentile that is faster than that.
         let pause = self.pause();
         let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
         let is_throttled = self.share(&[Stage::Throttle]) >= MAIN_SHARE_MIN;
@@ -269,8 +277,11 @@ impl Evidence {
         ))
     }
 
-    /// Reports throttled clients. A client that pauses by itself (KIP-219) is slow although its
-    /// requests are not.
+    /// Reports throttled clients.
+    ///
+    /// Since KIP-219, the broker responds at once and a throttled client pauses by itself. That
+    /// pause is in no request's latency, so throttled responses are reported even without time in
+    /// the throttle stage.
     fn quota(&self) -> Option<Finding> {
         let summary = if let Some(percent) =
             self.percent_if_at_least(Stage::Throttle, NOTABLE_SHARE_MIN)
@@ -291,6 +302,8 @@ impl Evidence {
         ))
     }
 
+    /// Reports waits of *diskless* topics, which acknowledge records only once they are in object
+    /// storage. The objects with the newest records are called the *journal*.
     fn journal(&self) -> Option<Finding> {
         let percent = self.percent_if_at_least(Stage::Journal, MAIN_SHARE_MIN)?;
         Some(Finding::new(
@@ -307,8 +320,8 @@ impl Evidence {
     fn follower(&self) -> Option<Finding> {
         let percent = self.percent_if_at_least(Stage::Replication, MAIN_SHARE_MIN)?;
 
-        // Add up how long each follower was waited for. Counting the waits would not do, because
-        // one of the followers is last even when all are fast.
+        // Add up how long each follower was waited for. Merely counting the waits would mislead,
+        // because some follower is last even when all are fast.
         let mut waits_ns: BTreeMap<i32, u64> = BTreeMap::new();
         for times in self.slow.iter().map(|slow| &slow.times) {
             if let Some(follower) = times.slowest_node()

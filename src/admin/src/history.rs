@@ -1,7 +1,11 @@
-//! Request latency history for the last hour, in fixed intervals.
+//! Keeps the request latency history of the last hour, so that the admin API can report on a recent
+//! period and not only on the time since startup.
 //!
-//! For each interval, API and shard, it stores how much the cumulative histogram grew. This takes
-//! no work on the shards.
+//! Each *shard* (broker thread) keeps a cumulative latency histogram for each Kafka API. Such a
+//! pair of shard and API is a *series*. The admin thread calls [`History::sample`] every second. At
+//! the end of each [`HISTORY_INTERVAL`], that stores how much each series has grown, which takes no
+//! work on the shards. A query then merges the intervals that it needs. Each interval also notes
+//! the *shortages*: how long each resource, such as a disk, had been exhausted.
 //!
 //! The oldest intervals are dropped when they are older than [`HISTORY_MAX`] or the history uses
 //! more memory than [`HISTORY_BYTES_MAX`]. Query results state the period that they cover.
@@ -45,7 +49,7 @@ struct HistoryState {
 #[derive(Debug)]
 struct Interval {
     began: Instant,
-    /// The totals when the interval began.
+    /// The shortages since startup, as of the beginning of this interval.
     shortages_before: Shortages,
     /// The requests that completed in this interval, for each series that had any.
     added: Vec<(SeriesKey, PackedSnapshot)>,
@@ -212,8 +216,8 @@ impl History {
         (all.count() > 0).then_some((all, covered))
     }
 
-    /// Returns the shortages in the period that [`Self::since`] covers, or else since startup, and
-    /// that period's length.
+    /// Returns the shortages in the most recent period of about length `last`, and that period's
+    /// actual length. Without `last`, the period begins at startup.
     pub(crate) fn shortages(
         &self,
         serving: &ServingState,

@@ -1,8 +1,10 @@
-//! The admin HTTP server: routes and per-connection limits.
+//! Runs the admin HTTP server on the admin thread: its routes, access control and per-connection
+//! limits.
 //!
-//! [`serve`] runs the samplers and accepts connections. Each connection passes through [`open`] for
-//! TLS and [`serve_http`] for access control, before its requests reach the [`router`]. A handler
-//! that has to wait for the shards runs on another thread, so that health checks are never delayed.
+//! [`serve`] samples the broker's state periodically and accepts connections. Each connection
+//! passes through [`open`] for TLS and [`serve_http`] for access control, before its requests reach
+//! the [`router`]. Some handlers have to wait for the *shards*, the broker's per-CPU threads. They
+//! run on another thread, so that health checks are never delayed.
 
 use std::io;
 use std::net::TcpListener as StdListener;
@@ -219,8 +221,8 @@ fn router(state: Arc<BrokerState>) -> Router {
 /// Limits the number of threads that are blocked in a query to the broker.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// Runs a blocking query on another thread once a permit is free. The query is skipped if the
-/// client disconnects first.
+/// Runs a blocking query on another thread once a permit is free. Returns `None` if the query
+/// panicked or was cancelled. The query is skipped if the client disconnects first.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     execute: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -241,6 +243,8 @@ async fn partitions_json(State(state): State<Arc<BrokerState>>) -> Response {
 }
 
 async fn rates_json(state: Arc<BrokerState>, subject: RateSubject) -> Response {
+    // The outer `None` means that the query failed, and the inner one that the broker is still
+    // starting.
     match run_blocking(move || rates::response(&state, subject)).await {
         Some(Some(response)) => page::axum_json(&response),
         Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
@@ -270,6 +274,7 @@ async fn metrics_text(State(state): State<Arc<BrokerState>>) -> Response {
     }
 }
 
+/// Handles the liveness check, which fails only if a shard has run no task for several seconds.
 async fn healthz(State(state): State<Arc<BrokerState>>) -> Response {
     match state.stalled_shard() {
         None => "ok\n".into_response(),
@@ -297,7 +302,7 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
 }
 
 /// Responds like [`readyz`], but also fails until the node's replicas are back in sync. A rolling
-/// restart waits for it.
+/// restart waits for this endpoint before it stops the next node.
 async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     let response = readyz(State(Arc::clone(&state))).await;
     if response.status() != StatusCode::OK {
@@ -342,6 +347,9 @@ async fn diagnosis_json(
         let serving = state.serving()?;
         Some(query.and_then(|query| diagnosis::response(&state, serving, &query)))
     };
+
+    // From the outside in, the three layers say whether the query ran, whether the broker has
+    // started, and whether the parameters are valid.
     match run_blocking(diagnose).await {
         Some(Some(Ok(json))) => page::axum_json(&json),
         Some(Some(Err(message))) => {

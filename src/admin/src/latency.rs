@@ -1,10 +1,16 @@
-//! `/v1/latency`: request latency at given percentiles, broken down by stage.
+//! `/v1/latency`: request latency at given percentiles, broken down into *stages*, the steps of
+//! processing such as `read`, `wal_write` and `replication`.
 //!
-//! Query parameters: `api` (Kafka API name; default: every API with requests), `percentile`
-//! (comma-separated; default: 50, 99 and 99.9), `shard` (default: all combined) and `last`
-//! (seconds, up to an hour; default: since startup). The stage times of a percentile are averages
-//! over the requests in that percentile's histogram bucket (resolution: one eighth). They therefore
-//! add up to the latency of such a request, which per-stage percentiles would not.
+//! The query parameters are:
+//!
+//! - `api`: a Kafka API name. The default is every API with requests.
+//! - `percentile`: a comma-separated list. The default is 50, 99 and 99.9.
+//! - `shard`: the number of one broker thread. The default is all combined.
+//! - `last`: the period in seconds, up to an hour. The default is the time since startup.
+//!
+//! The stage times of a percentile are averages over the requests in that percentile's histogram
+//! bucket, whose resolution is one eighth. They therefore add up to the latency of such a request,
+//! which separate percentiles of each stage would not.
 
 use std::time::Duration;
 
@@ -80,8 +86,8 @@ impl LatencyQuery {
         }
     }
 
-    /// Returns the histograms of the selected period, and its actual length unless it began at
-    /// startup.
+    /// Returns the histograms of the selected period, or `None` if it had no requests. The second
+    /// value is the period's actual length, or `None` if the period began at startup.
     pub(crate) fn snapshot(
         &self,
         serving: &ServingState,

@@ -1,9 +1,13 @@
-//! The admin HTTP API: metrics, health checks and latency breakdowns. Also the OpenTelemetry
-//! exporter.
+//! The broker's admin HTTP API: metrics, health checks and latency breakdowns. Also the
+//! OpenTelemetry exporter.
 //!
-//! The API runs tokio and axum on one unpinned thread, never on a shard. It reads atomics that the
-//! shards write, and its thread has lower priority than the shards in case they occupy every CPU.
-//! It is read-only, and must not depend on how requests are served or data is stored.
+//! The broker calls [`Admin::start`] before it recovers its data, and then reports its progress
+//! through a [`StatusHandle`].
+//!
+//! The API runs tokio and axum on one unpinned thread, never on a *shard*, which is one of the
+//! broker's per-CPU threads. It reads atomics that the shards write, and its thread has lower
+//! priority than the shards in case they occupy every CPU. The API is read-only, and must not
+//! depend on how requests are served or data is stored.
 //!
 //! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` the
 //! longest-idle connection is evicted. A request that is too slow or too large closes its
@@ -51,8 +55,8 @@ pub use metric_family::{MetricFamily, SampleValue};
 pub use node::{Diagnostics, NodeDescription};
 pub use otlp::{OtlpConfig, OtlpExporter};
 
-/// Whether this broker is fit for measurements, which the latency reports and `tailwater_info`
-/// state.
+/// Whether this is an optimized build. The latency reports and the metric `tailwater_info` include
+/// it, because the latencies of a debug build are not representative.
 const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
 
 /// A running admin HTTP server.
@@ -87,12 +91,13 @@ impl StatusHandle {
         self.state.set_views(views);
     }
 
-    /// Provides the broker's identity and diagnostics.
+    /// Provides the broker's identity and diagnostics. Only the first call has an effect.
     pub fn set_node(&self, node: NodeDescription) {
         let _first = self.state.node.set(node);
     }
 
-    /// Sets the URL of the web console, to which the index page points.
+    /// Sets the URL of the web console, which the index page shows. Only the first call has an
+    /// effect.
     pub fn set_console_url(&self, url: String) {
         let _first = self.state.console_url.set(url);
     }

@@ -42,11 +42,11 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Cache lifetime of the rendered metrics. Rendering takes CPU time that the shards may need.
 pub(crate) const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Consecutive samples, one per [`SAMPLE_INTERVAL`], in which a shard must have run no task before
-/// the broker is reported unhealthy. A healthy shard runs a task at least once a second.
+/// The broker is reported as unhealthy once a shard (broker thread) has run no task in this many
+/// consecutive samples. A healthy shard runs a task at least once per [`SAMPLE_INTERVAL`].
 pub(crate) const STALLED_SAMPLES_UNHEALTHY: u32 = 10;
 
-/// Consecutive samples in which a shard must have run no task before the broker reports that it is
-/// not ready. One is not enough: an idle shard wakes once a second, which can fall just outside a
-/// sampling interval.
+/// The broker is reported as not ready once a shard has run no task in this many consecutive
+/// samples. One sample is not enough: an idle shard wakes once a second, which can fall just
+/// outside a sampling interval.
 pub(crate) const STALLED_SAMPLES_NOT_READY: u32 = 2;

@@ -1,4 +1,8 @@
-//! Metrics as plain data, for values that the admin API does not read from the shards itself.
+//! Represents a metric as plain data, so that other crates can supply metrics without using the
+//! Prometheus library.
+//!
+//! A caller builds a [`MetricFamily`] with its samples, and the admin API encodes it as part of
+//! `/metrics`.
 
 use std::fmt;
 

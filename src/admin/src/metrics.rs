@@ -1,8 +1,13 @@
-//! `/metrics` in the OpenMetrics text format.
+//! Renders `/metrics` in the OpenMetrics text format.
 //!
-//! The output size is bounded: one line per counter and shard, one histogram per used API and per
-//! stage of Produce and Fetch, and the series of topics, partitions and groups, which the broker
-//! limits. `docs/metrics.md` lists them all.
+//! No metric is registered in advance. [`text`] calls the [`Collector`] implementation below, which
+//! reads the current values and calls one function for each subject. A *shard* is one of the
+//! broker's per-CPU threads, and a *stage* is one step of processing a request, such as
+//! `wal_write`.
+//!
+//! The output size is bounded. There is one line per counter and shard, and one histogram per used
+//! API and per stage of Produce and Fetch. The broker limits the series of topics, partitions and
+//! groups. `docs/metrics.md` lists them all.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,8 +32,8 @@ use crate::process;
 /// The content type of the output of [`text`].
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The bucket limits (`le`) of request latencies, as exponents of 2 ns: doubling from 66 us to 67
-/// ms, then quadrupling to 17 s. `/v1/latency` has a far higher resolution.
+/// The bucket limits (`le`) of request latencies. An entry `n` means 2^n ns, so the limits double
+/// from 66 us to 67 ms, and then quadruple up to 17 s. `/v1/latency` has a far higher resolution.
 const REQUEST_BUCKETS: &[u32] = &[16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 32, 34];
 
 /// Like [`REQUEST_BUCKETS`], for stages: quadrupling from 16 us to 1.1 s.
@@ -333,8 +338,8 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
     Ok(())
 }
 
-/// Encodes the metrics for which the shards must be queried. Shards that are stopping no longer
-/// respond.
+/// Encodes the metrics that require a query to the shards, such as those of topics and groups. They
+/// are left out during shutdown, because the shards no longer respond.
 fn queried(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     if state.readiness() == Readiness::Stopping {
         return Ok(());
@@ -362,7 +367,8 @@ fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
     Ok(())
 }
 
-/// Encodes the mirror topic metrics, omitting values that are not known yet.
+/// Encodes the metrics of *links*, which mirror topics from another cluster. Omits the values that
+/// are not known yet.
 fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     let topics = state
         .views()
@@ -398,8 +404,8 @@ fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
             let Some(value) = status[field].as_f64() else {
                 continue;
             };
-            // The name comes from the source cluster, and the format has no escape for most control
-            // characters.
+            // Replace control characters in the topic's name. The name comes from the source
+            // cluster, and OpenMetrics has no escape for most of them.
             let topic = status["topic"].as_str().unwrap_or_default();
             let link = status["link"].as_str().unwrap_or_default();
             let labels = [

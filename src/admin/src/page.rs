@@ -1,5 +1,8 @@
-//! The index page, and the JSON endpoints that feed the charts of the console and of
-//! `tailwater top`.
+//! Serves the admin API's index page, and the JSON endpoints that feed the charts of the web
+//! console and of `tailwater top`.
+//!
+//! `/v1/shards` reports the load of each *shard*, which is one of the broker's per-CPU threads.
+//! `/v1/history` reports how request latency has changed over the last hour.
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
@@ -26,9 +29,13 @@ pub(crate) async fn index(State(state): State<Arc<BrokerState>>) -> String {
     )
 }
 
-/// Builds the response for `/v1/shards`: utilization and stalls per shard.
+/// Builds the response for `/v1/shards`, or returns `None` during startup. Each shard has its
+/// utilization and its number of *stalls*, which are task polls that blocked the shard for more
+/// than 10 ms.
 pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
     let serving = state.serving()?;
+
+    // The first of the recorded events is the counter of stalls.
     let [stalls, _] = EVENTS;
     let shards = serving.shards().map(|shard| {
         json!({
@@ -37,6 +44,9 @@ pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
             "stalls": serving.metrics.counters.of_shard(shard, stalls),
         })
     });
+
+    // The error budget is the allowance for acknowledgements that miss `--latency-target`, so it
+    // exists only if that target is set.
     let target = serving.metrics.acknowledgements.target();
     let budget = target.map(|_| serving.budget_remaining());
     Some(json!({"shards": shards.collect::<Vec<_>>(), "error_budget_remaining": budget}))

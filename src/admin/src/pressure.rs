@@ -1,8 +1,10 @@
-//! Measures for how long each resource was short, as evidence for a [diagnosis](crate::diagnosis).
+//! Measures for how long each resource was exhausted, as evidence for a
+//! [diagnosis](crate::diagnosis) of high latency. Such a condition is a [`Shortage`].
 //!
-//! The shards do no work for this. [`ShortageSampler`] classifies each sampling interval from the
-//! shards' counters and the kernel's scheduler statistics, and [`watch_pauses`] detects when the
-//! whole process did not run. Both add to the totals in [`Pressure`].
+//! The measuring happens on the admin thread, and costs the *shards* (the broker's per-CPU threads)
+//! nothing. [`ShortageSampler`] classifies each sampling interval from the shards' counters and the
+//! kernel's scheduler statistics, and [`watch_pauses`] detects when the whole process did not run.
+//! Both add to the totals in [`Pressure`].
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -14,16 +16,17 @@ use tailwater_shards::{Counter, IoResource, ShardId, ShardMetrics};
 use crate::broker_state::{BrokerState, ServingState};
 use crate::limits::SAMPLE_INTERVAL;
 
-/// The fraction of the time from which a shard that runs or is ready to run counts as overloaded.
+/// A shard counts as overloaded if it runs or is ready to run for at least this fraction of the
+/// time.
 const OVERLOADED_FROM: f64 = 0.85;
 
-/// The fraction of the time from which a shard that waits for its CPU counts as preempted.
+/// A shard counts as preempted if it waits for its CPU for at least this fraction of the time.
 const PREEMPTED_FROM: f64 = 0.1;
 
 /// The shortest pause that is reported, and the interval between checks while a shard is in use.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// The utilization from which a shard is in use.
+/// A shard counts as in use if its utilization is at least this high.
 const IN_USE_FROM: f64 = 0.01;
 
 /// A condition that delays requests.
@@ -110,7 +113,8 @@ impl ShortageSampler {
             let previous = self.run_queue_times.insert(shard, total).unwrap_or(total);
             let waited = total.saturating_sub(previous).div_duration_f64(interval);
 
-            // A shard that waited more than it ran lacks CPU time, but does not have too much work.
+            // Require `busy > waited` for an overload. A shard that mostly waited does not have too
+            // much work; other threads have taken its CPU.
             let busy = serving.utilization(shard);
             if busy + waited >= OVERLOADED_FROM && busy > waited {
                 serving.pressure.add(Shortage::Overloaded(shard), interval);
@@ -122,8 +126,12 @@ impl ShortageSampler {
     }
 }
 
-/// Detects pauses of the process from timers that fire late although this thread was neither
-/// running nor waiting for a CPU. Never returns.
+/// Detects pauses of the whole process, such as by SIGSTOP or a suspended virtual machine. Never
+/// returns.
+///
+/// The function sleeps and measures how late it wakes up. For example, if it wakes 500 ms late and
+/// the kernel reports that this thread ran or waited for a CPU for 50 ms, the process was paused
+/// for 450 ms.
 pub(crate) async fn watch_pauses(state: &BrokerState) {
     // This is the total time for which this thread has run or waited for a CPU.
     let accounted = || {

@@ -1,5 +1,8 @@
-//! `/v1/connections` and `/v1/partitions`: throughput measured over one second, and the number of
-//! recent slow requests attributed to each connection or partition.
+//! `/v1/connections` and `/v1/partitions`: the current throughput of each connection or partition,
+//! and its number of recent slow requests.
+//!
+//! The broker only keeps totals. [`measure`] therefore lists the connections or partitions twice,
+//! one second apart, and reports the growth of each counter as its rate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,8 +46,8 @@ impl RateSubject {
         }
     }
 
-    /// Returns the field that attributes a slow request to a connection or partition. Both have a
-    /// field of this name, and its values must be equal.
+    /// Returns the field that attributes a slow request to a connection or partition. For example,
+    /// a slow request belongs to a connection if both have the same `client`.
     fn slow_request_field(self) -> &'static str {
         match self {
             Self::Connections => "client",

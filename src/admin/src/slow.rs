@@ -1,5 +1,9 @@
-//! `/v1/slow`: the slowest requests of the current and the previous minute, with their stages,
-//! client and partition. Also lists the requests of clients that use `produce --explain`.
+//! `/v1/slow`: the slowest requests of the current and the previous minute. Each has its client,
+//! its partition and the time that it spent in each *stage* of processing.
+//!
+//! Each *shard* (broker thread) keeps its own slowest requests, and [`response`] merges them. The
+//! shards also keep the requests of `tailwater produce --explain`, however fast. These are listed
+//! under `explained`, where that command looks up its own request.
 
 use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, SlowRequest, Stage};

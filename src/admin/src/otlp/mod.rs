@@ -1,9 +1,13 @@
-//! The OpenTelemetry exporter: metrics and request spans, as OTLP/HTTP with JSON bodies.
+//! Exports the broker's metrics and request traces to an OpenTelemetry collector, as OTLP/HTTP with
+//! JSON bodies.
 //!
-//! It runs on a thread of its own, one request at a time, and holds no lock while it waits for the
-//! collector. Nothing is retried: metrics are cumulative, so the next export replaces a failed one,
-//! and failed spans are counted and dropped. Requests wait for export in each shard's bounded queue
-//! (see [`TracePolicy`]).
+//! [`OtlpExporter::start`] spawns a thread that sends one HTTP request at a time, and holds no lock
+//! while it waits for the collector. Each *shard* (broker thread) puts the Kafka requests that
+//! [`TracePolicy`] selects into a bounded queue. The exporter empties those queues every second,
+//! and sends the metrics at their configured interval.
+//!
+//! Nothing is retried. Metrics are cumulative, so the next export replaces a failed one. Failed
+//! spans are counted and dropped.
 
 mod metrics;
 mod spans;
@@ -183,8 +187,9 @@ impl Worker {
         })
     }
 
-    /// Sends each shard's queued requests. After a failure the remaining shards' requests are
-    /// dropped, so that a stalled collector costs one timeout.
+    /// Sends each shard's queued requests. After a failure, the remaining shards' requests are
+    /// dropped without an attempt, so that a stalled collector costs one timeout and not one per
+    /// shard.
     fn export_spans(&self) -> Result<(), String> {
         let Some(serving) = self.state.serving() else {
             return Ok(());

@@ -1,5 +1,7 @@
-//! Converts a request's stage times to a trace: one span for the request, with a child for each
-//! stage.
+//! Converts a Kafka request's timings to an OpenTelemetry trace, for the OTLP exporter.
+//!
+//! The broker records how long a request spent in each *stage* of processing, such as `read` or
+//! `wal_write`. [`of_request`] makes one span for the request, with a child for each stage.
 
 use std::time::Duration;
 
@@ -19,7 +21,9 @@ const SERVER: u8 = 2;
 /// The longest client ID that is exported. A client may send one of 32 KiB.
 const CLIENT_CHARS_MAX: usize = 256;
 
-/// Returns the OTLP `Span`s of a request, the parent first.
+/// Returns the OTLP `Span`s of a request, the parent first. `shard` is the broker thread that
+/// handled the request. A request that took longer than `threshold` is labelled as slow, and any
+/// other as sampled.
 ///
 /// Only durations are recorded, so the children are placed one after another, in processing order.
 /// A stage that the request entered twice, such as `cross_shard`, is one span.
