@@ -43,7 +43,8 @@ pub(crate) fn run() -> ExitCode {
         disable_color();
     }
 
-    // Offer the command to the node first. It returns `None` for a command of the edition.
+    // Let `tailwater_node` try the command first. It returns `None` for `serve` and for the
+    // commands of the edition.
     let matches = edition::parse();
     let (name, sub_matches) = matches.subcommand().expect("clap requires a subcommand");
     match arguments::run(name, sub_matches, service_keys()) {
@@ -52,7 +53,8 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
-/// Returns the configuration keys of all services, in the order in which the help lists them.
+/// Returns the configuration keys of all *services*, the optional programs beside the broker such
+/// as the console. The keys are in the order in which the help lists them.
 pub(crate) fn service_keys() -> &'static [Key] {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let mut services = crate::KEYS_BY_SERVICE.to_vec();

@@ -1,4 +1,8 @@
-//! The edition without the `tools` feature, which has no client commands, playground or services.
+//! The command line of a build without the `tools` feature. This *edition* of the binary is only a
+//! broker: it has no client commands, no demo playground and no services such as the console.
+//!
+//! The parent module calls the same three functions here as in `tools`. `tailwater_node` runs every
+//! command but `serve`, which is left to [`run`].
 
 use std::process::ExitCode;
 

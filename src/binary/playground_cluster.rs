@@ -58,7 +58,7 @@ struct Node {
     clients: SocketAddr,
     /// The address of the admin API.
     admin: SocketAddr,
-    /// The CPU of the node's shard, if shards are pinned.
+    /// The CPU of the node's only shard (broker thread), if shards are pinned.
     cpu: usize,
     /// The file that receives the node's standard output and standard error.
     log: PathBuf,
@@ -94,7 +94,9 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     let playground = Playground::new();
     fs::create_dir_all(playground.dir()).map_err(to_message)?;
 
-    // This process runs the services, so remove them from the flags that the nodes inherit.
+    // This process runs the services, such as the console, so remove them from the flags that the
+    // nodes inherit. The services do not get the environment variables with the master encryption
+    // key.
     let services = ServicesPlan::for_playground_cluster(catalog(), &settings, playground.dir())?;
     let services = services.map(|plan| plan.without_variables(&key_variables(&settings)));
     logging::start(&logging::LogConfig::of(&settings)?)?;

@@ -1,7 +1,10 @@
-//! `tailwater serve`: a broker with its services.
+//! `tailwater serve`: runs a broker together with its *services*, such as the console and the
+//! schema registry. The services run in a child process, and connect to the broker as Kafka
+//! clients.
 //!
 //! [`serve`] plans the services from the broker's configuration, starts the broker, and then starts
-//! the services with the addresses that the broker has bound.
+//! the services with the addresses that the broker has bound. With `--playground`, the broker uses
+//! a temporary directory and gets demo data.
 
 use tailwater_node::{Node, RunningNode, key_variables};
 use tailwater_service_host::{BrokerListener, ParentBroker, ServicesPlan, Supervisor};
@@ -23,6 +26,8 @@ pub(super) fn serve(
     if let Some(playground) = &playground {
         playground.add_flags(&mut line);
     }
+
+    // If this process is one node of a playground cluster, make it exit with its supervisor.
     playground_cluster::exit_with_parent();
 
     // Plan the services before starting the broker, which needs their URLs and admin token. The
@@ -34,6 +39,8 @@ pub(super) fn serve(
     let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
     node.admin_auth.services_token = services.as_ref().and_then(ServicesPlan::admin_token);
     node.service_urls.clone_from(&service_urls);
+
+    // Stop a playground when its terminal closes, so that its directory is deleted.
     node.stops_on_hangup = is_playground;
 
     // Start the broker first, because the services are its clients.
@@ -54,7 +61,8 @@ pub(super) fn serve(
 /// Returns the parts of the node's configuration that its services need in order to connect.
 fn as_parent(node: &Node) -> ParentBroker<'_> {
     let listeners = node.config.listeners.iter().map(|listener| {
-        // Without an advertised address of its own, a listener uses that of its per-shard ports.
+        // With `shard-direct`, each shard (broker thread) has its own port, and the listener may
+        // have no advertised address. Use the shards' address in that case.
         let shard_direct = listener.shard_direct.as_ref();
         let shard_advertised = shard_direct.and_then(|direct| direct.advertise.as_ref());
         let advertised = listener.advertise.as_ref().or(shard_advertised);

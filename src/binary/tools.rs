@@ -1,8 +1,10 @@
-//! The editions with the `tools` feature, which adds the client commands, the playground and the
-//! services.
+//! The command line of a build with the `tools` feature. This *edition* of the binary adds the
+//! client commands, the demo playground and the *services*, such as the console, which run in their
+//! own process.
 //!
-//! [`augment`] defines the additional commands, [`parse`] also accepts the spellings of Kafka's
-//! tools and of `rpk`, and [`run`] passes each command to its implementation.
+//! The parent module calls three functions. [`augment`] defines the additional commands, [`parse`]
+//! also accepts the spellings of Kafka's tools and of `rpk`, and [`run`] passes each command to its
+//! implementation.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,10 +19,11 @@ use super::serve::serve;
 use super::{command, finish, playground_cluster, reference, service_keys};
 use crate::catalog;
 
-/// The size from which glibc maps an allocation of the services process separately, so that freeing
-/// it returns the memory to the kernel. The services' memory limit counts resident memory, so freed
-/// buffers must not stay in the heap. Smaller buffers, such as most record batches, are allocated
-/// too often for a mapping each.
+/// In the services process, glibc gives each allocation of at least this size its own mapping, so
+/// that freeing it returns the memory to the kernel.
+///
+/// The services' memory limit counts resident memory, so freed buffers must not stay in the heap.
+/// Smaller buffers, such as most record batches, are allocated too often for a mapping each.
 const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
 /// How often the services process returns the free pages of its heap to the kernel.
 const SERVICES_TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -98,6 +101,7 @@ fn with_playground_flags(command: Command) -> Command {
 /// Parses the process arguments. Exits after printing completions, the help, the version or a usage
 /// error.
 pub(super) fn parse() -> ArgMatches {
+    // If the shell has called this program for completions, print them and exit.
     cli::complete(command);
 
     // Rewrite the spellings of other tools, such as `topics --create --topic t`, to `topics create
@@ -108,8 +112,9 @@ pub(super) fn parse() -> ArgMatches {
     let is_check = arguments.get(1).is_some_and(|name| name == "check");
     match command.try_get_matches_from(arguments) {
         Ok(matches) => matches,
-        // Report a usage error of `check` as UNKNOWN. Monitoring systems would read clap's exit
-        // status 2 as CRITICAL.
+        // `tailwater check` exits with the statuses of a monitoring plug-in. Report its usage
+        // errors as UNKNOWN, because monitoring systems would read clap's exit status 2 as
+        // CRITICAL.
         Err(error) if error.use_stderr() && is_check => {
             let _ = error.print();
             std::process::exit(cli::UNKNOWN.into())
@@ -135,6 +140,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
     let exit_code = match name {
         "serve" => finish(run_serve(sub_matches)),
         "services" => {
+            // The hidden flag `--worker` marks a worker process that a service has started. Only
+            // the main services process has its allocator tuned here.
             if !sub_matches.contains_id("worker") {
                 keep_returning_freed_memory();
             }
