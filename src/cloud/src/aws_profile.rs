@@ -1,5 +1,8 @@
-//! Static credentials and the region from AWS's shared `credentials` and `config` files, which
-//! `object_store` ignores.
+//! Reads static credentials and the region from AWS's shared `credentials` and `config` files,
+//! which the `object_store` crate ignores.
+//!
+//! Before an S3 client is built, [`apply`] copies the profile's values into the map of environment
+//! variables that configures the client. The process's real environment is not changed.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +45,8 @@ pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
             environment.extend(profile.remove_entry(key));
         }
     } else if selected.is_some() {
-        // Falling back to the machine's role would silently use another identity.
+        // The user selected a profile that has no usable keys. Fail, because falling back to the
+        // machine's role would silently use another identity.
         return Err(OpenError::InvalidVariable {
             name: "AWS_PROFILE".to_owned(),
             reason: "found no such profile with static keys; SSO, role_arn and credential_process \

@@ -1,4 +1,8 @@
-//! The crate's error type, and the classification of failed requests.
+//! Defines the crate's error type, and maps the errors of the `object_store` crate to the kinds
+//! that the broker acts on, such as "already exists" and "denied".
+//!
+//! `object_store` exposes a failed request's HTTP status and the provider's error code only in its
+//! message. [`classify`] therefore formats the error with [`describe`], and searches that text.
 
 use std::error::Error;
 
@@ -7,7 +11,8 @@ use tailwater_shards_api::object_store::{ObjectError, ObjectErrorKind};
 /// The maximum length of an error's description, in characters.
 const DETAIL_CHARS_MAX: usize = 1000;
 
-/// Parts of the errors of credential providers, for which `object_store` has no error variant.
+/// Text fragments that identify a failure to obtain credentials, such as from an instance metadata
+/// service. `object_store` has no error variant for that.
 const CREDENTIAL_FAILURES: [&str; 5] = [
     "/latest/api/token",
     "/latest/meta-data/iam/",
@@ -50,9 +55,11 @@ impl From<object_store::Error> for OpenError {
     }
 }
 
-/// Returns the HTTP status of a failed request, and the provider's error code or "". `object_store`
-/// exposes them only in its messages, where [`crate::http`] has replaced the response body by the
-/// code in brackets.
+/// Extracts the HTTP status and the provider's error code from an error message of `object_store`.
+/// The code is "" if there is none.
+///
+/// [`crate::http`] has replaced the response body by the code in brackets. A message that contains
+/// `code: 404 Not Found: [NoSuchBucket]` therefore gives `(404, "NoSuchBucket")`.
 pub(crate) fn status_and_code(message: &str) -> Option<(u16, &str)> {
     let (_, rest) = message.split_once("code: ")?;
     let code = rest.split(['[', ']']).nth(1).unwrap_or_default();
@@ -77,8 +84,10 @@ pub(crate) fn classify(error: object_store::Error) -> ObjectError {
             );
             ObjectErrorKind::Unavailable
         }
-        // Any other 409, such as ConditionalRequestConflict, does not mean that the object exists.
+        // A put that must create a new object has failed its precondition. Any other 409, such as
+        // ConditionalRequestConflict, does not mean that the object exists.
         (304 | 412, _) | (409, "BlobAlreadyExists") => ObjectErrorKind::AlreadyExists,
+        // Status 507 is Insufficient Storage.
         _ if status == 507 || code.ends_with("QuotaExceeded") => ObjectErrorKind::Full,
         (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "InvalidAuthenticationInfo") => {
             ObjectErrorKind::Denied

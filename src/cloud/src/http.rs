@@ -29,7 +29,8 @@ pub(crate) struct BoundedConnector;
 
 impl HttpConnector for BoundedConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        // reqwest takes the process's default provider. This fails only if there already is one.
+        // Make ring the process's default rustls crypto provider, which reqwest uses. This fails
+        // only if there already is a default.
         #[allow(
             deprecated,
             reason = "ring has no post-quantum algorithms; see docs/decisions/security.md"
@@ -59,7 +60,8 @@ impl HttpService for BoundedClient {
             let is_ranged = request.headers().contains_key(RANGE);
             let response = self.0.execute(request).await?;
             if is_ranged && response.status() == StatusCode::PARTIAL_CONTENT {
-                // The store reads no more than it asked for.
+                // Stream a requested range without a limit here. Its reader stops at the announced
+                // length.
                 return Ok(response);
             }
 
@@ -77,6 +79,8 @@ impl HttpService for BoundedClient {
                 body.extend_from_slice(&chunk);
             }
 
+            // Replace an error's body by its code, as in `[NoSuchBucket]`. The `error` module later
+            // finds the code in the message of `object_store`.
             if !head.status.is_success() {
                 body = format!("[{}]", error_code(&String::from_utf8_lossy(&body))).into_bytes();
             }

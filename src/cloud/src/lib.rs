@@ -1,9 +1,10 @@
 //! The [`ObjectStore`](tailwater_shards_api::object_store::ObjectStore) for Amazon S3 and
 //! compatible servers, Google Cloud Storage and Azure Blob Storage, built on the `object_store`
-//! crate.
+//! crate. The broker uses it for tiered storage.
 //!
-//! HTTP, TLS and request signing run on the store's own threads, never on a shard. The store does
-//! not retry: its caller does, so that retries are counted and the simulator covers them.
+//! HTTP, TLS and request signing run on the store's own threads, never on a *shard*, which is one
+//! of the broker's per-CPU threads. The store does not retry. Its caller does, so that retries are
+//! counted and so that simulation tests, which replace this crate, cover them.
 //!
 //! ```no_run
 //! use tailwater_cloud::CloudStore;

@@ -1,4 +1,9 @@
-//! Builds a provider's client from its environment variables.
+//! Builds the `object_store` client for a cloud provider (S3, Google Cloud Storage or Azure) when a
+//! bucket is opened.
+//!
+//! [`build_client`] takes the endpoint and the credentials from the provider's usual environment
+//! variables, such as `AWS_REGION`. It validates them first, so that a bad value fails at startup
+//! and not in every request.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -19,7 +24,8 @@ use crate::{OpenError, aws_profile};
 /// The limit on one HTTP request, including its body. Callers normally give up earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often a service's client retries a failed request. The broker's own client never retries.
+/// How often the client of a service, which is a program beside the broker, retries a failed
+/// request. The broker's own client never retries.
 pub(crate) const SERVICE_RETRIES_MAX: usize = 2;
 
 /// Environment variables by name. Values are trimmed and not empty.
@@ -80,7 +86,8 @@ pub(crate) fn build_client(
             Box::new(builder.with_bucket_name(bucket).build()?)
         }
         "az" => {
-            // The names that the Azure CLI and App Service use.
+            // Accept the variable names that the Azure CLI and App Service use, by renaming them to
+            // those of `object_store`.
             for (alias, name) in [
                 ("AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
                 ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"),

@@ -1,9 +1,15 @@
-//! Runs the requests of shards on tokio runtimes.
+//! Implements the broker's `ObjectStore` trait on the `object_store` crate.
 //!
-//! [`CloudStore::request`] spawns each request on an [`Executor`], and gives the shard a future
-//! that waits for the result. There are two executors: one at low priority for bulk transfers, and
-//! one at normal priority for the journals and takeovers that clients wait for. [`BucketClient`]
-//! makes the requests, and hides the differences between servers.
+//! That crate needs tokio, which the broker's per-CPU threads (*shards*) do not run.
+//! [`CloudStore::request`] therefore spawns each request on an [`Executor`], and gives the shard a
+//! future that waits for the result. [`BucketClient`] makes the requests, and hides the differences
+//! between servers.
+//!
+//! Each handle belongs to a [`Lane`], a queue whose requests never wait behind those of another
+//! lane. The bulk lane, for uploads and remote reads, runs on an executor at low priority. The two
+//! other lanes run at normal priority, because clients wait for them. They serve *diskless* topics,
+//! whose records are acknowledged only once they are in the bucket: the *journal* lane writes new
+//! records, and the *takeover* lane loads a partition for its new leader.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -32,8 +38,8 @@ use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, build_client};
 /// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
 
-/// The maximum number of requests in flight in a [`Lane`], each of which needs a connection.
-/// Further ones wait in FIFO order for as long as their callers do.
+/// The maximum number of requests in flight in a [`Lane`]. Each needs a connection. Further
+/// requests wait in FIFO order, until their callers drop them.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// The most memory that a get reserves before the bytes have arrived.
@@ -55,8 +61,8 @@ struct StoreState {
     in_flight: [Arc<Semaphore>; Lane::ALL.len()],
 }
 
-/// A runtime with its own client. A shared client would reuse connections that the other runtime's
-/// threads drive.
+/// A tokio runtime with its own HTTP client. With a shared client, an urgent request could reuse a
+/// connection that the low-priority threads drive.
 struct Executor {
     bucket: Arc<BucketClient>,
     handle: Handle,
@@ -110,6 +116,7 @@ impl CloudStore {
         let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
         let environment = Vec::from_iter(environment);
         let start = |thread_name: &str, on_thread_start: fn()| {
+            // Allow no retries (`0`), because the broker retries by itself.
             let client = build_client(scheme, bucket, environment.clone(), 0)?;
             let prefix = prefix.clone();
             Executor::start(
@@ -162,9 +169,10 @@ impl CloudStore {
     }
 }
 
-/// Builds a plain `object_store` client for a service, which has its own runtime. Takes the same
-/// arguments as [`CloudStore::open`], and also returns the URL's prefix. The client retries a
-/// failed request twice. It limits the size of every response but a requested range.
+/// Builds a plain `object_store` client for a service, which is a program beside the broker with
+/// its own tokio runtime. Takes the same arguments as [`CloudStore::open`], and also returns the
+/// URL's prefix. The client retries a failed request twice. It limits the size of every response
+/// but a requested range.
 ///
 /// # Errors
 /// Fails like [`CloudStore::open`].
@@ -273,15 +281,16 @@ impl BucketClient {
             .await
             .map_err(classify_lookup)
         {
+            // Status 416, Range Not Satisfiable: the range starts at or after the object's end.
             Err(error) if matches!(status_and_code(&error.detail), Some((416, _))) => {
                 return Ok(Bytes::new());
             }
-            // Azurite sends an empty range instead of status 416.
+            // Azurite, the Azure emulator, sends an empty range instead of status 416.
             Err(error) if error.detail.contains("Wanted range starting at") => {
                 return Ok(Bytes::new());
             }
             // A server may ignore the range (RFC 9110, section 14.2), as some do for an empty
-            // object.
+            // object. Request the whole object instead.
             Err(error) if error.detail.contains("non-partial response") => {
                 self.client.get(&path).await.map_err(classify_lookup)?
             }
@@ -380,8 +389,8 @@ impl BucketClient {
             .map_err(classify)?;
         page.page_token.take_if(|next| next.is_empty());
 
-        // Reject a page that is too large, and a repeated token, with which a listing would never
-        // end.
+        // Reject a page that is too large. Also reject a repeated token, because the listing would
+        // never end.
         let entries = page
             .result
             .objects
