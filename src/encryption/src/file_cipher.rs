@@ -88,9 +88,9 @@ impl fmt::Debug for FileCipher {
 
 /// Consecutive data units to encrypt or decrypt.
 ///
-/// The `aes` crate runs this inside a function that is compiled for the CPU's widest vector
-/// instructions. Everything below is inlined into that function, so that its loops use those
-/// instructions too.
+/// This type implements the `aes` crate's closure traits. That crate calls it from a function that
+/// is compiled for the CPU's widest vector instructions. Everything below is inlined into that
+/// function, so that its loops use those instructions too.
 struct Units<'a> {
     tweak: &'a Aes256Enc,
     /// The number of the first unit in its file.
@@ -157,6 +157,7 @@ impl BlockSizeUser for Units<'_> {
 impl BlockCipherEncClosure for Units<'_> {
     #[inline(always)]
     fn call<B: BlockCipherEncBackend<BlockSize = U16>>(self, backend: &B) {
+        // Do not keep blocks of zeros (`false`): plaintext zeros must be encrypted like any data.
         self.transform(
             false,
             #[inline(always)]
@@ -176,6 +177,8 @@ impl BlockCipherEncClosure for Units<'_> {
 impl BlockCipherDecClosure for Units<'_> {
     #[inline(always)]
     fn call<B: BlockCipherDecBackend<BlockSize = U16>>(self, backend: &B) {
+        // Keep blocks of zeros (`true`), because they are parts of the file that were never
+        // written.
         self.transform(
             true,
             #[inline(always)]
@@ -200,8 +203,8 @@ fn copy_zero_blocks(input: &[u8], output: &mut [u8]) {
     }
 }
 
-/// For each block `j` of a unit, the low and high word of the encrypted tweak times x^j in
-/// GF(2^128).
+/// The XTS masks of one data unit. Entry `j` holds the low and high word of the mask of block `j`,
+/// which is the encrypted tweak times x^j in GF(2^128).
 #[repr(align(64))]
 struct Masks([[u64; 2]; UNIT_BLOCKS]);
 
@@ -210,6 +213,8 @@ impl Masks {
     /// vectorize.
     const STRIDE: usize = 32;
 
+    /// Computes all masks from the encrypted `tweak`. The first `STRIDE` masks come from the tweak
+    /// itself, and each later mask from the one `STRIDE` places before it.
     #[inline(always)]
     fn fill(&mut self, tweak: u128) {
         for index in 0..Self::STRIDE {

@@ -1,4 +1,8 @@
-//! AES-256-GCM for objects, in chunks that can be read independently.
+//! Encrypts the objects that the broker uploads to object storage, with AES-256-GCM.
+//!
+//! The caller splits an object into numbered *chunks*, and calls [`ObjectCipher::seal`] for each.
+//! Every chunk has its own authentication tag, so a ranged read can decrypt it with
+//! [`ObjectCipher::open`] without downloading the rest.
 
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 
