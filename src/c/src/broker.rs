@@ -1,4 +1,9 @@
-//! An embedded broker with the clients that produce to it and fetch from it.
+//! Implements the broker handle of the C library in safe Rust. The exported C functions check their
+//! pointers and then call [`TailwaterBroker`].
+//!
+//! The handle owns a broker that runs in this process. To produce or fetch, it connects to that
+//! broker as an ordinary Kafka client. Each call takes a client from a small pool, so that several
+//! threads can make calls at once.
 
 use std::ffi::{CStr, CString};
 use std::sync::{Mutex, PoisonError};
@@ -26,7 +31,8 @@ pub struct TailwaterBroker {
     consumers: Mutex<Vec<Consumer<Thread>>>,
 }
 
-// C shares the handle between threads, which the compiler cannot see.
+// Assert that the handle is `Send` and `Sync`. C programs share it between threads, where the
+// compiler cannot check that.
 const _: () = is_send_and_sync::<TailwaterBroker>();
 const fn is_send_and_sync<T: Send + Sync>() {}
 
@@ -84,6 +90,8 @@ impl TailwaterBroker {
             // Look the topic up first, because a poll would retry a missing topic until the
             // timeout.
             block_on(consumer.client().topic(topic))?;
+
+            // A pooled consumer still has the assignment of its previous call.
             consumer.clear();
             consumer.assign(&topic.into(), partition, offset);
             let fetched = block_on(consumer.poll(wait))?.pop();

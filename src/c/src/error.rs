@@ -1,4 +1,8 @@
-//! Status codes, the last error of each thread, and the panic boundary.
+//! Converts Rust errors and panics to what a C caller sees.
+//!
+//! Each exported function that can fail runs its body through [`catch`]. That turns a failure into
+//! a [`TailwaterStatus`], and stores its message in a thread-local for `tailwater_last_error`, much
+//! like `errno`.
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char};

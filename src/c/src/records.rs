@@ -1,4 +1,7 @@
-//! Records in the layout that C reads.
+//! Defines the structs through which C programs pass keys and values, and read fetched records.
+//!
+//! A fetch result points into Rust memory without copying it. [`OwnedRecords`] keeps that memory
+//! alive until the program calls `tailwater_records_free`.
 
 use tailwater::client::Record;
 
@@ -79,7 +82,8 @@ pub struct TailwaterRecords {
 /// A `TailwaterRecords` followed by the memory that it points to.
 #[repr(C)]
 pub(crate) struct OwnedRecords {
-    /// The first field, so that it has the address of the whole.
+    /// The part that C sees. It must be the first field, so that a pointer to it is also a pointer
+    /// to the whole struct.
     header: TailwaterRecords,
     _views: Vec<TailwaterRecord>,
     _records: Vec<Record>,
