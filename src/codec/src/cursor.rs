@@ -1,4 +1,6 @@
-//! The bounds checks that both readers share.
+//! Implements the bounds checks that the readers of the Kafka encoding and of the disk encoding
+//! share. Every read takes its bytes through a [`Cursor`], which returns an error instead of
+//! reading past the end.
 
 use crate::error::{DecodeError, MalformedReason};
 

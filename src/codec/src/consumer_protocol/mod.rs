@@ -184,6 +184,7 @@ fn budgeted_count(
     min_bytes_each: usize,
     budget: &mut usize,
 ) -> Result<usize, DecodeError> {
+    // Charge the reader no memory for the elements (`0`), because `budget` limits them instead.
     let count = reader.count(Fixed, min_bytes_each, 0)?;
     let exceeded = MalformedReason::Invalid("count: too many topics or partitions");
     *budget = budget.checked_sub(count).ok_or(reader.error(exceeded))?;

@@ -1,13 +1,16 @@
-//! Access to a subscription's topic names without allocating. Every version begins with the fields
-//! of version 0, so the version is ignored, as in Kafka's coordinator.
+//! Reads the topic names in a classic consumer's subscription (Java's
+//! `ConsumerProtocolSubscription`) without allocating, for callers that need nothing else from it.
+//!
+//! Every version begins with the fields of version 0: the version, the topic names and the user
+//! data. The version is therefore ignored, as in Kafka's coordinator.
 
 use super::NAME_BYTES_MIN;
 use crate::error::DecodeError;
 use crate::kafka::LengthEncoding::Fixed;
 use crate::kafka::Reader;
 
-/// The still encoded topic names of a subscription. Lists compare by their bytes, so duplicates can
-/// be dropped before any name is decoded.
+/// The topic names of a subscription, still in encoded form. Lists compare by their bytes, so a
+/// caller can drop the identical lists of several members before it decodes any name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicList<'a> {
     count: usize,
@@ -47,8 +50,8 @@ impl<'a> TopicList<'a> {
     }
 }
 
-/// Returns the number of topics that a subscription claims to have, but no more than its size
-/// allows, in constant time.
+/// Returns the number of topics that a subscription claims to have, in constant time. The claim is
+/// untrusted, so it is capped at the number of names that fit in the subscription.
 pub fn declared_topic_count(subscription: &[u8]) -> usize {
     read_declared_count(&mut Reader::new(subscription)).min(subscription.len() / NAME_BYTES_MIN)
 }

@@ -1,4 +1,8 @@
-//! The reader of the disk encoding.
+//! Decodes Tailwater's own disk encoding, which storage files and the cluster metadata use.
+//!
+//! Integers are little-endian, and a `u32` length or count precedes each string, byte sequence and
+//! list. The encoding has no field names or tags, so a caller reads the fields in the order in
+//! which they were written.
 
 use std::collections::BTreeMap;
 

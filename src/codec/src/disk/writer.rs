@@ -1,4 +1,8 @@
-//! The writer of the disk encoding.
+//! Encodes values in Tailwater's own disk encoding, which storage files and the cluster metadata
+//! use.
+//!
+//! Integers are little-endian, and a `u32` length or count precedes each string, byte sequence and
+//! list. The encoding has no field names or tags, so the order of the calls defines a format.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Structures in Kafka's flexible encoding (KIP-482), for the messages and records that no library
-//! implements.
+//! Defines messages and records in Kafka's flexible encoding (KIP-482), for those that the
+//! `kafka-protocol` crate does not implement.
 //!
 //! The [`Field`] trait reads and writes one value, and is implemented here for the primitive types,
 //! arrays and nullable values. [`flexible_structs!`](crate::flexible_structs) defines a structure
@@ -21,7 +21,10 @@ pub type Text = Arc<str>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordSlices(pub Vec<Bytes>);
 
-/// Encoded bytes: `pieces`, followed by `buffer`.
+/// The destination of an encoding. The encoded bytes are all of `pieces`, followed by `buffer`.
+///
+/// Ordinary fields are appended to `buffer`. Record batches are not copied: the contents of
+/// `buffer` move to `pieces`, and the batches are added after them.
 #[derive(Debug, Default)]
 pub struct Output {
     /// Everything up to the end of the last [`RecordSlices`].
@@ -41,8 +44,8 @@ pub trait Field: Sized {
     /// Appends the value.
     fn write(&self, out: &mut Output, version: i16);
 
-    /// Reads a nullable value. The default is for structures, which follow a byte that is negative
-    /// for null.
+    /// Reads a nullable value. The default implementation is for structures. A nullable structure
+    /// starts with one byte, which is negative for null.
     ///
     /// # Errors
     /// Like [`Field::read`].
@@ -142,6 +145,7 @@ impl<T: Field> Field for Vec<T> {
     }
 
     fn write_presence(is_present: bool, out: &mut Output) {
+        // A present array needs no marker, because its count already differs from null.
         if !is_present {
             out.buffer.put_null_array(Compact);
         }
@@ -205,6 +209,8 @@ macro_rules! flexible_structs {
         impl $crate::kafka::flexible::Field for $name {
             fn read(from: &mut $crate::kafka::Reader<'_>, version: i16) -> Result<Self, $crate::DecodeError> {
                 let mut value = Self::default();
+                // Read the fields that this version has. The range of versions starts at 0, or at
+                // `0 + 2` for a field with `[since 2]`.
                 $(if (0 $(+ $since)?..).contains(&version) {
                     value.$field = $crate::kafka::flexible::Field::read(from, version)?;
                 })*
@@ -223,6 +229,8 @@ macro_rules! flexible_structs {
                 $(if (0 $(+ $since)?..).contains(&version) {
                     Field::write(&self.$field, out, version);
                 })*
+
+                // Write the number of tagged fields that are present, and then those fields.
                 let present: &[u32] = &[$(self.$tagged.is_some().into()),*];
                 Write::put_varint(&mut out.buffer, present.iter().sum());
                 $(if let Some(value) = &self.$tagged {

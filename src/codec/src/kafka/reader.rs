@@ -1,4 +1,9 @@
-//! Decoding of Kafka's primitive types.
+//! Decodes the primitive types of Kafka's protocol from untrusted bytes.
+//!
+//! A message's decoder calls one [`Reader`] method for each field, with the [`LengthEncoding`] of
+//! the message's version. A small message can decode to far more memory than its size, for example
+//! as a long array of empty strings. The reader therefore *charges* the memory of each array
+//! against a limit before the array is allocated.
 
 use uuid::Uuid;
 
@@ -130,8 +135,8 @@ impl<'a> Reader<'a> {
         Err(MalformedReason::VarintTooLong.at(start))
     }
 
-    /// Reads a length or count, with `fixed` unless it is compact. Returns `None` for null, which
-    /// is any negative value.
+    /// Reads a length or count. The function `fixed` reads it if the encoding is not compact.
+    /// Returns `None` for null, which is a negative fixed length or a compact 0.
     #[inline]
     fn length(
         &mut self,
@@ -175,9 +180,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a nullable string and rejects invalid UTF-8. A compact string may exceed
-    /// [`STRING_BYTES_MAX`], so that every stored record that
-    /// [`Write::put_str`](super::Write::put_str) produced can be loaded.
+    /// Reads a nullable string and rejects invalid UTF-8.
+    ///
+    /// A compact string may exceed [`STRING_BYTES_MAX`] here.
+    /// [`Write::put_str`](super::Write::put_str) can write such a string into a stored record, and
+    /// that record must remain readable.
     pub fn nullable_str(
         &mut self,
         lengths: LengthEncoding,

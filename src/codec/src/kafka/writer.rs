@@ -1,4 +1,8 @@
-//! Encoding of Kafka's primitive types.
+//! Encodes the primitive types of Kafka's protocol.
+//!
+//! A message's encoder calls one [`Write`] method for each field. Methods that write a length take
+//! the [`LengthEncoding`] of the message's version, which is compact in flexible versions
+//! (KIP-482).
 
 use bytes::BufMut;
 use uuid::Uuid;

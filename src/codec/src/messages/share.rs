@@ -1,4 +1,8 @@
-//! The messages that clients of share groups use (KIP-932, KIP-1206, KIP-1222, KIP-1226).
+//! Defines the messages that clients of share groups use (KIP-932, KIP-1206, KIP-1222, KIP-1226).
+//!
+//! The macro generates each structure's encoding from its fields, in order. `[since 2]` marks a
+//! field that was added in version 2, and `[tag N]` an optional tagged field. Tags from 10000 on
+//! are Tailwater's extensions.
 
 use uuid::Uuid;
 
@@ -95,8 +99,10 @@ crate::flexible_structs! {
     /// With `waive_delivery_limit`, only committed records are acquired, and they are not archived
     /// at the delivery limit unless the group has a dead-letter topic.
     ///
-    /// With `reported_gaps`, the fetch stops at any gap that is not in this list. The list is
-    /// sorted by partition, and has at most one gap for each partition.
+    /// With `reported_gaps`, the member asks to be told before the group skips deleted records. The
+    /// fetch stops at any [`ShareGap`] that is not in this list, and the response names that gap.
+    /// The member then adds the gap to the list to continue. The list is sorted by partition, and
+    /// has at most one gap for each partition.
     pub struct ShareFetchRequest {
         group_id: Option<Text>,
         member_id: Option<Text>,
@@ -146,8 +152,10 @@ crate::flexible_structs! {
         acknowledge_types: Vec<i8>,
     }
 
-    /// The response of ShareFetch. It has `is_delivery_limit_waived` if the request asked for that,
-    /// and the `gaps` at which it stopped if the request had `reported_gaps`.
+    /// The response of ShareFetch.
+    ///
+    /// `is_delivery_limit_waived` is present if the request had `waive_delivery_limit`. `gaps` is
+    /// present if the request had `reported_gaps`, and lists the gaps that stopped the fetch.
     pub struct ShareFetchResponse {
         throttle_time_ms: i32,
         error_code: i16,
@@ -274,8 +282,10 @@ crate::flexible_structs! {
         [tag 10000] status: SharePartitionStatus,
     }
 
-    /// Tailwater's addition: the finished offsets above the start offset, the records that members
-    /// hold, all repeated deliveries, and the dead letters yet to be written.
+    /// Tailwater's addition to a partition's progress. `finished` counts the finished offsets above
+    /// the start offset, and `in_flight` the records that members hold. `redeliveries` counts all
+    /// repeated deliveries, and `pending_dead_letters` the records that have yet to be written to
+    /// the dead-letter topic.
     pub struct SharePartitionStatus {
         finished: i64,
         in_flight: i64,
@@ -353,7 +363,12 @@ crate::flexible_structs! {
 }
 
 impl ShareGap {
-    /// Returns whether a report of this gap includes `other`, which is of the same partition.
+    /// Returns whether a member that has reported this gap has thereby also reported `other`, a gap
+    /// in the same partition.
+    ///
+    /// `other` must be of the same kind and start within this gap. It must also end within this
+    /// gap, unless the gaps are partial. A partial gap extends to the end of the log, so its end
+    /// moves.
     pub fn covers(&self, other: &Self) -> bool {
         self.is_partial == other.is_partial
             && (self.first_offset..=self.last_offset).contains(&other.first_offset)

@@ -1,4 +1,8 @@
-//! The messages of Kafka's share coordinator (KIP-932), which need the `ClusterAction` permission.
+//! Defines the messages of Kafka's share coordinator (KIP-932), which read and write the stored
+//! state of share groups. They need the `ClusterAction` permission.
+//!
+//! The macro generates each structure's encoding from its fields, in order. `[since 1]` marks a
+//! field that was added in version 1.
 
 use uuid::Uuid;
 

@@ -1,4 +1,6 @@
-//! The messages of streams groups (KIP-1071).
+//! Defines the messages of streams groups (KIP-1071), in which the broker assigns the tasks of a
+//! Kafka Streams application. The macro generates each structure's encoding from its fields, in
+//! order.
 
 use super::TopicNamePartitions;
 use crate::kafka::flexible::Text;
