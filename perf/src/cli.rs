@@ -1,4 +1,8 @@
-//! The command line.
+//! The command line of `tailwater-perf`, the benchmark program.
+//!
+//! Without a subcommand, [`run`] measures a *group* of *scenarios*, which are named benchmarks, and
+//! writes a report. The subcommands rewrite a report, send one custom load, or start a fake broker.
+//! The hidden subcommands are the entry points of this program's own subprocesses.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -306,6 +310,8 @@ fn run_group(mut args: RunArgs) -> Result<()> {
                 .iter()
                 .map(|system| system.label())
                 .collect();
+
+            // A closed pipe, as with `--list | head`, ends the list without an error.
             match writeln!(io::stdout(), "{}: {}", scenario.id, systems.join(", ")) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                 written => written?,
@@ -375,6 +381,8 @@ fn run_custom_load(args: &LoadArgs) -> Result<()> {
     for warning in report::builds::warnings_for(&mut control)? {
         println!("{warning}");
     }
+
+    // Check that the broker supports the request versions that the load generator sends.
     control.check_versions(reads)?;
 
     control.create(&NewTopic {
@@ -411,6 +419,8 @@ fn print_outcome(outcome: &LoadResult) {
         }
     }
 
+    // Report the times in which the hypervisor paused this machine, and the latency of the requests
+    // outside those times.
     if let Some(pauses) = &outcome.pauses {
         println!("{pauses}");
     }

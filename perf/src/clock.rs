@@ -50,6 +50,8 @@ pub(crate) fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
 
 /// Polls like [`retry`] until `condition` holds, but fails at its first error.
 pub(crate) fn wait_until(event: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    // Only `Ok(false)` makes `retry` repeat. An error of `condition` is wrapped in `Ok`, so that it
+    // ends the wait.
     retry(|| {
         let outcome = condition();
         ensure!(!matches!(outcome, Ok(false)), "waiting until {event}");

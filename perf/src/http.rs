@@ -25,6 +25,7 @@ pub(crate) fn send(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8
         request = request.header(*name, *value);
     }
 
+    // Only a POST has a body.
     let response = match method {
         "POST" => AGENT.run(request.body(body)?),
         _ => AGENT.run(request.body(())?),

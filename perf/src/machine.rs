@@ -155,6 +155,8 @@ fn write_cache(device: &str) -> String {
 /// Returns the cores that have handled the most interrupts of each disk queue.
 pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
     let text = fs::read_to_string("/proc/interrupts").unwrap_or_default();
+
+    // The interrupts of virtio disks have names such as `virtio1-req.0`.
     let queues = text
         .lines()
         .filter(|line| line.contains("-req.") || line.contains("nvme"));
@@ -181,6 +183,8 @@ const TICK_NS: u64 = SECOND_NS / 100;
 /// Returns the CPU time of all threads of a process, in nanoseconds. It is exact while no thread
 /// has exited, and otherwise has a resolution of 10 ms.
 pub(crate) fn cpu_ns(pid: u32) -> u64 {
+    // `stat` includes the threads that have exited, but counts in ticks. `schedstat` is exact, but
+    // exists only for live threads. Neither is too high, so take the larger.
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let including_exited_ns = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
     including_exited_ns.max(live_threads_cpu_ns(pid).unwrap_or(0))

@@ -1,9 +1,10 @@
 //! Benchmarks for Kafka-compatible brokers. `docs/decisions/perf-suite.md` describes the
 //! methodology.
 //!
-//! [`scenarios`] is the table of what is measured. The [`runner`] starts a [`deployment`] for each
-//! row, calls one of the [`workloads`] on it in interleaved rounds, and puts each [`sample`] in the
-//! [`store`], which the [`report`] reads.
+//! [`scenarios`] is the table of what is measured. For each row, the [`runner`] starts a
+//! [`deployment`], which is the servers under test, and calls one of the [`workloads`] on it. The
+//! rows take turns, in several rounds. Each call returns a [`sample`] of named results, which is
+//! saved in the [`store`]. The [`report`] reads the store.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

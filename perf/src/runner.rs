@@ -1,5 +1,9 @@
-//! Runs scenarios in interleaved rounds: deploys their systems, isolates the measurements and saves
-//! each result at once.
+//! Runs the benchmarks that the command line has selected.
+//!
+//! A *scenario* is one benchmark, which is measured on one or more *systems*, such as Tailwater and
+//! Kafka. A *deployment* is the running servers of one system. In each *round*, [`run`] measures
+//! every scenario once on each of its systems, so that a slow period of the machine affects them
+//! all. Each result is saved at once, and a repeated command takes only the missing measurements.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -72,8 +76,9 @@ fn can_interleave(a: &Scenario, b: &Scenario) -> bool {
     a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && a.systems == b.systems)
 }
 
-/// Returns the round, scenario and system of every measurement, in order. Each round begins with a
-/// different section and system, to avoid ordering bias.
+/// Returns the round, scenario and system of every measurement, in order. A section is the
+/// scenarios whose IDs have the same first part. Each round begins with a different section and
+/// system, to avoid ordering bias.
 fn interleaved(stage: &[Scenario]) -> Vec<(usize, &Scenario, System)> {
     let sections: Vec<_> = stage.chunk_by(|a, b| a.section() == b.section()).collect();
     let rounds = stage
@@ -148,6 +153,8 @@ impl Runner {
             // Kafka ignores the other flags, so one warmed-up JVM serves them all.
             setup.flags.retain(|flag| flag.starts_with("--set="));
         }
+
+        // `Repeat` is a second measurement of Tailwater's own deployment, which shows the noise.
         let key = match system {
             System::Repeat => (System::Tailwater, setup),
             _ => (system, setup),
@@ -165,6 +172,8 @@ impl Runner {
             }
         };
 
+        // Keep the deployment for later measurements, unless the scenario wants new servers each
+        // time. A deployment that is not kept is dropped, which kills its servers.
         if !scenario.setup.is_fresh {
             // Clean up even after a failure, because a broker that the run did not start would
             // otherwise keep the topics.

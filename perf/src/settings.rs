@@ -1,4 +1,4 @@
-//! The options that determine a run's results.
+//! The command-line options that determine the results of a benchmark run.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

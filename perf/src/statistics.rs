@@ -1,4 +1,8 @@
-//! Ratios of medians with bootstrap confidence intervals, and their evaluation against goals.
+//! The statistics with which the report compares two benchmark results.
+//!
+//! Each benchmark is repeated in several *rounds*, and has one value for each round. [`ratio`]
+//! divides the medians of two benchmarks, and estimates a confidence interval by bootstrapping. A
+//! [`Goal`] is met only if the whole interval is within its limit.
 
 use crate::load::frames::SplitMix64;
 

@@ -1,5 +1,10 @@
-//! Stores results as one file per scenario, system and round, so that an interrupted run can
-//! resume.
+//! Stores benchmark results on disk, so that an interrupted run can resume and its report can be
+//! written again.
+//!
+//! A results directory has the run's settings in `run.json`, and one file in `rows/` for each
+//! measurement. A measurement is one *scenario* (a benchmark) on one *system* (such as Tailwater or
+//! Kafka) in one *round* (a repetition). The runner writes through [`ResultStore`], and the report
+//! reads through it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -180,8 +185,8 @@ impl ResultStore {
         self.values(key).into_values().collect()
     }
 
-    /// Returns the values of two metrics in the rounds that have both. An absent `reference` is
-    /// always 1.
+    /// Returns the values of two metrics in the rounds that have both. Without a `reference`, every
+    /// value is paired with 1, so that its ratio is the value itself.
     pub(crate) fn paired(
         &self,
         key: &MetricKey,

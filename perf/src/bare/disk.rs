@@ -1,4 +1,5 @@
-//! Measures the latency of sequential durable 4 KiB writes on an otherwise idle shard.
+//! Measures the latency of sequential durable 4 KiB writes on an otherwise idle *shard*, which is
+//! one thread of the broker's runtime. The shard sends its histogram back through a channel.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};

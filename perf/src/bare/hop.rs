@@ -1,5 +1,7 @@
-//! Measures one-way cross-shard message latency, as half the round trip of a call through the
-//! broker's cross-shard channels (`Mesh`). Both shards busy-poll on separate cores.
+//! Measures the one-way latency of a message between two *shards*, the broker's per-core threads.
+//!
+//! Shard 0 calls shard 1 in a loop through the broker's cross-shard channels (`Mesh`), and records
+//! half of each round trip. Both shards busy-poll on separate cores.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,6 +68,7 @@ async fn time_calls(
         let responded = mesh.call(to, [1; 8]).await;
         responded.expect("the other shard serves until the stop request");
 
+        // The measured time starts when the warm-up ends.
         calls += 1;
         if calls == WARM_UP {
             end_ns = clock::now_ns() + duration_ns;

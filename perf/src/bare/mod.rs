@@ -1,6 +1,9 @@
-//! Benchmarks of the shard runtime alone, without the broker on top.
+//! Benchmarks of the shard runtime alone, without the broker on top. A *shard* is one of the
+//! broker's threads, with its own core and async executor.
 //!
 //! Each benchmark runs in a separate process, because running shards changes process-wide state.
+//! [`RuntimeBenchmark::run_in_subprocess`] starts this program again with the subcommand `bare`,
+//! which calls [`RuntimeBenchmark::measure`] and prints the histogram.
 
 mod disk;
 mod hop;

@@ -65,6 +65,8 @@ impl ControlClient {
     /// user who may describe its configuration.
     pub(crate) fn is_unoptimized(&mut self) -> anyhow::Result<bool> {
         const KEY: &str = "build.optimized";
+
+        // An empty list of topics requests only the brokers.
         let brokers = block_on(self.client.describe(Some(&[])))?.brokers;
         Ok(brokers.into_keys().any(|id| {
             let values = block_on(self.client.broker_configs(id, &[KEY])).unwrap_or_default();
@@ -81,6 +83,8 @@ impl ControlClient {
             replicas: Some(1),
             configs: topic.configs.iter().map(own).collect(),
         };
+
+        // `false` means that the request is not `validate_only`.
         block_on(self.client.create_topic(&new, false))?;
 
         // The `discard` sink does not support ListOffsets, and accepts records immediately.

@@ -1,4 +1,5 @@
-//! Blocking clients, for everything that the load generator does not send.
+//! Blocking Kafka clients, with which the benchmarks prepare topics, check results and time single
+//! requests. Sustained loads come from the load generator in `crate::load` instead.
 
 mod control;
 mod probe_state;
@@ -31,6 +32,9 @@ impl SyncProducer {
             records: 1,
             batches: topic.partitions,
         };
+
+        // Encode the request once, with acks=all (-1). Its batches go to the partitions from 0 on,
+        // and its correlation ID and send time stay 0.
         let mut frame = ProduceFrame::new(&topic.name, -1, shape, 0)?;
         frame.stamp(0, 0, topic.partitions, 0);
         let client = BrokerClient::new(topic.leader);

@@ -1,9 +1,9 @@
-//! The state of the failover client, without I/O: which partitions to write to, and when each was
-//! last acknowledged.
+//! The state of the failover client, which measures how long a broker failure interrupts producers.
+//! The client's threads do the I/O, and ask [`ProbeState`] which partitions to write to.
 //!
-//! A check marks every partition as pending until it acknowledges a new write. In continuous mode,
-//! all partitions are written to all the time, and the longest gap between two acknowledgements is
-//! recorded.
+//! A *check* finds out when all partitions accept writes again. It marks every partition as pending
+//! until the partition acknowledges a new write. In *continuous* mode, all partitions are written
+//! to all the time, and the longest gap between two acknowledgements is recorded.
 
 use std::collections::BTreeMap;
 
@@ -115,11 +115,15 @@ impl ProbeState {
         error_code: i16,
         span_ns: &std::ops::Range<u64>,
     ) {
+        // A request that was sent before the check began does not show that the partition works
+        // now.
         let is_for_check = span_ns.start >= self.check_began_ns;
         let Some(partition) = self.partition(index) else {
             return;
         };
 
+        // Allow the next request after a pause. A late response from a former leader must not do
+        // that, because a request to the new leader may be in flight.
         if partition.in_flight_at == Some(broker) {
             partition.in_flight_at = None;
             partition.next_request_ns = span_ns.end + RETRY_NS;
@@ -130,6 +134,8 @@ impl ProbeState {
             return;
         }
 
+        // Advance the time of the last acknowledgement. The gap is 0 if another thread has already
+        // reported a later one.
         let gap_ns = span_ns.end.saturating_sub(partition.acknowledged_ns);
         partition.acknowledged_ns += gap_ns;
         if is_for_check && std::mem::take(&mut partition.is_pending) {

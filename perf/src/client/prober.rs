@@ -1,5 +1,9 @@
-//! The failover client. It adds as little delay as possible, so that a result describes the cluster
-//! rather than the client.
+//! The failover client, which measures how long a broker failure interrupts acks=all producers.
+//!
+//! A benchmark starts a [`Prober`], injects a fault, and calls [`Prober::check`] to learn when
+//! every partition accepts writes again. For each broker, one thread polls the metadata and others
+//! produce to the partitions that the broker leads. The client adds as little delay as possible, so
+//! that a result describes the cluster rather than the client.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,6 @@
-//! Requests to one chosen broker, without the retries and routing of a client library.
+//! Blocking Kafka requests to one chosen broker, without the retries and routing of a client
+//! library. The benchmarks use [`BrokerClient`] to prepare and inspect a cluster, and to time
+//! single requests.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -184,6 +186,8 @@ impl BrokerClient {
                 .with_name(text(name))
                 .with_value(Some(text(value)))
         });
+
+        // The partition count and the replication factor must be -1 when assignments are given.
         let topic = CreatableTopic::default()
             .with_name(topic_name(topic))
             .with_num_partitions(-1)

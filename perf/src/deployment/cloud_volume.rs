@@ -1,5 +1,8 @@
-//! An emulated cloud volume: a FUSE file in memory that responds when the simulator's model of a
-//! gp3 volume would.
+//! An emulated AWS gp3 volume, for benchmarks of a broker on a slow cloud disk.
+//!
+//! [`mount`] creates a FUSE file, and the caller puts a loop device on that file. The contents are
+//! in memory, so each read or write is done at once. Its response is then delayed by the latency
+//! that `VolumeModel`, the simulator's model of such a volume, computes.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,8 @@
-//! Emulated latency, for a volume and for the network between nodes. Not every kernel has netem.
+//! Emulates the latency of a cloud volume and of the network between nodes in user space, because
+//! not every kernel has netem.
+//!
+//! A [`DelayQueue`] runs actions after a delay. [`distant`] starts a TCP proxy that passes each
+//! direction of a connection through such a queue.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

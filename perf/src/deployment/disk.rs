@@ -1,4 +1,8 @@
-//! A file system of its own for a node, whose writes can be made to hang.
+//! A separate file system for one broker under test. A benchmark can freeze the file system to
+//! emulate a hanging disk, or put it on an emulated cloud volume.
+//!
+//! The script `perf/peers/loop-disk` does the work. It reads `freeze` and `unfreeze` from its
+//! standard input, and prints a line after mounting and after each command.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -19,6 +23,7 @@ pub(super) struct LoopDisk {
 impl LoopDisk {
     /// Mounts an empty file system on `dir`.
     pub(super) fn mount(dir: &Path) -> anyhow::Result<Self> {
+        // The helper gets its own process group, so that Ctrl-C does not reach it.
         let mut helper = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/loop-disk"))
             .arg(dir)
             .process_group(0)

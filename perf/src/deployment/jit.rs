@@ -20,7 +20,8 @@ impl JitCompilers {
         let mut threads = Vec::new();
         for pid in pids {
             for task in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
-                // A thread can exit at any time.
+                // Linux truncates a thread's name to 15 bytes, as in `C2 CompilerThre`. Skip a
+                // thread whose calls fail, because a thread can exit at any time.
                 if fs::read_to_string(task.path().join("comm"))
                     .is_ok_and(|name| name.contains("CompilerThre"))
                     && let Some(thread) = Pid::from_raw(task.file_name().to_string_lossy().parse()?)
@@ -35,7 +36,7 @@ impl JitCompilers {
     }
 
     /// Returns the total time for which the compiler threads have been running or waiting for a
-    /// CPU.
+    /// CPU. These are the first two fields of `schedstat`.
     pub(crate) fn busy_time(&self) -> Duration {
         let nanos = self.threads.iter().map(|(thread, _)| {
             let text = fs::read_to_string(format!("/proc/{}/schedstat", thread.as_raw_nonzero()))

@@ -1,7 +1,9 @@
-//! The running servers of one system, on one node or on three.
+//! A *deployment*: the running servers of one system under test, such as Tailwater or Kafka, on one
+//! node or on three.
 //!
-//! [`Deployment::start`] starts the servers that a [`Setup`] describes. A workload then uses the
-//! deployment to create topics, to stop and restart nodes, and to read the servers' resource usage.
+//! [`Deployment::start`] starts the servers that a [`Setup`] describes. A *workload*, which is the
+//! function of one benchmark, then uses the deployment to create topics, to stop and restart nodes,
+//! and to read the servers' resource usage.
 
 mod cloud_volume;
 mod delay;
@@ -114,6 +116,7 @@ impl Deployment {
             testbed: Arc::clone(testbed),
         };
 
+        // With `--against`, a broker that is already running takes Tailwater's place.
         match settings.against {
             Some(addr) if system == System::Tailwater => deployment.addrs.push(addr),
             _ => deployment.spawn_nodes(setup, &cpus)?,
@@ -207,8 +210,8 @@ impl Deployment {
         Ok(elapsed_ms)
     }
 
-    /// Kills a standalone broker and removes its data. Returns the command that
-    /// [`Deployment::start_nodes`] will run.
+    /// Kills a standalone broker and removes its data. Returns the broker's command, so that the
+    /// caller can add flags before [`Deployment::start_nodes`] starts it again.
     pub(crate) fn wipe(&mut self) -> Result<&mut Command> {
         self.process(1).stop(Signal::KILL)?;
         fs::remove_dir_all(&self.nodes[0].data_dir)?;

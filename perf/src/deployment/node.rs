@@ -1,4 +1,8 @@
-//! One server of a deployment, and the command line of each system.
+//! Starts one server for a benchmark.
+//!
+//! A [`NodePlan`] holds the node's addresses, CPUs and options. [`NodePlan::spawn`] turns them into
+//! the command line of the system under test: Tailwater, Kafka, or another server that Tailwater is
+//! compared with. The scripts in `perf/peers` start most of the other servers.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,7 +14,8 @@ use anyhow::Result;
 use super::process::{Process, command, cpu_list, free_addr, script};
 use super::{Placement, Setup, System, Testbed};
 
-/// Settings of Tailwater and Kafka, because a measurement is shorter than their default delays.
+/// Settings that shorten the delays of both Tailwater and Kafka, because a measurement is shorter
+/// than the default delays.
 const SETTINGS: [&str; 3] = [
     "log.cleaner.backoff.ms=1000",
     "log.retention.check.interval.ms=1000",
@@ -170,6 +175,8 @@ impl NodePlan<'_> {
         }
 
         lines.extend(node_settings.iter().map(String::as_str));
+
+        // Kafka also gets the settings that the scenario gives to Tailwater as `--set=KEY=VALUE`.
         let flags = self.setup.flags.iter();
         lines.extend(flags.filter_map(|flag| flag.strip_prefix("--set=")));
         let config = self.data_dir.with_extension("properties");

@@ -1,5 +1,8 @@
-//! Child processes. The kernel kills each when the thread that started it exits, so none outlives
-//! an interrupted run, even if it is suspended.
+//! Starts and stops the servers and tools that the benchmarks run as child processes.
+//!
+//! [`command`] wraps a program in `setpriv --pdeathsig KILL`. The kernel then kills the child when
+//! the thread that started it exits, so no child outlives an interrupted run, even a suspended
+//! child.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};

@@ -1,4 +1,7 @@
-//! A SeaweedFS server with S3 and an Iceberg catalog, and a proxy that adds latency.
+//! A local object store for the benchmarks of tiered storage and of Iceberg sinks.
+//!
+//! [`S3Server`] runs SeaweedFS, which has an S3 API and an Iceberg catalog. [`start_proxy`] puts a
+//! proxy in front of it that delays each request, to emulate a remote store.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

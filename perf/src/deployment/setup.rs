@@ -1,4 +1,5 @@
-//! The description of a deployment: which system runs, and how.
+//! The description of the servers that a benchmark needs: which [`System`] runs, and with which
+//! [`Setup`].
 
 use serde::{Deserialize, Serialize};
 

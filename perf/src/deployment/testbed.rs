@@ -1,4 +1,5 @@
-//! The resources that all deployments of a run share.
+//! The resources that all benchmarks of a run share. The runner opens one [`Testbed`], and the
+//! servers under test get their data directories and log files from it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,7 @@
-//! A non-blocking client connection that writes bytes and reads length-prefixed frames.
+//! The load generator's non-blocking connection, with optional TLS.
+//!
+//! The owner calls [`Connection::fill`] to read from the socket, and then [`Connection::take`]
+//! until no complete length-prefixed frame is left.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

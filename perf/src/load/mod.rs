@@ -114,6 +114,8 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<LoadResult> {
                 worker.run(start_ns)
             }));
         }
+
+        // This thread meanwhile watches for times in which the hypervisor pauses the whole machine.
         if !closed {
             pauses = HostPauses::watch(window);
         }

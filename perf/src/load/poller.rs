@@ -103,8 +103,9 @@ impl Poller {
             tv_nsec: i64::try_from(sleep_ns)?,
         };
 
-        // epoll_wait rounds its timeout up to a millisecond, which would delay the requests of an
-        // open loop.
+        // `epoll_wait` rounds its timeout up to a millisecond, which would delay scheduled
+        // requests. So wait on the epoll descriptor with `poll`, whose timeout is exact, and then
+        // collect the events without waiting.
         if (1..SLEEP_NS_MAX).contains(&sleep_ns) {
             match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&timeout)) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => timeout.tv_nsec = 0,

@@ -1,4 +1,8 @@
-//! One producer connection.
+//! One producer connection of the load generator.
+//!
+//! The connection's thread calls [`Producer::push`] when a request is due, [`Producer::pump`] to
+//! write the queued requests, and [`Producer::receive`] when the socket is readable. All requests
+//! reuse one encoded frame, which is patched for each send.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,9 @@
-//! One consumer connection that uses long-polling fetches.
+//! One consumer connection of the load generator.
+//!
+//! A [`Reader`] keeps one long-polling fetch in flight. The connection's thread calls
+//! [`Reader::receive`] when the socket is readable, which records the response and sends the next
+//! fetch. Each record's value starts with a *stamp*, the time at which it was scheduled to be sent,
+//! which gives the end-to-end latency.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,10 @@
-//! Records the results of a load while it runs.
+//! Records the results of the load generator while it runs.
+//!
+//! Each thread reports its sends and responses to its own [`LoadRecorder`], and the threads'
+//! [`LoadResult`]s are merged at the end. The *measurement window* is the time after the warm-up.
+//! Latency counts from `intended_ns`, the time at which a request was scheduled to be sent, so that
+//! a stalled broker cannot hide its delay. A *tail consumer* reads the records while they are
+//! produced.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -88,6 +94,9 @@ impl LoadResult {
     pub(crate) fn give_up_reading(&mut self, readers: u64, window: Window, now_ns: u64) {
         let sent = &self.sent.0;
         let read = &self.read.0;
+
+        // Each tail consumer should have received every record of a bucket. Count the age of the
+        // missing records from the end of their bucket.
         for (at, sent) in sent.iter().enumerate() {
             let read = read.get(at).copied().unwrap_or(0);
             let missing = (sent * readers).saturating_sub(read);

@@ -1,4 +1,5 @@
-//! The send schedule of an open loop, and the measurement window.
+//! The timing of the load generator: the send schedule of an *open loop*, which sends at a fixed
+//! rate without waiting for responses, and the window in which requests are measured.
 
 use crate::clock::SECOND_NS;
 

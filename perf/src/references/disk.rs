@@ -1,4 +1,8 @@
-//! The raw disk baseline: blocking writes and reads on a zero-filled file.
+//! Measures the raw disk with blocking O_DIRECT writes and reads, as a baseline for the broker's
+//! results.
+//!
+//! O_DIRECT needs aligned memory, so every buffer is one block too large, and only its aligned part
+//! is used.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};

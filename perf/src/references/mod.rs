@@ -1,4 +1,5 @@
-//! Baselines for the broker's results: the raw disk, loopback TCP and Redis.
+//! Measures what the machine achieves without a broker: the raw disk, loopback TCP and Redis. The
+//! report compares the broker's latency and throughput with these baselines.
 
 mod disk;
 

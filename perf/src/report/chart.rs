@@ -1,4 +1,7 @@
-//! SVG line charts with a logarithmic vertical axis.
+//! Draws the line charts of the benchmark report as SVG.
+//!
+//! [`Chart::svg`] draws the grid, the axis labels and then each series. The vertical axis is
+//! logarithmic, and spans whole powers of ten.
 
 use std::fmt::Write;
 
@@ -222,6 +225,7 @@ fn grid_values(low: i32, high: i32) -> Vec<f64> {
         .collect()
 }
 
+/// Returns the vertical pixel position of a value, on an axis from 10^`low` to 10^`high`.
 fn y_of(us: f64, low: i32, high: i32) -> f64 {
     let part = (us.max(0.1).log10() - f64::from(low)) / f64::from(high - low);
     TOP + PLOT_HEIGHT * (1.0 - part.clamp(0.0, 1.0))

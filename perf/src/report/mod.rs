@@ -1,4 +1,9 @@
-//! The report of a run: Markdown, one self-contained HTML page, and its charts as SVG files.
+//! Writes the report of a benchmark run: Markdown, one self-contained HTML page, and its charts as
+//! SVG files.
+//!
+//! [`write()`] reads the saved results. Each *section*, which is the scenarios (benchmarks) whose
+//! IDs have the same first part, gets its tables and charts. A last table lists the *targets*,
+//! which are the limits that the results should meet.
 
 mod bars;
 pub(crate) mod builds;

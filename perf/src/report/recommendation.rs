@@ -1,7 +1,9 @@
-//! Derives a recommendation for `--shards` and `--poll` from their sweeps.
+//! Recommends values for the broker's `--shards` and `--poll`, at the end of the report of
+//! `tailwater-perf tune`. That command runs a *sweep* of each flag: the same load with each of
+//! several values.
 //!
-//! The rule is the same for both: take the value that uses the fewest CPUs among those that no
-//! other value clearly beats. If the measurements cannot decide, the recommendation says so and
+//! The rule is the same for both flags: take the value that uses the fewest CPUs among those that
+//! no other value clearly beats. If the measurements cannot decide, the recommendation says so and
 //! leaves the default.
 
 use std::fmt;
@@ -64,6 +66,7 @@ pub(super) fn all(rows: &[&Scenario], store: &ResultStore) -> Vec<String> {
         client: settings.client_cpus.len(),
     };
 
+    // A rule reads one metric of the scenarios `FLAG/LOAD/VALUE`, such as `poll/cached/spin`.
     let rules = [
         ("shards", "unbatched", RECORD_RATE, shards as Rule),
         ("poll", "durable", P50, poll),

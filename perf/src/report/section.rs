@@ -1,4 +1,9 @@
-//! The tables and charts of the scenarios whose IDs have the same first part.
+//! Writes one section of the benchmark report.
+//!
+//! A section covers the *scenarios* (benchmarks) whose IDs have the same first part, such as
+//! `tail/1` and `tail/8`. Each was measured on one or more *systems*, such as Tailwater and Kafka,
+//! in several *rounds*. [`Section::write`] appends the charts, a table of medians, a table of
+//! percentiles, and the errors of failed measurements.
 
 use std::collections::{BTreeMap, BTreeSet};
 

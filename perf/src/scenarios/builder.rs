@@ -1,4 +1,8 @@
-//! The methods with which the table's rows are written.
+//! A builder for the table of benchmarks, in which each row is a [`Scenario`].
+//!
+//! A new row starts as a copy of the table's template, and chained calls then change it. For
+//! example, `t.load("tail/1", traffic).beside(Kafka)` measures `traffic` on Tailwater and on Kafka.
+//! [`Table::defaults`] resets the template for the rows that follow.
 
 use std::rc::Rc;
 
@@ -105,6 +109,7 @@ impl Scenario {
         self
     }
 
+    /// Starts new servers for every measurement, without a warm-up.
     pub(super) fn fresh(&mut self) -> &mut Self {
         self.setup.is_fresh = true;
         self

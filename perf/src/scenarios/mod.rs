@@ -1,4 +1,8 @@
-//! Scenarios: a workload, the systems that run it, their setup, and the targets for the results.
+//! Defines what is benchmarked, and selects the benchmarks that the command line asks for.
+//!
+//! A [`Scenario`] is one benchmark. It has a *workload*, which takes one measurement, the *systems*
+//! to measure, such as Tailwater and Kafka, and *targets*, the limits that its results should meet.
+//! The scenarios are the rows of a table, and [`Selection::apply`] picks the rows to run.
 
 mod builder;
 mod table;
@@ -144,7 +148,8 @@ impl Scenario {
             || (name == "Kafka" && self.systems.iter().any(|system| system.is_kafka()))
     }
 
-    /// Returns whether a running broker of this kind can take Tailwater's place.
+    /// Returns whether the running broker of `--against` can take Tailwater's place. Its setup
+    /// cannot be changed, and only Tailwater has the topic configuration `write.caching`.
     fn suits_running_broker(&self, kind: BrokerKind) -> bool {
         let is_cached = matches!(self.workload, Workload::Traffic(traffic) if traffic.has_config("write.caching"));
         self.setup == Setup::default() && (kind == BrokerKind::Tailwater || !is_cached)

@@ -1,4 +1,8 @@
-//! Targets, and their evaluation against the results.
+//! Performance targets, and their evaluation for the benchmark report.
+//!
+//! A target belongs to a *scenario* (a benchmark), and limits one of its metrics or a ratio. For
+//! example, `metric(P99).over("disk/raw").at_most(1.3)` means that the scenario's p99 may be 1.3
+//! times that of the scenario `disk/raw`. The divisor is called the *reference*.
 
 use super::Scenario;
 use crate::deployment::System;
@@ -83,6 +87,8 @@ impl Target {
             return (None, "not measured".to_owned());
         };
 
+        // A failed round makes the verdict undecided. A background load that fell behind its rate
+        // made the scenario too easy, so the target counts as missed.
         let has_failed = |key: &MetricKey| store.error(&key.id, key.system).is_some();
         let share = median(&store.rounds(&row.key(own.system, BACKGROUND_SHARE)));
         let verdict = match self.goal {

@@ -1,4 +1,8 @@
-//! The sink's request handlers. They use the same wire codec as the broker.
+//! The request handlers of the *sink*, a fake broker that acknowledges and discards all records to
+//! find a client's maximum throughput.
+//!
+//! The sink's event loop passes each request to [`Topics::respond`]. The handlers use the same wire
+//! codec as the broker, and create any topic that a client names.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
-//! Tests the load generator against a sink that stalls once for 50 ms. The assertions also hold on
-//! a busy machine: they compare with the sink's own timestamps, and a response cannot arrive before
-//! it is sent.
+//! Tests the load generator against a *sink*, a fake broker, that stalls once for 50 ms. The
+//! assertions also hold on a busy machine: they compare with the sink's own timestamps, and a
+//! response cannot arrive before it is sent.
 
 use super::*;
 use crate::clock::SECOND_NS;

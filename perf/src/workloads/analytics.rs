@@ -1,7 +1,9 @@
-//! SQL, sinks and search on one topic of 5 million JSON orders. The broker needs the feature
-//! `full`.
+//! Benchmarks of the analytics service: SQL queries, Iceberg sinks and full-text search. The broker
+//! needs the feature `full`.
 //!
-//! The baselines need Python libraries, and are in `perf/drivers/analytics`.
+//! Each benchmark starts the service as a separate process with [`Service::start`], which first
+//! fills a topic with 5 million JSON orders, and then times requests to the service's HTTP API. The
+//! baselines for comparison need Python libraries, and are in the script `perf/drivers/analytics`.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -189,6 +191,7 @@ fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// Returns the command that runs one baseline of the script `perf/drivers/analytics`.
 pub(super) fn driver(baseline: &str) -> Command {
     let mut driver = command(script("drivers/analytics"), &[]);
     driver.arg(baseline);
@@ -280,7 +283,8 @@ pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Resul
     let attack = |timeout_ms: u64| -> Result<()> {
         let body = json!({"sql": "SELECT sum(value % 7) FROM range(1000000000000000)", "timeout_ms": timeout_ms}).to_string();
         while !is_done.load(Ordering::Relaxed) {
-            // Without SASL, each address is a user.
+            // Connect from another address. Without SASL, the service treats each address as a
+            // user.
             let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
             net::bind(&socket, &SocketAddr::from(([127, 0, 0, 2], 0)))?;
             net::connect(&socket, &service.addr)?;
@@ -296,6 +300,7 @@ pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Resul
     };
 
     std::thread::scope(|scope| {
+        // Run eight attackers with a timeout of 150 ms, and eight with 5 s.
         let attackers = Vec::from_iter(
             [150, 5000]
                 .repeat(8)
@@ -375,7 +380,8 @@ pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
 
     let found = service.search("customer:user100")?;
     ensure!(counted["rows"][0][0] == found, "SQL and search disagree");
-    // Each record follows a commit of the index, which is the worst case.
+    // Measure the time until a new record is found. Each record is produced just after a commit of
+    // the index, which is the worst case.
     for number in 0..10 {
         let value = json!({"customer": format!("new{number}")}).to_string();
         visible.time(|| {

@@ -1,5 +1,8 @@
-//! Workloads that move much data: retention, backlogs, cold reads and large batches, and small
-//! requests beside them.
+//! Benchmarks that move much data: retention, backlogs, cold reads and large batches, and the
+//! latency of small requests beside them.
+//!
+//! A *cold* read is served from the disk. To force one, a benchmark must empty the page cache and
+//! Tailwater's *tail cache*, which keeps the newest records in memory.
 
 use std::fs::File;
 use std::time::Duration;

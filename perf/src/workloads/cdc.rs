@@ -1,8 +1,8 @@
-//! Change data capture from PostgreSQL, beside Debezium on Kafka Connect. `perf/drivers/cdc.py`
-//! runs the database and the load.
+//! Benchmarks of change data capture from PostgreSQL, compared with Debezium on Kafka Connect.
 //!
-//! `system` is `capture` or `debezium`. CPU time and memory are those of the service with its
-//! worker, or of the JVM.
+//! The script `perf/drivers/cdc.py`, the *driver*, runs the database and the load, and prints its
+//! result as JSON. `system` is `capture` for Tailwater's analytics service, or `debezium`. CPU time
+//! and memory are those of the service with its worker process, or of Debezium's JVM.
 
 use anyhow::Result;
 use serde::de::DeserializeOwned;

@@ -1,5 +1,6 @@
-//! Third-party producers: librdkafka and the Java client. Each runs as a subprocess on the client's
-//! core and reports when its warm-up ends and how many records were acknowledged after that.
+//! Benchmarks of the maximum throughput of third-party producers: librdkafka and the Java client.
+//! Each producer runs as a subprocess on the client's core. It reports when its warm-up ends, and
+//! how many records were acknowledged after that.
 //!
 //! Both use their default settings, which include acks=all. They send incompressible 1 KiB records
 //! without keys to a topic with [`PARTITIONS`] partitions.

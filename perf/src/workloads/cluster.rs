@@ -1,4 +1,5 @@
-//! The memory of an idle cluster, and its stability under saturating load.
+//! Benchmarks of a three-node cluster: its memory when idle, and its stability under saturating
+//! load. A stable cluster neither changes leaders nor fences brokers merely because it is busy.
 
 use std::time::{Duration, Instant};
 
@@ -31,8 +32,9 @@ pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     Ok(sample)
 }
 
-/// Saturates every node with batched and unbatched loads for five standard durations, and counts
-/// changes of roles.
+/// Saturates every node with batched and unbatched loads for five times the usual duration of a
+/// measurement. Counts the leader changes, fencings, controller elections and ISR shrinks
+/// meanwhile.
 pub(crate) fn saturation(deployment: &mut Deployment) -> Result<Sample> {
     let mut loads = Vec::new();
     for traffic in [BATCHED, UNBATCHED] {

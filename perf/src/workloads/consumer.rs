@@ -1,4 +1,5 @@
-//! Consumers that read old data on threads of their own.
+//! Consumers with which the benchmarks read old data, alone or beside producers. [`Consumer::run`]
+//! starts one thread for each topic, and returns the bytes that they read.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,6 +67,9 @@ impl Consumer {
         let mut reader = Reader::open(topic.leader, &topic.security, &plan)?;
         let mut poller = Poller::new(self.wait, 1)?;
         poller.add(&reader.connection.stream, 0)?;
+
+        // The recorder only counts bytes: there are no end-to-end latencies and no produce
+        // responses.
         let mut recorder = LoadRecorder::new(window, window.begin_ns, Arc::default(), false, false);
 
         reader.send_request()?;

@@ -1,5 +1,8 @@
-//! The latency of a steady producer while the broker does other work, and loads that reach a
-//! volume's limits.
+//! Benchmarks of a steady producer's latency while the broker does other work, and of loads that
+//! reach the limits of a cloud volume.
+//!
+//! [`Disturbance::measure`] prepares the other work, and then runs it on a second thread for as
+//! long as the producer runs.
 
 use std::time::{Duration, Instant};
 

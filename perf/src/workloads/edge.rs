@@ -1,4 +1,8 @@
-//! The memory use of an idle edge site.
+//! A benchmark of the memory use of an idle edge site.
+//!
+//! A *site* is a small broker that accepts records while offline, and forwards them to an upstream
+//! cluster, here called the *hub*. The forwarding runs in a child process of the site's broker, the
+//! *services process*. See `docs/edge.md`.
 
 use std::fs;
 use std::thread::sleep;
@@ -10,6 +14,7 @@ use crate::deployment::process::{free_addr, output};
 use crate::sample::{RESIDENT, Sample};
 use crate::{http, machine};
 
+/// The site's configuration: one topic, which is forwarded to the hub.
 const FILE: &str = "topics: {readings: {}}\nedge: {forward: {readings: {}}}";
 
 /// Measures the broker and the services process of a site that has forwarded a record. Shared pages
@@ -31,7 +36,8 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
     let local = free_addr()?;
     let metrics = free_addr()?;
 
-    // Start a hub, enroll the site with it, and start the site.
+    // Start the hub, enroll the site with it, and start the site. Enrolling writes the site's
+    // credentials to `site.properties`.
     fs::write(dir.path().join("site.yaml"), FILE)?;
     let mut hub = serve("hub", format!("--secure --listen={upstream}"))?;
     hub.retry(|| {

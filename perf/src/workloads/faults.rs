@@ -1,4 +1,8 @@
-//! Measurements of how long a fault interrupts acks=all producers.
+//! Benchmarks of how long a fault in a three-node cluster interrupts acks=all producers.
+//!
+//! Each starts a [`Prober`], a client that writes to all partitions, and then stops a node or
+//! freezes its disk. `Prober::check` returns the time at which every partition has acknowledged a
+//! new record.
 
 use std::time::Duration;
 
@@ -64,6 +68,7 @@ impl NodeFault {
             }
         };
 
+        // Restart the stopped node, because the next measurement reuses the cluster.
         deployment.start_nodes()?;
         Ok(Sample::of(ELAPSED, interruption_ns as f64 / 1e6))
     }

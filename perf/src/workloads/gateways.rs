@@ -1,5 +1,8 @@
-//! The gateways, beside Mosquitto, RabbitMQ and Redis. The load comes from the Go program in
-//! `perf/drivers/gateways`.
+//! Benchmarks of the *gateways*, which serve MQTT, AMQP, Redis, gRPC and GraphQL clients from Kafka
+//! topics. Mosquitto, RabbitMQ and Redis get the same loads for comparison.
+//!
+//! The load comes from the Go program in `perf/drivers/gateways`. [`drive`] builds and runs the
+//! program, and parses its JSON output.
 
 use std::net::SocketAddr;
 
@@ -41,6 +44,8 @@ struct DriverResult {
 /// process ID.
 fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u32)> {
     let addr = free_addr()?;
+
+    // `wipe` kills the broker, deletes its data and returns its command, which gets the new flags.
     deployment.wipe()?.args([
         format!("--services={protocol}"),
         format!("--{protocol}={addr}"),
@@ -48,6 +53,8 @@ fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u3
     deployment.start_nodes()?;
     traffic::warm_up(deployment)?;
     deployment.create_named(TOPIC, 1, &[])?;
+
+    // The AMQP gateway consumes a queue through a share group.
     if protocol == "amqp" {
         queues::create_group(deployment, SHARE_GROUP, TOPIC, 1)?;
     }

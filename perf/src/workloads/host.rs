@@ -1,5 +1,8 @@
-//! The baselines of [`crate::references`] and [`crate::bare`], on a deployment's CPUs and file
-//! system.
+//! Benchmarks of the machine itself: its disk, loopback TCP, the broker's runtime alone, and Redis.
+//! The report compares the broker's results with these baselines.
+//!
+//! The measurements are in [`crate::references`] and [`crate::bare`]. The functions here run them
+//! on the CPUs and the file system that a broker would get.
 
 use anyhow::Result;
 

@@ -1,4 +1,5 @@
-//! The cost of connections and partitions that carry no traffic.
+//! Benchmarks of the CPU time and memory that a broker spends on connections and partitions without
+//! traffic, and on opening connections.
 
 use std::fs;
 use std::net::TcpStream;
@@ -50,7 +51,8 @@ pub(crate) fn fetches(deployment: &mut Deployment, count: usize) -> Result<Sampl
     Ok(sample)
 }
 
-/// Measures CPU use and context switches for five standard durations, once the broker has settled.
+/// Waits for the broker to settle, and then measures its CPU use and context switches for five
+/// times the usual duration of a measurement.
 fn cpu_use(deployment: &Deployment) -> Result<Sample> {
     sleep(SETTLE);
     let duration = deployment.duration * 5;
@@ -89,6 +91,8 @@ pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
         (deployment.memory_mb("VmRSS") - idle_mb) * 1e6 / 1024.0 / partitions as f64
     };
 
+    // Measure the growth per partition three times: empty, with one record each (`touch`), and
+    // after a restart.
     let [empty, filled, restarted] = PARTITION_MEMORY;
     sample = sample.with(empty, kib_each(deployment));
     topics.iter().try_for_each(startup::touch)?;

@@ -1,5 +1,5 @@
-//! Runs Kafka's own `ProducerPerformance` and `ConsumerPerformance`, with the clients' default
-//! settings.
+//! Benchmarks a broker with Kafka's own `ProducerPerformance` and `ConsumerPerformance`, and parses
+//! what they print. The clients have their default settings.
 
 use anyhow::{Context, Result, ensure};
 

@@ -1,9 +1,13 @@
-//! A link and Kafka's MirrorSourceConnector, which mirror the deployed Kafka, and a switchover.
+//! Benchmarks of mirroring from a Kafka broker, the *source*, to a *target* broker.
+//!
+//! The *copier* is either a *link*, which is Tailwater's built-in mirroring and runs in the target,
+//! or Kafka's MirrorMaker, which is a separate process. A *switchover* ends the mirroring once all
+//! records have arrived, and makes the target writable.
 //!
 //! The read rate is that of catching up on 2,000 MB of 1 KiB records in four partitions, from the
-//! first to the last record at the target. The latency is that of 500 records/s, from the source's
-//! acknowledgement until a consumer of the target receives the record. A link fsyncs records before
-//! they can be read; MirrorMaker's target does not.
+//! first to the last record at the target. The latency is measured on a second topic, `tail`, at
+//! 500 records/s. It runs from the source's acknowledgement until a consumer of the target receives
+//! the record. A link fsyncs records before they can be read; MirrorMaker's target does not.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -46,7 +50,7 @@ fn prepare(source: &mut Deployment) -> Result<Topic> {
     Ok(source.create_topics(1, &[])?.swap_remove(0))
 }
 
-/// Measures direct, synchronous writes of the same size.
+/// Measures the disk's rate for as much data as is mirrored, with direct, synchronous writes.
 pub(crate) fn disk(deployment: &mut Deployment) -> Result<Sample> {
     let blocks = deployment.scaled(MEGABYTES) / 4;
     let words = format!("if=/dev/zero of=zeros bs=4000K count={blocks} oflag=direct,dsync");
@@ -92,7 +96,7 @@ pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
 
 /// Switches 1,000 partitions to a second deployment of the same size. Producers write to all of
 /// them every 50 ms. Writes count as unavailable from their last acknowledgement until the command
-/// exits, which includes the reversal.
+/// exits. That includes reversing the direction of the mirroring.
 pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     let partitions = source.scaled(1000);
     let topics = source.create_topics(partitions, &[])?;

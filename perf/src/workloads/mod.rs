@@ -1,5 +1,6 @@
-//! The workloads. Each takes one measurement of a running deployment and returns a sample. Timings
-//! are never asserted, but an incorrect response is an error.
+//! The *workloads*, which are the functions of the benchmarks. Each takes one measurement of
+//! running servers (a `Deployment`) and returns its named results (a `Sample`). Timings are never
+//! asserted, but an incorrect response is an error.
 
 pub(crate) mod analytics;
 pub(crate) mod bulk;

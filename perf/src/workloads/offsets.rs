@@ -1,4 +1,5 @@
-//! The cost of many committed offsets: loading them at startup, and reporting their lag.
+//! Benchmarks of a broker with many committed offsets: the time to load them at startup, and the
+//! cost of reporting their lag on `/metrics`.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,9 @@ const PARTITIONS: i32 = 100;
 const COMMITS: i64 = 10;
 const CONNECTIONS: usize = 16;
 
-/// Measures the time from exec until every coordinator serves its share of 1,000 groups.
+/// Commits offsets for 1,000 groups, stops the broker with `signal`, and measures the time from
+/// exec until every coordinator serves its groups. `coordinators` is the partition count of the
+/// offsets topic.
 pub(crate) fn load_time(
     deployment: &mut Deployment,
     coordinators: i32,

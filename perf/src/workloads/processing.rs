@@ -1,4 +1,9 @@
-//! Transforms and views on the orders of the `analytics` workloads.
+//! Benchmarks of stream processing in the analytics service, compared with Flink and with a Python
+//! client.
+//!
+//! A *view* keeps the result of an SQL query up to date, and a *transform* maps each record to
+//! records of other topics with jq or WebAssembly. Both are *jobs*, which run in a worker process
+//! of the service. The input is the topic of JSON orders that the `analytics` benchmarks generate.
 
 use std::fs;
 use std::time::Instant;
@@ -96,7 +101,8 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     let cpu_ns = machine::cpu_ns(job.worker_pid()?) + machine::cpu_ns(job.service.process.pid()?);
     let file = job.deployment.dir().join("flink.sql");
     let records = job.service.records as f64;
-    // The input has no tombstones, so Flink is spared its second pass for them.
+    // Export the view as Flink SQL. The input has no tombstones, so drop the `UNION ALL` line,
+    // which would make Flink read the input a second time for them.
     let exported = job.command("export", &["--flink"])?;
     let lines = exported.trim_end().lines().map(|line| {
         if line.starts_with("UNION ALL") {
@@ -107,6 +113,7 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     });
     fs::write(&file, Vec::from_iter(lines).join("\n") + "\n")?;
 
+    // The script gets the file twice, and its last line is the time of the second run.
     let printed =
         output(command(script("../tests/system/analytics/flink/run"), &[]).args([&file, &file]))?;
     let flink_ms: f64 = printed
@@ -135,6 +142,7 @@ fn sequential_gets(deployment: &Deployment, url: &str) -> Result<Sample> {
     Ok(Sample::of_latency(&times))
 }
 
+/// Measures the latency of looking up one key of a view over HTTP.
 pub(crate) fn lookup(deployment: &mut Deployment) -> Result<Sample> {
     let job = Job::run(
         deployment,
@@ -153,11 +161,13 @@ pub(crate) fn lookup(deployment: &mut Deployment) -> Result<Sample> {
     )
 }
 
+/// Measures the latency of an HTTP server with a constant response, as the baseline for [`lookup`].
 pub(crate) fn bare_lookup(deployment: &mut Deployment) -> Result<Sample> {
     let (_server, addr) = start_bare_axum(deployment)?;
     sequential_gets(deployment, &format!("http://{addr}/schemas/ids/1"))
 }
 
+/// Measures the throughput of a jq transform that copies each record.
 pub(crate) fn jq_copy(deployment: &mut Deployment) -> Result<Sample> {
     Ok(Sample::of(
         RECORD_RATE,
@@ -191,6 +201,7 @@ pub(crate) fn wasm_copy(deployment: &mut Deployment) -> Result<Sample> {
     ))
 }
 
+/// Measures the throughput of a Python client that copies records in transactions.
 pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
     let records = Service::start(deployment)?.records.min(PYTHON_RECORDS_MAX);
     let (ms, _) = run_driver(driver("transactions").args([

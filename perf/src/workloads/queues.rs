@@ -1,5 +1,7 @@
-//! Share groups. Like Java's consumer, a member takes 500 records at a time, and accepts them with
-//! its next fetch.
+//! Benchmarks of share groups (KIP-932): throughput, delivery latency and memory.
+//!
+//! A [`Member`] sends ShareFetch requests directly. Like Java's consumer, it takes 500 records at a
+//! time, and accepts them with its next fetch.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::thread::sleep;
@@ -74,6 +76,8 @@ impl Member {
             partition_index,
             ..Default::default()
         });
+
+        // A member ID has the form of a UUID in base64, which is 22 characters.
         let next = Flexible(m::ShareFetchRequest {
             group_id: Some(group.into()),
             member_id: Some(format!("{index:021}A").into()),
@@ -105,6 +109,7 @@ impl Member {
         check(response.error_code, "ShareFetch")?;
         let accepted = std::mem::take(&mut self.held);
 
+        // Accept every acquired record, which is acknowledgement type 1.
         let mut partitions = Vec::new();
         for found in response
             .responses
@@ -146,7 +151,8 @@ impl Member {
 
 /// Measures the rate at which `members` accept the first 80% of a backlog in ten partitions.
 pub(crate) fn throughput(deployment: &mut Deployment, members: i32) -> Result<Sample> {
-    // The common warm-up has no share groups.
+    // Repeat the measurement on Kafka until the JVM has compiled its code, because the common
+    // warm-up has no share groups.
     super::traffic::until_compiled(deployment, |deployment| accept_backlog(deployment, members))
 }
 
@@ -199,6 +205,8 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     };
     let (ends, usage) =
         deployment.usage_during(|| deployment.as_client(|| in_parallel(all, work)))?;
+
+    // The first member to stop marks the time at which `count` was reached.
     let ns = ends
         .iter()
         .map(|(elapsed_ns, _)| *elapsed_ns)

@@ -1,4 +1,9 @@
-//! The schema registry and the HTTP API. The registry's load comes from wrk.
+//! Benchmarks of the schema registry and the HTTP API.
+//!
+//! Both are *services*, which run in a child process of the broker or in a separate `tailwater
+//! services` process. Each benchmark takes a `Deployment`, which is the running broker, and returns
+//! a `Sample` of named results. The registry's load comes from the HTTP load generator wrk, and a
+//! bare axum server is its baseline.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -31,6 +36,8 @@ fn enable(deployment: &mut Deployment) -> Result<Endpoints> {
     let flags = format!(
         "--services=console,registry,http --console={console} --registry={registry} --http={api}"
     );
+
+    // `wipe` kills the broker, deletes its data and returns its command, which gets the new flags.
     deployment.wipe()?.args(flags.split(' '));
     deployment.start_nodes()?;
 
@@ -59,6 +66,8 @@ fn wrk(deployment: &Deployment, addr: SocketAddr, requests: Option<&str>) -> Res
     Ok(Sample::of(REQUEST_RATE, rate.context(printed)?))
 }
 
+/// Registers schema 1, and measures the registry's requests per second. `requests` is the path of a
+/// wrk script; without one, every request looks up that schema.
 pub(crate) fn registry(deployment: &mut Deployment, requests: Option<&str>) -> Result<Sample> {
     let addr = enable(deployment)?.registry;
     let url = format!("http://{addr}/subjects/s/versions");
@@ -66,6 +75,8 @@ pub(crate) fn registry(deployment: &mut Deployment, requests: Option<&str>) -> R
     wrk(deployment, addr, requests)
 }
 
+/// Sends the load of [`registry`] to a server that does no work, which shows the limit of the HTTP
+/// stack.
 pub(crate) fn bare_axum(deployment: &Deployment, requests: Option<&str>) -> Result<Sample> {
     let (_server, addr) = start_bare_axum(deployment)?;
     wrk(deployment, addr, requests)
@@ -124,7 +135,8 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
         registry.retry(|| http::get(&format!("http://{addr}/schemas/ids/{count}")))?;
         Ok(registry)
     };
-    // The first startup also makes the broker create its internal topics.
+    // Start the registry once without measuring, because its first startup also makes the broker
+    // create internal topics. The returned process is dropped at once, which kills it.
     start()?;
     let (ms, registry) = timed(start)?;
     Ok(Sample::of(ELAPSED, ms).with(RESIDENT, resident_mb(registry.pid()?)))
@@ -148,6 +160,7 @@ pub(crate) fn native_produce(deployment: &mut Deployment) -> Result<Sample> {
     closed_loop(deployment, || producer.produce())
 }
 
+/// Measures [`native_produce`] while the services are running but idle.
 pub(crate) fn native_produce_with_services(deployment: &mut Deployment) -> Result<Sample> {
     enable(deployment)?;
     native_produce(deployment)
@@ -159,14 +172,15 @@ fn post_record(api: SocketAddr, topic: &str, value: &[u8]) -> Result<()> {
     Ok(())
 }
 
+/// Measures one producer of 1 KiB records that uses the HTTP API.
 pub(crate) fn http_produce(deployment: &mut Deployment) -> Result<Sample> {
     let api = enable(deployment)?.api;
     let topic = &deployment.create_topics(1, &[])?[0].name;
     closed_loop(deployment, || post_record(api, topic, &[b'x'; 1024]))
 }
 
-/// Measures the delivery of 50 records to each of 5,000 subscribers, and the memory of the
-/// services.
+/// Measures the delivery of 50 records to each of 5,000 subscribers of server-sent events, and the
+/// memory of the services process.
 pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
     let api = enable(deployment)?.api;
     let topic = &deployment.create_topics(1, &[])?[0].name;
@@ -191,6 +205,9 @@ pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
     for number in 0..50 {
         let began_ns = now_ns();
         let marker = format!("record-{number}-");
+
+        // Pad the marker with `x`, so that every record has 210 bytes. Nothing depends on the exact
+        // size.
         post_record(api, topic, format!("{marker:x<210}").as_bytes())?;
         for arrived_ns in receive_everywhere(&mut poller, &streams, &marker)? {
             times.record(arrived_ns - began_ns);

@@ -1,4 +1,5 @@
-//! Startup time, from exec to the first response.
+//! Benchmarks of a broker's startup time, from exec to the first response: with an empty directory,
+//! after a kill under load, and with many partitions.
 
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ pub(super) fn memory(deployment: &Deployment) -> Sample {
 /// Measures a startup on an empty directory, the memory after one idle second, a shutdown and a
 /// second startup.
 pub(crate) fn empty(deployment: &mut Deployment) -> Result<Sample> {
+    // Kill the running broker and delete its data.
     deployment.wipe()?;
     deployment.testbed.sync()?;
     let (first_ms, ()) = timed(|| deployment.start_nodes())?;

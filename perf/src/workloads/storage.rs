@@ -1,4 +1,7 @@
-//! Device flushes per request, and log compaction.
+//! Benchmarks of the storage engine: the device flushes per produce request, and the speed of log
+//! compaction and its effect on a producer.
+//!
+//! Both observe the broker from outside, through /sys, /proc and the data directory.
 
 use std::time::{Duration, Instant};
 
@@ -84,7 +87,7 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
             check(code, "Produce")?;
         }
     }
-    // Wait until unflushed data has reached the segments.
+    // Wait until the broker has moved the records from its write-ahead log to the segments.
     std::thread::sleep(QUIET);
     let megabytes = (count * batches[0].len()) as f64 / 1e6;
     deployment.as_client(|| watch_compaction(deployment, producer, megabytes))
@@ -118,6 +121,8 @@ struct Progress {
 
 fn progress(deployment: &Deployment) -> Progress {
     let mut files = machine::files_below(deployment.dir());
+
+    // A segment that compaction has written has one more dot in its name than other segments.
     files.retain(|(path, _)| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".log") && name.split('.').count() == 3

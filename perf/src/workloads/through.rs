@@ -1,7 +1,8 @@
-//! The broker's cost per record from producer to consumer, with default Java clients.
+//! Benchmarks of the broker's cost per record from producer to consumer, with default Java clients:
+//! CPU time, system calls and allocations.
 //!
-//! Four producers with `linger.ms=0` send a total of 1,000 records/s of 1 KiB over 16 partitions to
-//! a group of four consumers.
+//! The clients are in `perf/drivers/Through.java`. Four producers with `linger.ms=0` send a total
+//! of 1,000 records/s of 1 KiB over 16 partitions to a group of four consumers.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

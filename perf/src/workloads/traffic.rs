@@ -1,8 +1,9 @@
-//! Loads from the generator, on the topics of a deployment.
+//! Benchmarks that run the load generator against a *deployment*, the running brokers under test.
 //!
-//! A [`Traffic`] describes producers and consumers. [`Traffic::measure`] reports latency and cost
-//! per record, and [`Traffic::saturate`] reports throughput and cost per byte. [`warm_up`] prepares
-//! a new deployment for both.
+//! A [`Traffic`] describes producers and consumers. In a *closed loop*, a producer sends a request
+//! whenever it gets a response; in an *open loop*, it sends at a fixed rate. [`Traffic::measure`]
+//! reports latency and cost per record, and [`Traffic::saturate`] reports throughput and cost per
+//! byte. [`warm_up`] prepares a new deployment for both.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -130,6 +131,8 @@ impl Traffic {
         Self { configs, ..self }
     }
 
+    /// Sets the topic's `write.caching`, so that the broker acknowledges a write before it is
+    /// durable.
     pub(crate) const fn cached(self) -> Self {
         self.configs(&[("write.caching", "true")])
     }
@@ -435,7 +438,8 @@ pub(crate) fn warm_up(deployment: &mut Deployment) -> Result<()> {
     if deployment.system.is_kafka() {
         warm_up_jvm(deployment, duration)?;
     } else if deployment.system.is_tailwater() {
-        // This is more than a default WAL holds, in batches that go through the WAL.
+        // Write more than the default write-ahead log (WAL) holds, in batches that are small enough
+        // to go through it. The first pass through the WAL's files has one-time costs.
         let traffic = Traffic::closed(4, 8).parked().records(32);
         traffic.write(&deployment.create_topics(3, &[])?, 300)?;
     }

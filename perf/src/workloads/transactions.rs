@@ -1,7 +1,9 @@
-//! Transactions per second, commit latency, and latency to a `read_committed` consumer.
+//! Benchmarks of transactions: their rate, the commit latency, and the latency to a
+//! `read_committed` consumer.
 //!
-//! Clients use `transaction.version` 2, in which the first Produce adds its partition to the
-//! transaction. After CONCURRENT_TRANSACTIONS they retry in 20 ms.
+//! The producers send their requests directly, as clients do with `transaction.version` 2
+//! (KIP-890). The first Produce then adds its partition to the transaction. After
+//! CONCURRENT_TRANSACTIONS, a producer retries in 20 ms.
 
 use std::time::{Duration, Instant};
 
@@ -138,6 +140,8 @@ impl<'a> Producer<'a> {
                 ..NewRecord::default()
             });
         }
+
+        // The sequence number is always 0, because each transaction has a new epoch and one batch.
         let batch = batch
             .producer(self.id.0, self.epoch, 0)
             .transactional(true)

@@ -1,4 +1,9 @@
-//! The scenarios of tiered storage and diskless topics.
+//! The benchmarks of tiered storage and of *diskless* topics, which write their records directly to
+//! an object store.
+//!
+//! Each `t.row` adds one benchmark to the table. A target such as
+//! `metric(P99).over(id).at_most(1.3)` limits the ratio of its result to that of the row `id`.
+//! Latencies are in microseconds.
 
 use super::*;
 use crate::workloads::tiered::diskless::{self, Neighbor, PUT_RATE};

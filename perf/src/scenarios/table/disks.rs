@@ -1,9 +1,14 @@
-//! The scenarios of a steady producer beside other work, on local disks and cloud volumes.
+//! The benchmarks of a steady producer while the broker does other work, on local disks and on
+//! emulated cloud volumes. Each is run for two of the broker's I/O engines.
+//!
+//! Each `t.row` adds one benchmark to the table, starting from `t.template`. A target such as
+//! `metric(P99).over(id).at_most(2.0)` limits the ratio of its result to that of the row `id`.
 
 use super::*;
 
-/// Adds a steady producer alone, and beside each of `disturbances`, which may multiply its p99 by
-/// `ratio_max`.
+/// Adds a row for a steady producer alone, and a row for the producer beside each of
+/// `disturbances`. A disturbance may multiply the producer's p99 by at most `ratio_max`. With
+/// `is_cached`, the producer's topic has `write.caching`, so its writes do not wait for the disk.
 fn disturbed(
     t: &mut Table<'_>,
     prefix: &str,
@@ -75,6 +80,9 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
             .chart(Bars)
             .flags(&format!("--engine={engine}"));
     };
+
+    // `settled(rate, partitions)` is a workload that sends `rate` requests per second, and measures
+    // their latency after a warm-up.
     let settled = |rate, partitions| {
         move |deployment: &mut _| {
             disturbance::settled(

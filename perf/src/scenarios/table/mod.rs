@@ -1,5 +1,18 @@
-//! The table of all scenarios. To add one, add a row to its group, next to the others of its
-//! section.
+//! The table of all benchmarks, which are called *scenarios*. To add one, add a row to its group,
+//! next to the others of its section (the first part of its ID).
+//!
+//! [`table`] calls the functions of the chosen group, and each adds rows:
+//!
+//! - `t.load(id, traffic)` runs the load generator, and `t.row(id, function)` calls a function.
+//! - A row measures Tailwater. `.beside(Kafka)` adds a system, and `.on(Host)` replaces it.
+//! - `.target(metric(P99).over(id).at_most(2.0))` limits the ratio to another row's result.
+//! - `.fresh()` starts new servers for every measurement.
+//! - `t.defaults()` resets the template of the following rows, and returns it for changes.
+//! - `t.sized(quick, full)` chooses a value by `--suite`.
+//!
+//! `Traffic::closed(connections, depth)` keeps `depth` requests in flight on each connection, and
+//! `Traffic::open(connections, rate)` sends `rate` requests per second. Latencies are in
+//! microseconds.
 
 mod bucket;
 mod disks;
@@ -259,6 +272,8 @@ fn lifecycle(t: &mut Table<'_>) {
 /// sleep.
 fn placements(t: &mut Table<'_>) {
     t.load("placement/durable", ONE).fresh();
+
+    // The quick suite repeats only the row that was just added, and the full suite all rows.
     let originals = t.rows[t.sized(t.rows.len() - 1, 0)..].to_vec();
     for (name, placement, wait) in [
         ("parked", Separate, Park),
@@ -266,6 +281,7 @@ fn placements(t: &mut Table<'_>) {
         ("swapped-parked", Swapped, Park),
     ] {
         for mut row in originals.iter().cloned() {
+            // Only the load generator can be told to sleep, so other rows have no parked variant.
             match &mut row.workload {
                 Workload::Traffic(traffic) => traffic.wait = wait,
                 _ if wait == Park => continue,
@@ -287,6 +303,8 @@ fn only_targets(t: &mut Table<'_>) {
         .collect();
     t.rows = with_dependencies(&t.rows, &chosen);
     for row in &mut t.rows {
+        // Keep only the first system. Adding the targets again restores the systems that they
+        // compare with.
         row.systems.truncate(1);
         for target in std::mem::take(&mut row.targets) {
             row.target(target);

@@ -1,10 +1,17 @@
-//! The scenarios of mirroring and the services.
+//! The benchmarks of mirroring, and of the services that run beside the broker: the schema
+//! registry, the HTTP API, analytics, change data capture and the protocol gateways.
+//!
+//! Each `t.row` adds one benchmark to the table, starting from the template that `t.defaults()`
+//! returns. A target such as `metric(P50).over(id).at_most(2.0)` limits the ratio of its result to
+//! that of the row `id`. A target without a limit only reports the ratio. Latencies are in
+//! microseconds.
 
 use super::*;
 use crate::deployment::System::{Mosquitto, RabbitMq};
 use crate::workloads::{cdc, edge, gateways, processing, services};
 
-/// The deployment of these scenarios is the source of the mirror.
+/// Adds the benchmarks of a *link*, Tailwater's built-in mirroring. The servers that a row deploys
+/// are the source of the mirror.
 pub(super) fn mirroring(t: &mut Table<'_>) {
     t.defaults().on(Kafka).placement(Shared);
     t.row("disk", links::disk).on(Host);

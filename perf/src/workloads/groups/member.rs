@@ -1,4 +1,8 @@
-//! A simulated group member, which subscribes to one topic.
+//! A simulated consumer for the benchmarks of the group coordinator. It subscribes to one topic,
+//! with the classic protocol or with KIP-848, and fetches no records.
+//!
+//! Its owner calls [`Member::send_if_due`] regularly, and [`Member::receive`] when the socket is
+//! readable. A member is *stable* once it has its assignment and only has to send heartbeats.
 
 use std::time::{Duration, Instant};
 

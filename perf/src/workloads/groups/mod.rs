@@ -1,7 +1,8 @@
-//! Many small groups and one large group: the time to form and to rebalance, heartbeat cost and
-//! memory use.
+//! Benchmarks of the group coordinator, with many small groups and with one large group: the time
+//! to form and to rebalance, heartbeat cost and memory use.
 //!
-//! The members have a connection each, are driven from one thread, and fetch no records.
+//! A [`Swarm`] drives all simulated members from one thread. The members have a connection each,
+//! and fetch no records.
 
 mod member;
 
@@ -185,6 +186,7 @@ impl<'a> Swarm<'a> {
 
     /// Measures heartbeats and memory while all groups are stable.
     fn steady_state(&mut self, deployment: &Deployment) -> Result<Sample> {
+        // Run one interval without measuring, which spreads the members' heartbeats evenly.
         self.run_heartbeats(HEARTBEAT_INTERVAL)?;
         let duration = (deployment.duration * 3).max(HEARTBEAT_INTERVAL * 2);
         let ((), usage) = deployment.usage_during(|| self.run_heartbeats(duration))?;

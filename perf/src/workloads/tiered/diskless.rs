@@ -1,4 +1,8 @@
-//! Diskless topics, with 50 ms added to each bucket request.
+//! Benchmarks of *diskless* topics, with 50 ms added to each request to the S3 bucket.
+//!
+//! A diskless topic acknowledges a record once it is in the bucket. The broker collects the batches
+//! of all such partitions in shared *journal* objects, so the number of puts should not grow with
+//! the number of partitions.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -77,7 +81,8 @@ pub(crate) fn produce(deployment: &mut Deployment, partitions: usize) -> Result<
         .with("journal requests, $ per month", dollars))
 }
 
-/// Measures 1,000 small requests per second to a local topic.
+/// Measures 1,000 small requests per second to an ordinary topic, while a diskless topic on the
+/// same broker has the traffic `neighbor`.
 pub(crate) fn beside(deployment: &mut Deployment, neighbor: Neighbor) -> Result<Sample> {
     let diskless = create(deployment, 1)?;
     warm_up(deployment)?;

@@ -1,5 +1,8 @@
-//! A long remote history. Uploading 100,000 segments would take minutes, so only their manifest
-//! entries are written.
+//! Fakes a long history in tiered storage, for the benchmark of a broker's startup time.
+//!
+//! A partition's *manifest* is the object in the bucket that lists its uploaded segments. Uploading
+//! 100,000 segments would take minutes, so [`add_segments`] writes only their manifest entries. The
+//! broker is stopped meanwhile.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,8 +12,8 @@ use tailwater_shards::object_store::DirectoryStore;
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, ManifestEdit, ManifestWriter, RemoteConfig, RemoteSegment};
 
-/// Appends segments of one offset each to the only partition in a bucket. Only the last one has
-/// objects.
+/// Appends `count` segments of one offset each to the only partition of the bucket in the directory
+/// `root`. Only the last segment has objects in the bucket.
 pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
     let config = RemoteConfig::new(
         Arc::new(DirectoryStore::new(&root)),
@@ -39,10 +42,13 @@ pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
     let uploaded = *manifest.last_segment().context("there is no segment")?;
     let producers = bucket.producers(tp, &uploaded).await?;
 
-    // Upload one empty segment at the new end, so that the last entry has objects.
+    // Become the manifest's writer, as a new leader would. `fence` writes the next version of the
+    // manifest, after which no earlier writer can commit.
     let latest = Some(std::rc::Rc::clone(&manifest));
     let mut writer =
         ManifestWriter::fence(&bucket, tp, latest, manifest.leader_epoch, manifest.kind).await?;
+
+    // Upload one empty segment at the new end, so that the last entry has objects.
     let end_offset = uploaded.end_offset + count;
     let upload = writer.begin_segment(end_offset - 1);
     let last = upload

@@ -1,4 +1,8 @@
-//! Tiered storage and encryption at rest. The broker needs the feature `cloud`.
+//! Benchmarks of tiered storage and of encryption at rest. The broker needs the feature `cloud`.
+//!
+//! Most benchmarks restart the broker with a bucket on a local S3 server, and write a topic whose
+//! closed segments are uploaded and then deleted locally. They then measure reads of that history,
+//! or a producer beside the uploads.
 
 pub(crate) mod diskless;
 mod manifest;
@@ -48,6 +52,9 @@ fn prefix(deployment: &Deployment) -> String {
 /// Replaces the broker with one that uses the bucket at `url`.
 fn use_bucket(deployment: &mut Deployment, url: &str) -> Result<()> {
     let flags = ["--remote-storage", url, "--remote-task-interval=100ms"];
+
+    // Add the flags to the broker's command. `enable_admin` then restarts the broker without its
+    // data, and with the admin API that serves `/metrics`.
     deployment.process(1).command.args(flags);
     deployment.enable_admin()
 }
@@ -285,7 +292,8 @@ pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sampl
     use_bucket(deployment, &url)?;
     create_history(deployment, Tier::Remote, 20)?;
 
-    // Extend the manifest while the broker is stopped.
+    // Add the segments to the partition's manifest, which is the bucket's list of its segments,
+    // while the broker is stopped. The bucket's API needs the broker's async runtime.
     deployment.process(1).stop(Signal::TERM)?;
     let extend = move |_| {
         let adding = manifest::add_segments(bucket.clone(), added as i64);
