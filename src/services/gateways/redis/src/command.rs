@@ -1,8 +1,8 @@
-//! The supported commands, and their syntax.
+//! The Redis commands that the gateway supports, and their syntax.
 //!
-//! [`Command::parse`] matches a request's name and number of arguments, and converts the arguments.
-//! It checks everything that needs no broker, so that a malformed command is rejected before it can
-//! enter a transaction.
+//! A connection calls [`Command::parse`] for each request. It matches the request's name and number
+//! of arguments, and converts the arguments. It checks everything that needs no broker, so that a
+//! malformed command is rejected before it can enter a transaction.
 
 use std::time::Duration;
 
@@ -128,8 +128,8 @@ impl Command {
         }
     }
 
-    /// Returns whether a RESP2 subscriber, which cannot tell replies from messages, may send the
-    /// command.
+    /// Returns whether a client that has subscriptions may send the command with RESP2. That
+    /// protocol allows only a few commands, because the client cannot tell replies from messages.
     pub(crate) fn is_allowed_while_subscribed(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,8 @@
-//! The state that all connections share, and one user's access to it.
+//! The state of the Redis gateway.
+//!
+//! All connections share one [`Gateway`], which holds the pools of Kafka clients, the caches and
+//! the metrics. Each authenticated connection has a [`User`], through which its commands check
+//! permissions and find or create topics with the client's own credentials.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -78,15 +82,19 @@ impl Metrics {
 /// One instance of the gateway.
 pub(crate) struct Gateway {
     pub(crate) context: Arc<ServiceContext>,
+    /// The rules of `--services-routes`, which map channel names to topics.
     pub(crate) routes: Routes,
     pub(crate) metrics: Metrics,
+    /// The number of subscriptions to each channel, which `PUBLISH` returns.
     pub(crate) receivers: Arc<ReceiverCounts>,
+    /// The record counts that `XLEN` has cached.
     pub(crate) lengths: LengthCache,
     pub(crate) consumers: Pool<Consumer<Tokio>>,
     pub(crate) producers: Pool<Producer<Tokio>>,
     /// The quota of connections that resend the records of a rejected batch.
     pub(crate) resenders: Quota<String>,
     pub(crate) next_client_id: AtomicI64,
+    /// The *feeds*: fetches of a topic that all subscribers with the same credentials share.
     feeds: Arc<Feeds>,
 }
 
@@ -122,6 +130,7 @@ impl Gateway {
 pub(crate) struct User {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) caller: Caller,
+    /// The connection's entry in the gateway's list of clients, which counts its messages.
     pub(crate) client: ConnectedClient,
 }
 

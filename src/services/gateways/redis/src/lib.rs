@@ -64,6 +64,8 @@ impl Service for RedisService {
     }
 
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        // Check the routes, which map channel names to topics. Their text comes back to `run` as
+        // `run.settings`.
         let routes = context.settings.parse("services-routes", |text| {
             Routes::parse(text).map(|_| Value::from(text))
         });

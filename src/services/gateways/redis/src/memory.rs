@@ -1,4 +1,7 @@
-//! Accounting for buffers that grow.
+//! Charges a growing buffer to its user's share of the service's memory.
+//!
+//! The buffer's owner calls [`PeakReservation::cover`] whenever the buffer grows, and fails the
+//! command or the connection if the share is used up.
 
 use tailwater_service::{Caller, MemoryReservation, reserve_memory};
 

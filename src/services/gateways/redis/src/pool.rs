@@ -1,6 +1,7 @@
-//! Pools of consumers and producers, for commands that need exclusive use of one.
+//! Pools of Kafka consumers and producers, for Redis commands that need exclusive use of one.
 //!
-//! [`Pool::acquire`] reuses an idle client of the same login, or connects a new one.
+//! A pooled client belongs to a *login*, which is all connections with the same credentials.
+//! [`Pool::acquire`] reuses an idle client of the caller's login, or connects a new one.
 //! [`Pool::release`] keeps the client for a later command.
 
 use std::collections::VecDeque;

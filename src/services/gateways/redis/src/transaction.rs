@@ -134,6 +134,8 @@ impl Transaction {
             Some(Destination::Stream(name)) if self.queries > 0 => Snapshot::take(user, name).await,
             _ => Ok(None),
         };
+
+        // The snapshot ends at the last stable offset, and no query may see beyond it.
         let stable_end = match &snapshot {
             Ok(Some(stream)) => stream.offsets.end,
             _ => 0,
@@ -207,9 +209,9 @@ async fn write_batch(user: &User, target: &Target, records: Vec<Record>) -> Resu
 
     // Refresh the metadata, because the topic may have gained partitions while the producer was
     // idle.
-    // The topic may have got more partitions while the producer was idle.
     Box::pin(producer.client().describe(Some(&[&*target.topic]))).await?;
 
+    // Buffer the records. `send` returns the batches that it had to flush, which must be none.
     for record in records {
         let record = Record {
             timestamp,

@@ -1,8 +1,9 @@
-//! `PUBLISH` and `XADD`.
+//! The Redis commands `PUBLISH` and `XADD`, each of which writes one Kafka record.
 //!
-//! A session collects the consecutive writes of a pipeline and passes them to [`write_all`]. That
-//! function resolves each [`Destination`] to a topic, sends the records of all topics concurrently,
-//! and returns the replies in the order of the commands.
+//! A connection collects the consecutive writes of a pipeline and passes them to [`write_all`].
+//! That function resolves each [`Destination`] to a topic, sends the records of all topics
+//! concurrently, and returns the replies in the order of the commands. Partition counts are cached
+//! for each *login*, which is all connections with the same credentials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
@@ -115,7 +116,8 @@ impl Destination {
         }))
     }
 
-    /// Returns the reply for a record that the broker has acknowledged.
+    /// Returns the reply for a record that the broker has acknowledged: the number of subscribers
+    /// for `PUBLISH`, and the entry's ID for `XADD`.
     pub(crate) async fn acknowledge(&self, user: &User, offset: Option<i64>) -> Reply {
         user.client.count_in(1);
         match (self, offset) {

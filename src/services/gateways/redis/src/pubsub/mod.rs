@@ -1,9 +1,11 @@
-//! The subscriptions of one connection.
+//! The Redis subscriptions (`SUBSCRIBE` and `PSUBSCRIBE`) of one connection.
 //!
-//! The routes map each channel to a topic, and a message is a record whose key is its channel.
-//! [`Subscriptions::subscribe`] follows every topic that a subscription needs, once per connection.
-//! The session waits in [`Subscriptions::next_events`], and [`Subscriptions::deliver`] then matches
-//! each record's channel against the subscriptions.
+//! The *routes* of `--services-routes` map each channel to a topic, and a message is a record whose
+//! key is its channel. [`Subscriptions::subscribe`] *follows* every topic that a subscription
+//! needs, which means that it reads the topic's new records, once per connection. The connection
+//! waits in [`Subscriptions::next_events`], and [`Subscriptions::deliver`] then matches each
+//! record's channel against the subscriptions. An *event* is a record or only a new *position*,
+//! which is the next offset in each partition.
 
 mod glob;
 mod receivers;
@@ -68,6 +70,7 @@ struct TopicStart {
 }
 
 struct ActiveSubscription {
+    /// Counts this subscription in the replies to `PUBLISH`, and holds its compiled pattern.
     receiver: Receiver,
     starts: Vec<TopicStart>,
     _memory: MemoryReservation,
@@ -370,6 +373,8 @@ impl Subscriptions {
             let channel = user.gateway.routes.name_of(topic, record.key.as_deref());
             let candidates = channels.get_key_value(channel).into_iter().chain(patterns);
             for (name, subscription) in candidates {
+                // Count the matching against the task's time slice, so that many patterns cannot
+                // starve other connections.
                 glob::charge(channel.len()).await;
                 if !subscription.includes(topic, partition, record.offset) {
                     continue;

@@ -1,8 +1,9 @@
-//! The number of subscriptions to each channel and pattern on this instance, which `PUBLISH`
-//! returns.
+//! Counts the subscriptions to each channel and pattern in this gateway process, because `PUBLISH`
+//! replies with the number of subscriptions that match its channel.
 //!
 //! Each subscription holds a [`Receiver`], which counts in [`ReceiverCounts`] until it is dropped.
-//! All subscriptions to one pattern also share its compiled form.
+//! All subscriptions to one pattern also share its compiled form. A user may have only so many
+//! distinct patterns, and holds one *permit* of that quota for each.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};

@@ -1,8 +1,9 @@
-//! A client's socket, with its buffers.
+//! A Redis client's socket, with its buffers.
 //!
 //! [`Input`] reads bytes and decodes them into requests. [`Connection::send`] buffers replies, and
 //! [`Connection::flush`] writes them while it keeps reading. The limits on input are small until
-//! the client has authenticated, and afterwards the buffers count against the user's memory.
+//! the client has authenticated, and afterwards the buffers count against the user's share of the
+//! memory.
 
 use std::io;
 use std::pin::pin;
@@ -59,8 +60,8 @@ impl Input {
 
     /// Waits until there may be another request. This is cancel-safe.
     ///
-    /// A session that `is_blocked` cannot execute the buffered requests. It waits for new input
-    /// instead, in order to notice when the client disconnects.
+    /// `is_blocked` means that an `XREAD` is waiting, so the buffered requests cannot be executed
+    /// yet. This function then waits for new input, in order to notice when the client disconnects.
     pub(crate) async fn wait(&mut self, is_blocked: bool) -> Result<()> {
         if is_blocked || self.is_empty() {
             self.read().await

@@ -1,4 +1,4 @@
-//! The decoder of requests, without I/O.
+//! The decoder of Redis requests (RESP), without I/O.
 //!
 //! A request is a flat array of bulk strings, or an inline command as typed into a terminal.
 //! [`Decoder::decode`] consumes one complete element at a time, and remembers how many arguments
@@ -45,8 +45,8 @@ impl Decoder {
         self.bytes
     }
 
-    /// Consumes input until a request is complete, and returns its arguments, of which there is at
-    /// least one.
+    /// Consumes input until a request is complete, and returns its one or more arguments. Returns
+    /// `None` if more input is needed.
     ///
     /// # Errors
     /// The input is malformed, or the request exceeds `bytes_max`. The connection must then be
@@ -121,7 +121,6 @@ fn decode_inline(line: &[u8], bytes_max: usize) -> Result<Vec<Bytes>> {
 
     // Close the connection at the first sign of HTTP. A web page can make a browser send a request
     // to this port, with commands in its body.
-    // A web page can make a browser send a request to this port, with commands in its body.
     let is_http = |word: &Bytes| {
         word.eq_ignore_ascii_case(b"POST") || word.to_ascii_lowercase().starts_with(b"host:")
     };

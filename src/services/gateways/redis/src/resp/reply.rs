@@ -1,4 +1,4 @@
-//! Replies, and their encoding.
+//! The replies to Redis commands, and their encoding in the two protocol versions, RESP2 and RESP3.
 //!
 //! Commands build a [`Reply`] without regard to the protocol version. [`Output::put`] encodes it,
 //! and falls back to arrays for the types that RESP2 lacks.
@@ -77,7 +77,7 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Returns whether the output must be sent before more is added.
+    /// Returns whether the output must be sent before more is added. A single large value fills it.
     pub(super) fn is_full(&self) -> bool {
         !self.chunks.is_empty() || self.tail.len() >= SHARED_BYTES_MIN
     }

@@ -28,10 +28,13 @@ pub(super) struct Identity {
     pub(super) user: Option<Arc<User>>,
     gateway: Arc<Gateway>,
     address: IpAddr,
+    /// The connection's place in the server's connection limit. Unless it is marked busy, the
+    /// server may evict the connection to make room for another.
     permit: ConnectionPermit,
     authentication_deadline: Instant,
-    /// The task that waits for the user's credentials to be revoked. Waiting takes a lock that the
-    /// login's other connections need, so it must not be suspended while this client is slow.
+    /// The task that waits for the user's credentials to be revoked. Waiting takes a lock that
+    /// other connections with the same credentials need. A separate task keeps running while this
+    /// connection is blocked on a slow client.
     revocation: JoinSet<()>,
 }
 

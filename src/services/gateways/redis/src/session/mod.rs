@@ -1,9 +1,9 @@
-//! One connection's state, and the loop that executes its commands.
+//! One Redis connection's state, and the loop that executes its commands.
 //!
-//! [`Session::run`] waits for requests, for the result of a blocked `XREAD`, and for published
-//! messages. It executes requests in *turns* of limited size, so that a long pipeline does not
-//! starve the other two. Consecutive writes are collected and sent together, but replies are always
-//! in the order of the commands.
+//! [`Session::run`] waits for three things: requests, the result of a blocked `XREAD`, and
+//! published messages. It executes requests in *turns*, which are runs of at most about
+//! [`TURN_BYTES`], so that a long pipeline does not starve the other two. Consecutive writes are
+//! collected and sent together, but replies are always in the order of the commands.
 
 mod identity;
 
@@ -76,6 +76,7 @@ struct Session {
 impl Session {
     /// Serves the client, and returns the reason for closing the connection.
     async fn run(&mut self) -> Result<Infallible> {
+        // This also signs the client in if the broker needs no credentials.
         Box::pin(self.reset()).await?;
 
         while !self.has_quit {

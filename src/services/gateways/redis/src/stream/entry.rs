@@ -25,7 +25,7 @@ const LAYOUT_HEADER: &[u8] = b"redis.layout";
 /// A name and a value.
 type Field<'a> = [&'a [u8]; 2];
 
-/// Returns a record for which [`to_fields`] returns `fields`.
+/// Converts the fields of an `XADD` entry to a record. [`to_fields`] returns the same fields again.
 pub(crate) fn to_record(fields: &[[Bytes; 2]]) -> Record {
     // If a name is repeated, its last field becomes the key or the value.
     let last_index_of = |wanted: &[u8]| fields.iter().rposition(|[name, _]| name[..] == *wanted);
@@ -50,6 +50,7 @@ pub(crate) fn to_record(fields: &[[Bytes; 2]]) -> Record {
         record.value.get_or_insert_default();
     }
 
+    // Add the layout header if the fields would not read back exactly as given.
     let given = fields.iter().map(|[name, value]| [&name[..], &value[..]]);
     if !given.eq(to_fields(&record)) {
         let to_text = |index: Option<usize>| index.map_or(String::new(), |index| index.to_string());
@@ -88,8 +89,8 @@ fn fields_by_layout(record: &Record) -> Option<Vec<Field<'_>>> {
         return None;
     }
 
-    // Pair the key and the value with their indexes. Only a missing or empty part may lack an
-    // index, so that a forged layout cannot hide data.
+    // Pair the key and the value with their indexes. An index may be absent only if its key or
+    // value is null or empty, so that a forged layout cannot hide data.
     let mut indexes = layout
         .value
         .as_deref()?

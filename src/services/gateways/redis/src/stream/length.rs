@@ -1,9 +1,10 @@
-//! `XLEN`.
+//! The Redis command `XLEN`, which returns the number of records in a *stream*, one partition of a
+//! topic.
 //!
 //! The length cannot be computed from the offsets, because transaction markers, aborted records and
 //! compaction leave gaps. [`count`] therefore fetches the records and counts them. It caches the
-//! counts as *spans* of offsets, so that the next call only reads what is new at the end, and the
-//! one span that retention has cut at the start.
+//! counts as *spans*, each a range of offsets with its number of records. The next call then reads
+//! only what is new at the end, and the one span that retention has cut at the start.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -18,8 +19,8 @@ use crate::error::Result;
 
 /// At this number of cached streams, the longest-unused one is evicted.
 const STREAMS_MAX: usize = 1024;
-/// The time after which unused counts are dropped, since compaction may have been turned on and off
-/// again.
+/// The time after which unused counts are dropped. Compaction may have been turned on and off again
+/// meanwhile, which would make them wrong.
 const UNUSED_MAX: Duration = Duration::from_mins(5);
 /// A span grows to at most this fraction of its stream, which limits what has to be counted again
 /// after retention.

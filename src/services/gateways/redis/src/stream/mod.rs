@@ -1,4 +1,8 @@
-//! Streams. A stream is one partition, and its entries are the committed records.
+//! Redis streams on Kafka topics. A stream is one partition, and its entries are the committed
+//! records.
+//!
+//! A command that reads a stream first takes a [`Snapshot`] of the partition's offsets. `XLEN`,
+//! `XRANGE` and `XREVRANGE` then run as a [`Query`], and `XREAD` in a [`StreamReader`].
 
 mod entry;
 mod id;

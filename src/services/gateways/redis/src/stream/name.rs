@@ -1,4 +1,5 @@
-//! The names of streams.
+//! The names of Redis streams. A stream is one partition of a topic, so `orders/2` names partition
+//! 2 of `orders`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,9 +1,11 @@
-//! Reading a range of entries.
+//! Reads a range of a Redis stream's entries, for `XRANGE`, `XREVRANGE` and `XREAD`. A stream is
+//! one partition, and an entry is one record.
 //!
-//! Offsets have gaps, so the size of a range says little about its number of entries.
-//! [`Entries::first`] and [`Entries::last`] therefore read a *window* of offsets that would hold
-//! the wanted entries if there were no gaps, and continue with ever wider windows until they have
-//! enough.
+//! Compaction and transactions leave gaps in the offsets, so the size of a range says little about
+//! its number of entries. [`Entries::first`] and [`Entries::last`] therefore read a *window* of
+//! offsets that would hold the wanted entries if there were no gaps, and continue with ever wider
+//! windows until they have enough. `Snapshot::fetch` advances the start of the window past what it
+//! returns.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -1,8 +1,10 @@
-//! `XREAD`.
+//! The Redis command `XREAD`, which returns the new entries of several streams. A stream is one
+//! partition.
 //!
 //! [`StreamReader::read`] reads each stream once. If that finds nothing and the client wants to
-//! wait, [`StreamReader::block`] waits for a stream to grow and reads again. Blocked clients share
-//! a topic's feed, which serves only to wake them, so they hold no connection to a broker.
+//! wait, [`StreamReader::block`] waits for a stream to grow and reads again. Blocked clients wait
+//! on the topic's *feed*, a fetch that all clients with the same credentials share. The feed serves
+//! only to wake them, so they hold no connection to a broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +68,8 @@ impl Cursor {
             }
         };
 
+        // Move the cursor to the end of the snapshot. That matters only if there were no entries,
+        // because any entry ends the command.
         let end = stream.map_or(0, |stream| stream.offsets.end);
         self.start = ReadStart::Offset(end.max(self.next_offset()));
         Ok(entries)

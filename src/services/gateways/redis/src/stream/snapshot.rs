@@ -1,8 +1,9 @@
-//! The extent of a stream at one moment, and fetching from it.
+//! The range of offsets that a Redis stream has at one moment, and fetching from that range. A
+//! stream is one partition.
 //!
-//! Every stream command begins with [`Snapshot::take`], which checks the user's permission and
-//! looks up the partition's offsets. The command then calls [`Snapshot::fetch`] until it has read
-//! enough, or until the snapshot's deadline has passed.
+//! Every command that reads a stream begins with [`Snapshot::take`], which checks the user's
+//! permission and looks up the partition's offsets. The command then calls [`Snapshot::fetch`]
+//! until it has read enough, or until the snapshot's deadline has passed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -71,6 +72,7 @@ impl<'a> Snapshot<'a> {
     /// A bound looks like a timestamp, as IDs do in Redis, and is far beyond the stream's end.
     /// Taking it as an offset would select the wrong entries.
     pub(super) fn clamp(&self, wanted: &Range<i64>) -> Result<Range<i64>> {
+        // A Redis client may send a time as an ID, such as `1700000000000-0`.
         let is_time =
             |bound: i64| PLAUSIBLE_TIMES_MS.contains(&bound) && bound / 2 > self.offsets.end;
         if is_time(wanted.start) || is_time(wanted.end) {
