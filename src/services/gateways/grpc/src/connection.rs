@@ -1,9 +1,13 @@
-//! One HTTP/2 connection: its limits, and the authentication and routing of its calls.
+//! One HTTP/2 connection of the gRPC gateway: its limits, and the authentication and routing of its
+//! calls.
 //!
 //! A call passes through [`Connection::handle`], which checks that it is gRPC and counts its
 //! status, [`Connection::admit`], which authenticates it and applies the limits, and [`route`],
 //! which runs its method. Every call has its own credentials, so a proxy can put several clients on
 //! one connection. Such a connection is called *shared*, and has stricter limits.
+//!
+//! The *input gate* limits how much of the socket is read while calls wait for authentication. On a
+//! shared connection, the gate fails those calls instead of pausing everyone's input.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -69,6 +73,8 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
 struct Connection {
     gateway: Arc<Gateway>,
     address: IpAddr,
+    /// The connection's place in the server's connection limit. Unless it is marked busy, the
+    /// server may evict the connection to make room for another.
     permit: ConnectionPermit,
     auth: ConnectionAuth,
     /// The number of [`Call`]s in progress. A connection without calls can be evicted.

@@ -1,4 +1,8 @@
-//! `Read`, which returns one page of a partition, and `Subscribe`, which streams a whole topic.
+//! The gRPC methods `Read`, which returns one page of a partition, and `Subscribe`, which streams a
+//! whole topic.
+//!
+//! A subscription sends *events*. Each has a *position*, the text from which a client can resume
+//! after the event, and usually a record.
 
 use std::sync::Arc;
 
@@ -42,6 +46,7 @@ fn to_message(partition: i32, record: Record) -> messages::Record {
 
 /// Returns a page of records from one partition.
 pub(crate) async fn read(call: &Call, request: ReadRequest) -> Result<ReadResponse, Status> {
+    // A read has a Kafka client of its own, and the number of those is limited for each user.
     let permit = call
         .gateway()
         .own_clients
@@ -100,6 +105,8 @@ pub(crate) async fn subscribe(
         text => Some(text.parse::<Position>().map_err(to_status)?),
     };
     let start = start_at(position, request.timestamp, request.from_earliest).map_err(to_status)?;
+
+    // Count the subscription against the limits on streams, and start following the topic.
     let admitted = call.gateway().streams.admit(
         call.caller.clone(),
         request.topic.into(),

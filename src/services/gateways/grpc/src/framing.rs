@@ -199,10 +199,9 @@ async fn inflate(
     let principal = principal.unwrap_or_default().to_owned();
     let _unread_input = reserve(&principal, STREAM_WINDOW_BYTES)?;
 
-    // Wait for the pool in a separate task, so that a stalled stream keeps no place in the pool.
-    // The result has a reservation until this function takes it.
-    // A task, so that a stalled stream keeps no place in the pool. Until it is taken, the result
-    // has a reservation.
+    // Wait for the worker pool in a separate task. This future is not polled while its client is
+    // stalled, and must not hold a place in the pool meanwhile. The result stays reserved until
+    // this function takes it.
     let mut task = JoinSet::from_iter([async move {
         let inflated = WorkerPool::Compute
             .run(&principal, move |_| read(bytes_max))
@@ -228,6 +227,7 @@ pub(crate) fn frame(messages: &[impl Message]) -> Vec<u8> {
         .map(|message| PREFIX_BYTES + message.encoded_len());
     let mut bytes = Vec::with_capacity(framed_bytes.sum());
     for message in messages {
+        // The compression flag is 0, because responses are never compressed.
         bytes.put_u8(0);
         bytes.put_u32(message.encoded_len() as u32);
         message.encode(&mut bytes).expect("a vector grows");

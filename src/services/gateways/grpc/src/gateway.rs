@@ -1,4 +1,5 @@
-//! The state that all calls share.
+//! The state that all calls of the gRPC gateway share, which is their limits and metrics, and the
+//! mapping of request paths to methods.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ const ADDRESS_WATCHERS_MAX: usize = 256;
 /// One instance of the gateway.
 pub(crate) struct Gateway {
     pub(crate) context: Arc<ServiceContext>,
+    /// The subscriptions to topics, with their limits and the signal for shutdown.
     pub(crate) streams: Arc<Streams>,
     /// The quota of calls that have their own Kafka client.
     pub(crate) own_clients: Quota<String>,

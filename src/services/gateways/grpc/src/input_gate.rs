@@ -37,7 +37,7 @@ pub(crate) struct InputGate {
     reader: AtomicWaker,
     /// Has a receiver for each [`WaitingCall`]. The value is true when those calls must fail.
     waiting: watch::Sender<bool>,
-    /// Whether the connection has had calls of several users.
+    /// Whether the connection is *shared*, which means that it has had calls of several users.
     is_shared: AtomicBool,
 }
 
@@ -90,7 +90,7 @@ impl InputGate {
                 }
             }
 
-            // Stop failing calls, and start the next step.
+            // Start the next step. `take` resets the flag that makes waiting calls fail.
             self.waiting.send_if_modified(std::mem::take);
             self.read_bytes.store(0, Relaxed);
             self.reader.wake();

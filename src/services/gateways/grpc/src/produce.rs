@@ -1,4 +1,4 @@
-//! `Produce` and `ProduceStream`.
+//! The gRPC methods `Produce` and `ProduceStream`, which write records to topics.
 //!
 //! [`Batch::prepare`] decodes and checks a request, and [`send`] writes its records. [`once`] does
 //! this for a single request. [`stream()`] works in *rounds*: each round takes all requests that
@@ -81,7 +81,6 @@ impl Batch {
         .map_err(to_status)?;
 
         // Reserve the message's size a second time, because decoding copies its strings.
-        // The message counts again, because strings are copied.
         let memory = reserve(
             principal,
             message.len() + records * RECORD_BYTES + headers * size_of::<messages::Header>(),
@@ -110,6 +109,8 @@ impl Batch {
         };
 
         let prepared = write::prepare(&call.caller, &batch.topic, &batch.records).await;
+
+        // Write a denial to the audit log.
         Audit::topic(&call.caller, "Write", &batch.topic)
             .access(prepared)
             .map_err(to_status)?;
@@ -227,8 +228,9 @@ pub(crate) fn stream(
 struct ProduceStream {
     call: Arc<Call>,
     messages: BoxStream<'static, Result<Bytes, Status>>,
-    /// The task that waits for a revocation or the shutdown. Verifying the credentials holds a lock
-    /// of the login, so it must not be suspended when the stream stalls.
+    /// The task that waits for the shutdown, or for the caller's credentials to be revoked.
+    /// Verifying the credentials holds a lock that other calls with the same credentials need. A
+    /// separate task keeps running while this stream is stalled.
     interrupted: JoinSet<Status>,
     /// The error that ends the call, once the requests before it have their responses.
     failure: Option<Status>,

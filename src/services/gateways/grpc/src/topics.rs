@@ -1,4 +1,8 @@
-//! The service `Topics`.
+//! The gRPC service `Topics`, which lists, describes, creates, alters and deletes topics.
+//!
+//! Each method decodes its request, calls the implementation that the HTTP, gRPC and GraphQL
+//! gateways share (`tailwater_feed::api::topics`) with the caller's credentials, and converts the
+//! result.
 
 use std::collections::BTreeMap;
 
