@@ -1,12 +1,14 @@
-//! The limits that a request must keep before it is parsed, validated and executed.
+//! Rejects GraphQL requests that would be too expensive, before they are parsed, validated and
+//! executed.
 //!
-//! juniper limits the tokens of a document and its validation of overlapping fields, but not how
-//! lists, fragments and variables multiply the work. [`check_tokens`] runs before parsing, and
-//! protects the recursive parser. [`measure`] then walks the parsed document with its fragments
-//! expanded, and returns its [`Cost`].
+//! The GraphQL library, juniper, limits the tokens of a document and its validation of overlapping
+//! fields, but not how lists, fragments and variables multiply the work. [`check_tokens`] runs
+//! before parsing, and protects the recursive parser. [`measure`] then walks the parsed document
+//! with its fragments expanded, and returns its [`Cost`].
 //!
 //! Aliases can select the same data many times. In `{ topics { a: name b: name } }` the path
-//! `topics.name` is *repeated* twice, so the resolvers pay twice for what they return.
+//! `topics.name` is *repeated* twice, so the data that the resolvers return counts twice against
+//! the operation's memory.
 
 use std::collections::{HashMap, HashSet};
 
@@ -122,8 +124,8 @@ pub(crate) struct Cost {
     pub(crate) repeats: usize,
     /// The memory for copies of arguments, and for introspection.
     pub(crate) bytes: usize,
-    /// Whether the document selects `omitted`, and so can tell when a record's contents are left
-    /// out.
+    /// Whether the document selects a record's field `omitted`, which says that the record was too
+    /// large and its contents were left out.
     pub(crate) selects_omitted: bool,
 }
 
@@ -258,6 +260,8 @@ impl<'a> Walk<'a> {
                     (field.selection_set.as_deref(), &field.directives)
                 }
                 Selection::FragmentSpread(spread) => {
+                    // A fragment counts as a selection under the name `...`, which no field can
+                    // have.
                     self.enter("...", place)?;
                     let children = self.fragments.get(spread.item.name.item).copied();
                     (children, &spread.item.directives)

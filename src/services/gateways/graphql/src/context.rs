@@ -1,8 +1,9 @@
-//! One operation's budget of Kafka calls and memory.
+//! One GraphQL operation's budget of Kafka calls and memory.
 //!
 //! Resolvers fetch data with [`Context::load`], and call one of the `spend` methods for what they
 //! return. Once a limit is exceeded, every later attempt to spend fails, which ends the operation's
-//! work.
+//! work. Memory is estimated from the number of *values*, the nodes of the result that the GraphQL
+//! library, juniper, builds.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -137,6 +138,7 @@ impl Context {
         let cell = Arc::clone(lock(&self.loaded).entry(key).or_default());
 
         let loaded = cell.get_or_init(|| async move {
+            // Count one call, and wait until fewer than `CONCURRENT_CALLS_MAX` are running.
             self.spend(1, 0)?;
             let _turn = self.concurrent_calls.acquire().await;
 

@@ -1,4 +1,8 @@
-//! The state that all requests share ([`Gateway`]), and the state of one client ([`Session`]).
+//! The state that all requests of the GraphQL gateway share ([`Gateway`]), and the state of one
+//! client ([`Session`]).
+//!
+//! Both transports, HTTP and WebSocket, create a session for an authenticated client and execute
+//! its operations with [`Session::run`]. That limits the threads that each user can occupy.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -27,7 +31,9 @@ const USER_THREADS_MAX: usize = 4;
 /// One instance of the gateway.
 pub(crate) struct Gateway {
     pub(crate) service: Arc<ServiceContext>,
+    /// The subscriptions to topics, with their limits and the signal for shutdown.
     pub(crate) streams: Arc<Streams>,
+    /// Each user's quota of requests that have a Kafka client of their own.
     pub(crate) own_clients: Quota<String>,
     pub(crate) failed_operations: Counter,
     operations: Counter,
@@ -96,7 +102,8 @@ impl Session {
             RequestedEncoding::Text
         };
 
-        // Each login keeps one registry client with its own credentials.
+        // Requests with the same credentials (a *login*) share one schema registry client, which
+        // uses those credentials.
         let of_login = |shared: &RegistryClient| {
             self.caller
                 .state(|| shared.with_authorization(self.caller.authorization()))
@@ -110,7 +117,8 @@ impl Session {
         }
     }
 
-    /// Runs an operation without delaying the runtime's other tasks, although juniper never yields.
+    /// Runs an operation without delaying the runtime's other tasks, although juniper, the GraphQL
+    /// library, never yields while it computes.
     ///
     /// Each poll runs in `block_in_place`, and takes one of the principal's threads only for that
     /// poll. In a `WorkerPool`, the operation would keep its thread while it waits for the brokers

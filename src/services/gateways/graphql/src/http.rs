@@ -26,6 +26,7 @@ use crate::websocket;
 
 const JSON: &str = "application/json";
 const GRAPHQL_RESPONSE: &str = "application/graphql-response+json";
+/// The error code for HTTP status 415. A code is the status, followed by two digits for the cause.
 const UNSUPPORTED_MEDIA_TYPE: i32 = 41501;
 
 /// A request's parameters. In a query string, `variables` is text that holds JSON.

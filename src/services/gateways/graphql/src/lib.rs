@@ -37,6 +37,8 @@ const OPTIONS: ServerOptions = ServerOptions {
     connections_max: 10_000,
     connections_per_address_max: 5_000,
     body_bytes_max: 8 << 20,
+    // The prefix `ws:` exempts only WebSocket upgrades from authentication. Their clients
+    // authenticate with their first message.
     public_paths: &["ws:/graphql"],
 };
 

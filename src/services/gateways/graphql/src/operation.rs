@@ -1,8 +1,10 @@
-//! Parsing, validating and executing one request, whatever its transport.
+//! Parses, validates and executes one GraphQL request with the library juniper, whether the request
+//! came over HTTP or WebSocket.
 //!
 //! A transport calls [`admit`] to reserve memory, [`Request::parse`] for the JSON, and
 //! [`Operation::new`] to validate the document. It then executes the operation or subscribes to it,
-//! and serializes each result with [`Operation::finish`].
+//! and serializes each result with [`Operation::finish`]. Each operation has a *budget* of Kafka
+//! calls and memory, which its resolvers spend through their `Context`.
 
 use std::sync::Arc;
 
@@ -67,7 +69,6 @@ impl Request {
 
         // Parse the document here, although juniper parses it again, because a validated operation
         // hides its document.
-        // Parsed twice, because a validated operation hides its document.
         let document =
             parse_document_source(&self.query, &SCHEMA.schema).map_err(GraphQLError::from)?;
         document
@@ -100,7 +101,8 @@ fn check_variable_types(definition: &Definition<'_, DefaultScalarValue>) -> Resu
     Ok(())
 }
 
-/// Blames an error on the document. Only a transient error keeps its own HTTP status.
+/// Converts an error into the failure of an invalid document, whose HTTP status depends on the
+/// media type that the client accepts. Only a transient error keeps its own status.
 fn of_document(error: ApiError) -> RequestError {
     let status = error.is_transient().then(|| error.status());
     RequestError {
@@ -128,6 +130,8 @@ impl<'a> Operation<'a> {
     pub(crate) fn new(session: &Arc<Session>, request: &'a Request) -> Result<Self, RequestError> {
         let (validated, cost) = request.validate()?;
         let context = Context::new(Arc::clone(session), cost);
+
+        // Charge the document's own memory, with no Kafka calls.
         context.spend(0, context.cost.bytes)?;
         Ok(Self {
             validated,

@@ -1,4 +1,8 @@
-//! Consumer groups. Their details are loaded only if they are selected.
+//! The GraphQL resolvers for consumer groups.
+//!
+//! A [`Group`] holds only its ID and state. Its other fields call [`describe`] when they are
+//! selected, which asks the brokers once per operation. The `spend` calls charge the returned data
+//! to the operation's memory budget, and fail once that is exceeded.
 
 use std::sync::Arc;
 

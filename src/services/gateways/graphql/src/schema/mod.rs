@@ -1,8 +1,8 @@
-//! The schema. The doc comments of its types and fields are what introspection returns.
+//! The GraphQL schema. The doc comments of its types and fields are what introspection returns.
 //!
-//! Each resolver charges the operation's budget for the data that it returns, because juniper
-//! copies the fields below it without any check. Fields that can fail are nullable, so that an
-//! error leaves the other results intact.
+//! Each operation has a *budget* of Kafka calls and memory. A resolver charges that budget for all
+//! data that it returns, because juniper, the GraphQL library, copies the fields below it without
+//! any check. Fields that can fail are nullable, so that an error leaves the other results intact.
 
 mod groups;
 mod mutation;

@@ -1,4 +1,7 @@
-//! Mutations. Each one charges the operation's budget before it changes anything, so that an
+//! The GraphQL mutations, which write records and change topics and groups.
+//!
+//! Each operation has a *budget* of Kafka calls and memory, and `context.spend(1, 0)` charges it
+//! one call and no bytes. A mutation charges the budget before it changes anything, so that an
 //! exceeded budget never hides a change.
 
 use std::collections::HashSet;
@@ -55,6 +58,7 @@ impl Mutation {
             .map(RecordInput::into_outgoing)
             .collect::<Result<Vec<_>, _>>()?;
 
+        // Write the records. A denial also goes to the audit log.
         let topic: Arc<str> = topic.into();
         let sent = Box::pin(send(&context.session, &topic, &records)).await;
         let results = Audit::topic(context.caller(), "Write", &topic).access(sent)?;

@@ -1,8 +1,9 @@
-//! Records in queries and subscriptions.
+//! The GraphQL resolvers for records, in queries and in subscriptions.
 //!
-//! [`read()`] and [`subscribe`] get records as the JSON that the HTTP API's renderer produces,
+//! [`read()`] and [`subscribe`] get records *rendered*: as the JSON that the HTTP API returns,
 //! which includes decoding them with their schemas. [`Record::new`] parses that JSON again, and the
-//! resolvers return its parts.
+//! resolvers return its parts. The `spend` calls charge the returned data to the operation's memory
+//! budget, in which a *value* is one node of the result.
 
 use std::sync::Arc;
 
@@ -114,9 +115,8 @@ pub(super) async fn subscribe(
         stream::iter(events).map(RecordEvent).map(Ok::<_, ApiError>)
     });
 
-    // The events end only at shutdown. End with an error, because `complete` would tell the client
-    // that the topic has no more records.
-    // `complete` would tell the client that the topic has no more records.
+    // The events end only at shutdown. End with an error, because the message `complete` would tell
+    // the client that the topic has no more records.
     let end = stream::iter([Err(ApiError::new(
         UNAVAILABLE,
         "the gateway is shutting down",

@@ -1,4 +1,8 @@
-//! Topics. Their details are loaded only if they are selected.
+//! The GraphQL resolvers for topics.
+//!
+//! A [`Topic`] holds only what the list of topics says about it. Its other fields call [`describe`]
+//! when they are selected, which asks the brokers once per operation. The `spend` calls charge the
+//! returned data to the operation's memory budget, and fail once that is exceeded.
 
 use std::sync::Arc;
 

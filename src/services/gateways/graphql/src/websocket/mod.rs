@@ -1,4 +1,5 @@
-//! Operations over WebSocket.
+//! GraphQL operations over WebSocket, with the subprotocol `graphql-transport-ws` or the legacy
+//! `graphql-ws`.
 //!
 //! Browsers cannot set headers on a WebSocket, so [`upgrade`] needs no credentials, and the client
 //! authenticates with its first message, `connection_init`. [`Connection::run`] then starts and
@@ -62,6 +63,8 @@ pub(crate) async fn upgrade(gateway: Arc<Gateway>, mut parts: Parts) -> Result<R
         ApiError::bad_request("the subprotocol must be graphql-transport-ws or graphql-ws")
     })?;
 
+    // The server has attached the client's address, and the connection's place in the connection
+    // limit.
     let peer = parts.extensions.remove().ok_or(ServiceError::Internal)?;
     let permit = parts.extensions.remove().ok_or(ServiceError::Internal)?;
     Ok(upgrade.on_upgrade(move |socket| {
@@ -171,10 +174,9 @@ impl Connection {
         let mut operations = Operations::new(Arc::clone(&session), self.protocol);
         let caller = session.caller.clone();
 
-        // Wait for a revocation in a separate task. Verifying the credentials holds a lock of the
-        // login, so it must not be suspended when a send stalls.
-        // A task, because it holds a lock of the login while it verifies the credentials, and a
-        // send may stall.
+        // Wait in a separate task for the credentials to be revoked. Verifying them holds a lock
+        // that other connections with the same credentials need, so it must continue when a send
+        // stalls.
         let mut revoked = JoinSet::from_iter([async move { caller.revoked().await }]);
 
         let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
@@ -191,6 +193,7 @@ impl Connection {
                 _ = pings.tick() => {
                     unanswered_pings += 1;
                     self.send(Message::Ping(Bytes::new())).await?;
+                    // The legacy protocol also has its own keep-alive message.
                     if self.protocol == Protocol::Legacy {
                         self.send_json(r#"{"type":"ka"}"#).await?;
                     }

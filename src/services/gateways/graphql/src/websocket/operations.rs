@@ -1,4 +1,4 @@
-//! The running operations of one WebSocket.
+//! The running GraphQL operations of one WebSocket.
 //!
 //! [`Operations::start`] spawns a task for each operation. The tasks put their messages into one
 //! bounded queue, from which [`Operations::next`] takes them for sending. Operations run
@@ -57,8 +57,9 @@ impl QueuePlace {
         Self { earlier, _own: own }
     }
 
-    /// Waits until all earlier places have been dropped. The previous place alone is not enough,
-    /// because it may be dropped before its turn.
+    /// Waits until all earlier places have been dropped. Waiting for the previous place alone is
+    /// not enough. If a query arrives between two mutations, it drops its place while the first
+    /// mutation is still running.
     async fn wait(&mut self) {
         while let Some(mut earlier) = self.earlier.pop() {
             _ = earlier.changed().await;
@@ -108,6 +109,8 @@ impl Operations {
             let result = session
                 .run(Box::pin(responder.respond(&session, &request, place)))
                 .await;
+
+            // Queue the last message, which is `complete` or the error.
             responder
                 .send(responder.protocol.last(&responder.id, result), true)
                 .await;
