@@ -1,4 +1,5 @@
-//! `apply` for GitOps controllers.
+//! `POST /v1/apply`, which makes the cluster match a declarative YAML file, as `tailwater apply`
+//! does. It is meant for GitOps controllers.
 //!
 //! Each request runs in a worker process, which bounds the cost of a hostile file. [`apply_file`]
 //! sends the request and the caller's credentials to a worker, and [`run_worker`] is the other
@@ -38,6 +39,7 @@ const MEMORY_BYTES_MAX: usize = 256 << 20;
 
 /// The workers that apply files.
 pub(crate) struct ApplyWorkers {
+    /// The addresses of the brokers and of the other services.
     peers: Peers,
     pool: Arc<ProcessPool>,
     requests: Quota<String>,
@@ -135,7 +137,6 @@ pub(crate) async fn apply_file(
         .ok_or_else(|| ApiError::limit("running apply requests"))?;
 
     // Replace the parser's error, which could quote a secret.
-    // The parser's error could quote a secret.
     let request: ApplyRequest = body.json_object().map_err(|_| {
         ApiError::bad_request(
             r#"the body must be {"file":"YAML"}, with optional "secrets":{"REFERENCE":"VALUE"}"#,
@@ -148,6 +149,7 @@ pub(crate) async fn apply_file(
     );
 
     // Run the task in a worker, unless memory runs out first.
+    // `false` means that the worker is not for background work.
     let mut worker = workers
         .pool
         .take(&principal, false)

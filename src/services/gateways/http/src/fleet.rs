@@ -1,5 +1,9 @@
-//! The administration of edge sites. The handlers call `tailwater_fleet` with the caller's
-//! credentials.
+//! The HTTP routes under `/v1/sites`, which administer edge sites.
+//!
+//! A *site* is a remote broker that forwards its records to this cluster, and all sites together
+//! are the *fleet*. *Enrolling* a site creates its credentials. Its *file* is its configuration as
+//! YAML, and each change gets a new *revision*. The handlers call `tailwater_fleet` with the
+//! caller's credentials.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +23,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::request::{Params, RawBody};
 
-/// No site has the name or the labels.
+/// The error code for when no site has the name or the labels: HTTP status 404, followed by two
+/// digits for the cause.
 const UNKNOWN_SITE: i32 = 40405;
 
 fn api_error(error: FleetError) -> ApiError {
@@ -183,7 +188,8 @@ pub(crate) async fn enroll_site(
     .parse(&caller)
     .await?;
 
-    // Build the properties first, so that nothing can fail between the enrollment and the response.
+    // Build the site's client properties first, so that nothing can fail between the enrollment and
+    // the response. The credentials cannot be requested again.
     let (mut admin, mut client) = connect(&caller).await?;
     let cluster = client.describe(Some(&[])).await?;
     let properties = enrollment.properties(

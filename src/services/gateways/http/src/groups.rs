@@ -1,4 +1,5 @@
-//! Consumer group administration.
+//! The HTTP routes under `/v1/groups`, which administer consumer groups. Each handler calls the
+//! implementation that the gateways share, with the caller's credentials.
 
 use axum::http::StatusCode;
 use axum::{Extension, Json};

@@ -1,4 +1,7 @@
-//! The OpenAPI document, generated from the handlers.
+//! The OpenAPI document of the routes under `/v1`.
+//!
+//! utoipa generates the document from the handlers' attributes, and [`SharedParts`] then adds what
+//! all operations have in common. It is built on the first request.
 
 use std::sync::LazyLock;
 
@@ -103,7 +106,6 @@ impl Modify for SharedParts {
             }
 
             // The body of a single record is optional, because an empty body is an empty value.
-            // An empty body is an empty value.
             if operation.operation_id.as_deref() == Some("produce_record")
                 && let Some(body) = &mut operation.request_body
             {

@@ -1,4 +1,8 @@
-//! Reading one partition by offset or time.
+//! `GET /v1/topics/{topic}/records`, which returns one page of a partition as JSON, from an offset
+//! or a time.
+//!
+//! The handler fetches the records with the caller's credentials. A `Renderer` then converts them
+//! to JSON, and decodes keys and values with their registered schemas if the request asks for that.
 
 use std::sync::Arc;
 

@@ -46,10 +46,10 @@ impl HttpState {
         }
     }
 
-    /// Returns the registry client of the caller's login, or `None` if no registry is configured.
+    /// Returns the caller's schema registry client, or `None` if no registry is configured.
     ///
-    /// It carries the caller's credentials and has its own cache, so the registry decides what each
-    /// caller may see.
+    /// All requests with the same credentials share one client. It carries those credentials and
+    /// has its own cache, so the registry decides what each caller may see.
     pub(crate) fn registry(&self, caller: &Caller) -> Option<Arc<RegistryClient>> {
         let registry = self.registry.as_ref()?;
         Some(caller.state(|| registry.with_authorization(caller.authorization())))

@@ -1,4 +1,5 @@
-//! Topic administration.
+//! The HTTP routes under `/v1/topics` that administer topics. Each handler calls the implementation
+//! that the gateways share, with the caller's credentials.
 
 use axum::http::StatusCode;
 use axum::{Extension, Json};

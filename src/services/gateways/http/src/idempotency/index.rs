@@ -1,7 +1,10 @@
-//! The markers of completed requests, and their index in memory.
+//! The in-memory index of the produce requests that have been written with an `Idempotency-Key`.
 //!
-//! A writer fills its [`MarkerIndex`] from the marker topic and from its own commits, and asks
-//! [`MarkerIndex::decide`] what to do with each request.
+//! Each such request is committed together with a *marker*, a record in a separate topic. The
+//! marker holds the offsets of the request's records, and a *fingerprint*, which is a hash of the
+//! request's contents. The producer of one marker partition, its *writer*, fills a [`MarkerIndex`]
+//! from the topic and from its own commits, and asks [`MarkerIndex::decide`] what to do with each
+//! request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! Idempotency keys, implemented without any state or Kafka identity of the service's own.
+//! The `Idempotency-Key` header of produce requests: a repeated request writes nothing, and gets
+//! the original response. The service needs no state or Kafka identity of its own for this, and
+//! several *instances* (processes) of it may serve the same user.
 //!
 //! A *marker* is a record that says that the request with some key has been written. Each user has
 //! a marker topic. A key's hash selects one of its partitions, and each partition has one
@@ -85,7 +87,8 @@ struct Job {
     _memory: QuotaPermit<String>,
 }
 
-/// The identity of a writer. All logins of a user share the transactional ID, and so the writer.
+/// The identity of a writer. A user may have several sets of credentials, which all share the
+/// transactional ID, and so the writer.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct WriterKey {
     user: String,

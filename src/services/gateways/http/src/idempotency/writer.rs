@@ -1,9 +1,15 @@
-//! The transactional producer of one partition of a user's marker topic.
+//! Writes produce requests that have an `Idempotency-Key` at most once.
 //!
-//! [`Writer::write`] retries [`Writer::attempt`] until the deadline. An attempt takes the
-//! transactional ID over if the writer has no producer, looks the key up in the index, and commits
-//! the records if the key is new. A failed attempt drops the producer, so the next one takes over
-//! again and learns whether the failed commit has taken effect after all.
+//! A request's records are committed in one transaction with a *marker*, a record that says that
+//! the key has been used. A [`Writer`] serves one partition of a user's marker topic, and keeps an
+//! *index* of its markers. Every process of the service uses the same transactional ID for that
+//! partition. To *take the ID over* is to fence the previous owner and read all its markers. A
+//! *login* is one set of the user's credentials.
+//!
+//! [`Writer::write`] retries [`Writer::attempt`] until the deadline. An attempt takes the ID over
+//! if the writer has no producer, looks the key up in the index, and commits the records if the key
+//! is new. A failed attempt drops the producer, so the next one takes over again and learns whether
+//! the failed commit has taken effect after all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +86,6 @@ impl Writer {
 
         // Replace the caller even if its credentials are the same, because the earlier login may
         // have been revoked.
-        // Also for equal credentials: the earlier login may have been revoked.
         self.caller = caller;
     }
 
@@ -108,8 +113,7 @@ impl Writer {
             }
 
             // Wait a random part of the backoff, so that two instances do not keep fencing each
-            // other.
-            // Random, so that two instances do not keep fencing each other.
+            // other. Without a random byte, wait half.
             let random =
                 generate::<[u8; 4]>(&SystemRandom::new()).map_or(128, |bytes| bytes.expose()[0]);
             sleep(backoff.next_delay_with_jitter(0.0..1.0, random)).await;
@@ -216,8 +220,9 @@ impl Writer {
         self.indexed_offset = self.indexed_offset.max(start.min(end));
         Box::pin(self.read_until(&mut consumer, end)).await?;
 
-        // Fence the previous owner, and read what it has committed in the meantime. If the broker
-        // has not reported the barrier's offset, the attempt must be repeated.
+        // Fence the previous owner, and read what it has committed in the meantime, up to the
+        // barrier record that `fence` writes. If the broker has not reported the barrier's offset,
+        // the offset is -1 and the attempt must be repeated.
         let client = self.caller.connect().await?;
         let barrier = Box::pin(self.fence(client)).await;
         let barrier = barrier.map_err(transaction_error)?;

@@ -1,8 +1,9 @@
-//! Writing records through `/v1`.
+//! The HTTP routes that write one record or a batch to a topic.
 //!
 //! The two handlers convert a request to records with `input`, and pass them to
 //! [`Submission::write`]. That encodes them with their schemas, and sends them either directly or,
-//! if the request has an `Idempotency-Key`, through `idempotency`.
+//! if the request has an `Idempotency-Key`, through `idempotency`. That module writes a request at
+//! most once, and *replays* the original results for a retry.
 
 mod input;
 #[cfg(test)]
@@ -118,8 +119,8 @@ struct Submitted {
 }
 
 impl Submission {
-    /// Returns a digest that is equal for a request and its retries. Markers store it, so the way
-    /// it is computed must not change.
+    /// Returns a digest that is equal for a request and its retries. It is stored in Kafka with the
+    /// idempotency key, so the way it is computed must not change.
     fn fingerprint(&self) -> [u8; 16] {
         // Ignore the order of the parameters and of the headers. The sort is stable, so headers of
         // the same name keep their order.
@@ -160,6 +161,8 @@ impl Submission {
             );
             records = Box::pin(encoded).await?;
         }
+
+        // Check that the topic and its partitions exist, and let the broker create the topic.
         write::prepare(caller, topic, &records).await?;
 
         // Without a key, each record succeeds or fails on its own.

@@ -1,7 +1,8 @@
-//! Live streams of a topic's records.
+//! Live streams of a topic's records to HTTP clients.
 //!
-//! [`open`] subscribes to the topic through `tailwater_feed`, which provides the events. `sse` and
-//! `websocket` frame the events for their protocols.
+//! [`open`] subscribes to the topic through `tailwater_feed`, which provides the *events*. Each
+//! event has a *position*, the text from which a client can resume after it, and usually a record
+//! as JSON. `sse` and `websocket` frame the events for their protocols.
 
 pub(crate) mod sse;
 pub(crate) mod websocket;

@@ -1,5 +1,7 @@
-//! Streams as Server-Sent Events. Each event's ID is a position, so a browser that reconnects
-//! resumes where it left off.
+//! Streams a topic's records as Server-Sent Events.
+//!
+//! Each event's ID is a *position*: the topic's ID and the next offset in each partition. A browser
+//! that reconnects sends the last ID back, and so resumes where it left off.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -57,8 +59,6 @@ pub(crate) async fn stream_events(
 
     // Start with the delay for reconnecting. No blank line follows it, because that would dispatch
     // an event without an ID, and some clients would forget their last ID.
-    // No blank line follows: it would dispatch an event without an ID, and some clients would
-    // forget their last one.
     let start = stream::iter([Bytes::from_static(b"retry: 1000\n")]);
     let body = Body::from_stream(start.chain(frames.flatten()).map(Ok::<_, Infallible>));
 

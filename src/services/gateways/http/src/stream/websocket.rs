@@ -1,7 +1,8 @@
-//! Streams over WebSocket.
+//! Streams a topic's records over WebSocket.
 //!
-//! The client only receives. [`Session::run`] sends each event as a JSON message, pings the client
-//! to notice when it is gone, and ends with an error message if the stream fails.
+//! The client only receives. [`Session::run`] sends each *event* as a JSON message, pings the
+//! client to notice when it is gone, and ends with an error message if the stream fails. An event
+//! has a *position*, the text from which a client can resume after it, and usually a record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +71,8 @@ pub(crate) async fn stream_websocket(
         if let Some(code) = session.run(events).await {
             _ = timeout(CLOSE_TIMEOUT, session.close(code)).await;
         }
+
+        // The socket counts against the server's connection limit until here.
         drop(permit);
     }))
 }
@@ -119,6 +122,7 @@ impl Session {
                         self.send(Message::text(encode(&event))).await?;
                     },
                     Some(Err(error)) => break error,
+                    // The events end only at shutdown.
                     None => return Some(close_code::AWAY),
                 },
             }
@@ -140,6 +144,7 @@ impl Session {
         let bytes = event.record.as_ref().map_or(0, Bytes::len);
         let reserved = self.reserved.as_ref().map_or(0, QuotaPermit::units);
         if bytes > reserved.max(UNRESERVED_BYTES) {
+            // Release the old reservation first, so that it does not count against the new one.
             self.reserved = None;
             let memory = &self.state.websocket_memory;
             let permit = memory.try_acquire_many(self.user.clone(), bytes);

@@ -1,4 +1,7 @@
-//! Errors, with the REST Proxy's error codes.
+//! The errors of the routes that are compatible with Confluent's REST Proxy v2.
+//!
+//! Each error has that API's numeric code, which begins with the HTTP status: 40401 is status 404
+//! with cause 01.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -94,6 +97,7 @@ impl ProxyError {
             Self::FormatMismatch(_) => 40601,
             Self::Registry(RegistryError::Rejected { status: 401, .. }) => 40101,
             Self::Registry(RegistryError::Rejected { status: 403, .. }) => UNAUTHORIZED,
+            // 42201 is the schema registry's own code for an invalid schema.
             Self::Registry(RegistryError::Rejected {
                 error_code: 42201, ..
             })

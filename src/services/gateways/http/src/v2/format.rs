@@ -1,4 +1,6 @@
-//! Embedded formats, which say how keys and values appear in JSON, and their media types.
+//! The *embedded formats* of Confluent's REST Proxy v2, which say how keys and values appear in
+//! JSON. A request chooses a format by its media type, such as
+//! `application/vnd.kafka.avro.v2+json`.
 
 use axum::http::{HeaderMap, header};
 use tailwater_schema::SchemaType;

@@ -1,4 +1,8 @@
-//! The routes that describe brokers, topics and partitions, and the checks for their existence.
+//! The REST Proxy v2 routes that describe brokers, topics and partitions, and the checks with which
+//! the other routes find out whether a topic or a partition exists.
+//!
+//! All of them ask the brokers with the caller's credentials. `describe(None)` requests the
+//! metadata of all topics, and `describe(Some(&[]))` only the brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,10 @@
-//! The REST Proxy's produce requests.
+//! The produce requests of Confluent's REST Proxy v2.
 //!
-//! [`produce`] encodes all records first, then registers the schemas that the request contains, and
-//! only then sends the records. A request with an invalid record therefore changes nothing.
+//! The request's media type selects the *format* of its keys and values: Base64, JSON, or JSON that
+//! is encoded with a schema. [`produce`] encodes all records first, then registers the schemas that
+//! the request contains, and only then sends the records. A request with an invalid record
+//! therefore changes nothing. Encoding runs in the thread pool `WorkerPool::Compute`, and blocking
+//! calls to the schema registry in `WorkerPool::Calls`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

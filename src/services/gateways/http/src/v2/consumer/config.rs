@@ -1,4 +1,5 @@
-//! The settings of a consumer instance.
+//! Validates the settings in a REST Proxy v2 request to create a consumer *instance*, which is a
+//! Kafka consumer that a client operates through HTTP requests.
 
 use std::str::FromStr;
 use std::time::Duration;

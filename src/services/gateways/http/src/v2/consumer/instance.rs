@@ -1,9 +1,13 @@
-//! A consumer instance.
+//! A consumer *instance* of the REST Proxy v2: a Kafka consumer that a client operates through HTTP
+//! requests. Each route locks the [`Instance`] and calls one of its methods.
 //!
-//! An [`Instance`] gets its partitions from a group subscription or from a manual assignment, never
+//! An instance gets its partitions from a group subscription or from a manual assignment, never
 //! from both. Between requests, each position is the offset after the last record that was
 //! returned, or the offset to which the client has moved it. Fetched records are never kept for a
 //! later request, so committing the positions is always safe.
+//!
+//! The Kafka client's type `Position` is a topic and a partition, and `Committed` maps those to
+//! offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -238,6 +242,7 @@ impl Instance {
             },
         };
 
+        // Commit as a member if the instance has joined its group, and otherwise as a non-member.
         if let Source::Subscribed(subscription) = &mut self.source
             && let Some(member) = subscription.member().await?
         {
@@ -275,6 +280,8 @@ impl Instance {
                         return Ok(json);
                     }
                 }
+                // The instance has not joined yet, because no topic exists or a rebalance is
+                // running.
                 None => sleep(limits.time_left().min(ASSIGNMENT_CHECK_INTERVAL)).await,
             }
             if limits.time_left().is_zero() {

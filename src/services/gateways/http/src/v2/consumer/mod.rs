@@ -1,8 +1,11 @@
-//! The routes under `/consumers`.
+//! The routes under `/consumers` of Confluent's REST Proxy v2.
 //!
-//! A client creates a consumer *instance*, subscribes it to topics or assigns it partitions, and
-//! then polls its `/records`. The instances live in this process, in the `table`. Each handler
-//! parses its request, locks the [`Target`] instance, and calls one of the methods of [`Instance`].
+//! A client creates an *instance*, which is a Kafka consumer that it operates through HTTP
+//! requests. It subscribes the instance to topics or assigns it partitions, and then polls its
+//! `/records`. The instances live in this process, in the `table`, and only the credentials
+//! (*login*) that created an instance can find it. Each handler parses its request, locks the
+//! [`Target`] instance, and calls one of the methods of [`Instance`]. The Kafka client's type
+//! `Position` is a topic and a partition.
 
 mod config;
 mod instance;

@@ -1,8 +1,10 @@
-//! Fetching records and converting them to a response.
+//! Fetches records for a REST Proxy v2 consumer's `GET .../records`, and converts them to the JSON
+//! response.
 //!
 //! [`read_records`] fetches until it has enough data, and [`render`] converts as many records as
 //! the limits allow. Fetching moves the consumer's positions past all fetched records, so a
-//! [`Rewind`] guard moves them back to the first record that the client does not get.
+//! [`Rewind`] guard moves them back to the first record that the client does not get. The Kafka
+//! client's type `Committed` is used here as a plain map from partition to offset.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -256,10 +258,12 @@ pub(super) async fn read_records(
             fetched.push(from);
         }
 
-        // Stop early at an undecodable record, because nothing after it can be returned.
+        // Without any record, let the caller decide whether to fetch again.
         if fetched.is_empty() {
             return Ok(None);
         }
+
+        // Stop early at an undecodable record, because nothing after it can be returned.
         let is_enough = bytes >= limits.min_bytes.min(limits.max_bytes)
             || fetched.iter().any(|from| !from.undecodable.is_empty());
         if is_enough || memory >= READ_BYTES_MAX || limits.time_left().is_zero() {

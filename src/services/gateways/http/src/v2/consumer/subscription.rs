@@ -1,9 +1,10 @@
-//! A subscription, and the group membership that follows it.
+//! The topic subscription and the group membership of a consumer *instance*, which is a Kafka
+//! consumer that a client operates through the REST Proxy v2.
 //!
-//! Each read calls [`Subscription::prepare_fetch`], which joins the group, commits and rebalances
-//! as needed. A rebalance waits for the other members and can outlast a request, so it runs in a
-//! task that later requests wait for. It starts only during a read, because until then the client
-//! may be processing records that it has yet to commit.
+//! Each *read*, a request for records, calls [`Subscription::prepare_fetch`], which joins the
+//! group, commits and rebalances as needed. A rebalance waits for the other members and can outlast
+//! a request, so it runs in a task that later requests wait for. It starts only during a read,
+//! because until then the client may be processing records that it has yet to commit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +59,6 @@ impl TopicSelector {
 
         // Compile the pattern alone first. `a)|(b` would be valid inside the anchors, and would
         // escape them.
-        // Compiled alone first, because `a)|(b` would be valid inside the anchors and escape them.
         compile(pattern)?;
         compile(&format!("^(?:{pattern})$")).map(Self::Pattern)
     }

@@ -1,4 +1,6 @@
-//! The consumer instances of this process: their ownership, limits and expiry.
+//! The consumer *instances* of this process, with their ownership, limits and expiry. An instance
+//! is a Kafka consumer that a client has created through the REST Proxy v2, and operates through
+//! HTTP requests.
 //!
 //! [`InstanceTable::insert`] starts a task for each instance. The task waits until the instance is
 //! deleted, expires or loses its credentials, and then closes it. An instance is therefore closed
@@ -23,8 +25,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time for the last commit and for leaving the group.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The name of an instance. It includes the login, so no caller can find or collide with another's
-/// instances.
+/// The name of an instance. It includes the *login*, a hash of the creator's credentials, so no
+/// caller can find or collide with another's instances.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct InstanceKey {
     pub(super) login: LoginId,
@@ -125,7 +127,6 @@ impl InstanceTable {
 
         // The task holds the table weakly. When the service stops, the table is dropped, which
         // closes every instance.
-        // When the service stops, the entries are dropped, which closes every instance.
         let entries = Arc::downgrade(&self.entries);
         tokio::spawn(async move {
             let reply = tokio::select! {
@@ -136,7 +137,6 @@ impl InstanceTable {
 
             // Remove the entry, unless the instance was deleted and its name now belongs to a new
             // instance.
-            // After a deletion, the name may belong to a new instance already.
             if let Some(entries) = entries.upgrade()
                 && let Entry::Occupied(entry) = lock(&entries).entry(key)
                 && Arc::ptr_eq(&entry.get().instance, &instance)
