@@ -1,4 +1,8 @@
-//! A client for the broker's admin HTTP API (`serve --admin`).
+//! A client for the broker's admin HTTP API (`serve --admin`), and helpers that read its responses.
+//!
+//! The diagnostic commands, such as `latency` and `top`, use one client for each node. In the
+//! responses, a *shard* is one of the broker's threads (one per CPU), and a *stage* is
+//! one step in the processing of a request, such as waiting for replication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +57,8 @@ impl AdminApiClient {
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
         let address = self.address();
 
-        // User input may contain characters that are not valid in a URL.
+        // The path may contain user input. Replace spaces, control characters and non-ASCII
+        // characters, which are not valid in a URL.
         let path: String = path
             .chars()
             .map(|c| if c.is_ascii_graphic() { c } else { '?' })
@@ -89,7 +94,8 @@ impl AdminApiClient {
         Ok((status.into(), text))
     }
 
-    /// Sends a GET request and parses the JSON response.
+    /// Sends a GET request and parses the JSON response. Status 400 means that the user's arguments
+    /// were invalid, so it becomes a usage error.
     pub(crate) fn json(&self, path: &str) -> anyhow::Result<Value> {
         match self.get(path)? {
             (200, text) => Ok(serde_json::from_str(&text)?),

@@ -205,6 +205,8 @@ impl Bundle {
         Ok(nodes.into())
     }
 
+    /// Writes the bundle. With a JSON format, `change` also prints a row that names the file and
+    /// says that it was changed (`true`).
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         self.cluster_args
             .change(&self.output.to_string_lossy(), |_| {
@@ -212,6 +214,8 @@ impl Bundle {
             })
     }
 
+    /// Collects every part. The progress bar has one step for each of the five parts that need
+    /// requests.
     fn collect(&self) -> Parts {
         let progress = Progress::steps("collecting", 5);
         let mut bundle = Parts::default();

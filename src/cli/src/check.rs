@@ -1,5 +1,9 @@
 //! `check`: health checks for cron and monitoring systems, with Nagios exit codes: 0 OK, 1 WARNING,
 //! 2 CRITICAL, 3 UNKNOWN.
+//!
+//! Each check returns an exit code and a message, and [`Check::run`] prints them as one line. The
+//! text after a `|` in a message is Nagios performance data: `OK - group billing has a lag of 7
+//! records | lag=7`. A check that returns an error is reported as UNKNOWN.
 
 use std::io::Write as _;
 
@@ -182,7 +186,8 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
         anyhow::bail!("group {group} has no committed offsets");
     }
 
-    // A share group that cannot write its dead letters is critical, whatever its lag is.
+    // A share group that cannot write its rejected records to its dead-letter topic is critical,
+    // whatever its lag is. The error is ignored, because the group may be of another kind.
     let share_offsets = block_on(client.share_offsets(group)).unwrap_or_default();
     let dead_letter_error = share_offsets
         .into_values()
@@ -210,6 +215,9 @@ fn check_latency(
     let percentile = percentile.trim_start_matches('p');
     let last = seconds(last)?;
     let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
+
+    // Ask every node's admin API, with a warning if a broker is a debug build. The path names one
+    // API and one percentile, so each array in the response has at most one element.
     let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
     let latencies = nodes.query(|node| {
         let response = node.api.json(&path)?;

@@ -1,4 +1,8 @@
 //! Shell completion of commands, topics and groups.
+//!
+//! `tailwater completions SHELL` prints a script for the user's shell. On each Tab, that script
+//! runs this program again with the variable `COMPLETE` set, and [`complete`] prints the
+//! candidates. The names of topics and groups are fetched from the cluster at that moment.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -36,6 +40,9 @@ impl Completions {
         })?;
 
         let mut script = Vec::new();
+
+        // The three names are those of the command, of the binary to complete, and of the program
+        // that the script runs to get the candidates.
         shell.write_registration(
             COMPLETE_VARIABLE,
             "tailwater",

@@ -1,5 +1,9 @@
 //! `configs`: describes and changes the dynamic configuration of one broker, of all brokers, or of
-//! a topic.
+//! a topic, a group or a client metrics subscription.
+//!
+//! [`Scope`] turns the flags into one such resource. `set`, `unset` and `alter` are three spellings
+//! of the same request, which `ChangeOptions::run` sends. The *cluster default* is the resource
+//! whose values apply to every broker that has no value of its own.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;

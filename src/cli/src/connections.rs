@@ -1,4 +1,7 @@
 //! `connections`: lists client connections with their principal, traffic and memory use.
+//!
+//! The command fetches the connections from every node's admin API, merges them and sorts them. A
+//! *shard* is the broker's thread that serves a connection.
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -73,6 +76,7 @@ impl Connections {
             return self.output.print(&COLUMNS, Vec::new());
         }
 
+        // Warn if a broker is a debug build, because its latencies are not representative.
         let nodes = self.node_args.find(&self.target)?;
         unoptimized::warn_of_nodes(&nodes);
         let all = nodes.query(|node| node.list("/v1/connections", "connections"))?;

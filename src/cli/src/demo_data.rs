@@ -1,4 +1,8 @@
-//! Demo data for the playground: ten orders per second until the broker stops.
+//! Demo data for the playground, which is a local broker or cluster for trying Tailwater out.
+//!
+//! The playground calls [`produce_demo_orders`] to get ten random orders per second in the topic
+//! `orders`. It calls [`create_demo_jobs`] to have the analytics service keep a search index and a
+//! materialized view of those orders.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +14,8 @@ use tailwater_client::{
 };
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 
-/// The template of an order. The word `CUSTOMER` is replaced by the record's key.
+/// The template of an order. Each `{{...}}` is a placeholder of [`ValueTemplate`], such as the
+/// record's number or a random choice. The word `CUSTOMER` is replaced by the record's key.
 const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
 const CUSTOMER: &str = "{{choice:alice:bob:carol:dave:erin:frank:grace:heidi}}";
 

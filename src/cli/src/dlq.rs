@@ -1,8 +1,10 @@
 //! `dlq replay`: sends the records of a dead-letter topic again, each record once.
 //!
-//! The headers of a dead letter name its *source*: the job that rejected the record, and the
-//! *origin* topic that the record came from. The replay reads the dead-letter topic in chunks, and
-//! sends the selected records of each chunk in one transaction.
+//! A *dead letter* is a record that a *job* has rejected and copied to that topic. A job is a share
+//! group, or an analytics task such as a sink. The headers of a dead letter name
+//! its *source*: the job, and the *origin* topic that the record came from. The replay reads the
+//! dead-letter topic in *chunks*, which are consecutive records of one partition, and sends the
+//! selected records of each chunk in one transaction.
 //!
 //! Each source has a consumer group that stores its progress, so that runs with different filters
 //! neither repeat nor skip each other's records. The progress is committed in the transaction that
@@ -332,6 +334,7 @@ impl Replay {
                 progress.replayed = client.committed(&self.group(&source)).await?;
             }
 
+            // Keep the record unless an earlier run has committed an offset past it.
             let next_offset = progress.replayed.get(&partition);
             if next_offset.is_none_or(|next| record.offset >= *next) {
                 progress.count += 1;

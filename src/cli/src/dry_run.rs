@@ -1,4 +1,8 @@
-//! Irreversible commands do a dry run unless `--execute` is given.
+//! Dry runs, in which a command shows a change without making it.
+//!
+//! An irreversible command, such as `topics delete`, does a dry run unless `--execute` is given,
+//! and asks [`Execute::is_confirmed`]. Other commands make their change unless `--dry-run` is
+//! given, and announce either outcome with [`report_change`].
 
 use clap::Args;
 use tailwater_terminal::notice;

@@ -1,4 +1,4 @@
-//! Backslash escapes in format strings.
+//! Decodes the backslash escapes in the format strings of `produce -f` and `consume -f`.
 
 use tailwater_terminal::Usage;
 

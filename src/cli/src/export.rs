@@ -170,7 +170,8 @@ impl Export {
         let definition = json!({"topic": self.topic, "partitions": partitions, "configs": configs});
         let definition = json!({ "export": definition });
 
-        // Export everything up to the current end of each partition.
+        // Export everything up to the current end of each partition. The empty list selects all
+        // partitions, and `false` means not to wait for new records.
         let mut reader = RangeReader::begin(client, &self.topic, &[], false)?;
         reader.limit_to(Range {
             from: OffsetSpec::Start,

@@ -1,8 +1,12 @@
 //! `fleet`: enrolls, lists, configures and revokes edge sites.
 //!
-//! The commands connect to the central cluster, never to a site. They assign a YAML file to a site,
-//! and show the status that the site last reported. The requests are implemented in
-//! `tailwater_fleet`.
+//! A *site* is a Tailwater installation in a remote place, such as a shop, that forwards its
+//! records to a central cluster. *Enrolling* a site creates its user, ACLs and topics in the
+//! central cluster. An operator can then assign a YAML configuration file to the site. Each version
+//! of that file has a *revision* number.
+//!
+//! The commands connect to the central cluster, never to a site, so they show the status that a
+//! site last reported. The requests are implemented in `tailwater_fleet`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -215,6 +219,9 @@ impl Fleet {
                 cluster_args,
             } => cluster_args.change(&name.to_string(), |target| {
                 let mut client = target.connect()?;
+
+                // A dry run only checks that the site exists. The closure returns whether it
+                // changed anything.
                 if !execute.is_confirmed() {
                     return call(read_config(&mut client, name)).map(|_| false);
                 }
@@ -310,6 +317,9 @@ impl Enroll {
         let mut client = target.connect()?;
         let uses_tls = target.config()?.tls.is_some();
         let cluster = block_on(client.describe(Some(&[])))?;
+
+        // `ca` is `None` without a truststore, and `Some(None)` if the truststore has no PEM
+        // certificates.
         let ca = target.truststore()?.map(certificates);
         let properties = enrollment.properties(
             &cluster,
@@ -335,6 +345,7 @@ impl Enroll {
                 )
             })?;
 
+        // If the enrollment fails, remove the file, so that the command can be repeated.
         call(FleetAdmin::new(client).enroll(&enrollment, &update))
             .inspect_err(|_| _ = fs::remove_file(&path))?;
 

@@ -201,6 +201,7 @@ const DELETED: [Column; 3] = [
 
 /// The planned reset of one partition.
 struct OffsetChange {
+    /// The topic's name and the partition's index.
     partition: Position,
     /// The committed offset, or -1 if the group has not committed one.
     current_offset: i64,
@@ -330,7 +331,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     }
 
     // Find the member that each partition is assigned to, and include assigned partitions that have
-    // no committed offset yet.
+    // no committed offset yet. Only the keys of `partitions` are used, so the -1 is a placeholder.
     let mut owners = BTreeMap::new();
     for member in &group.members {
         owners.extend(member.assigned.iter().map(|partition| (partition, member)));
@@ -342,6 +343,9 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let committed = committed.get(&partition).copied();
         let owner = owners.get(&partition);
+
+        // A share group finishes records out of order. The finished records after its start offset
+        // do not count as lag.
         let finished = share_lag.get(&partition).map_or(0, |lag| lag.finished);
         let lag = committed.map(|committed| Lag {
             committed,
@@ -370,7 +374,8 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
 }
 
 impl Describe {
-    /// Returns the named groups if their offsets are to be shown and all of them are share groups.
+    /// Returns the named groups if all of them are share groups and their offsets are to be shown.
+    /// Returns `None` if the command is to print the ordinary columns instead.
     fn share_groups(&self) -> anyhow::Result<Option<Vec<Group>>> {
         if self.state || self.members || self.all_groups || self.cluster_args.output.is_help() {
             return Ok(None);

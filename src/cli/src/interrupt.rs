@@ -1,4 +1,8 @@
-//! Defers termination by a signal until a command has cleaned up.
+//! Defers termination by a signal until a command has cleaned up, for example by committing its
+//! offsets or deleting a temporary topic.
+//!
+//! A command calls [`Interrupt::catch`] first, and checks [`Interrupt::is_raised`] in its main
+//! loop. After cleaning up, it calls [`Interrupt::terminate_if_raised`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

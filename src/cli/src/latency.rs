@@ -1,8 +1,21 @@
 //! `latency`: shows request latency broken down by stage.
 //!
+//! A *stage* is one step in the broker's processing of a request, such as waiting for replication.
+//! A *shard* is one of the broker's threads (one per CPU). Each broker times the
+//! stages itself, and reports the times through its admin HTTP API.
+//!
 //! The command has three modes. By default, it queries every node's admin API for a percentile and
 //! draws the stages of the slowest node as a waterfall chart. `--slow` lists the slowest recent
 //! requests. `--probe` measures round trips from this client, and needs no admin API.
+//!
+//! The default mode asks `/v1/latency` for one Kafka API and one percentile, so it reads only the
+//! first element of each array in the response:
+//!
+//! ```text
+//! {"apis": [{"requests": 900, "percentiles": [
+//!     {"lower_bound_ns": ..., "upper_bound_ns": ..., "stages": {"replication": ..., ...}}
+//! ]}]}
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -113,7 +126,8 @@ fn bar(before: u64, nanos: u64, all: u64) -> String {
     repeat(" ", from) + &repeat("#", to.saturating_sub(from).max(1))
 }
 
-/// Returns one table row per stage, in processing order.
+/// Returns one table row per stage, in processing order. `stages` is a JSON object that maps each
+/// stage's name to its time in nanoseconds. Stages that took no time are left out.
 pub(crate) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
     let order = tailwater_shards_api::Stage::ALL.iter();
     let passed = order
@@ -169,8 +183,11 @@ fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the likely causes of a node's latency with their remedies, each prefixed with `label`.
-/// Causes that every healthy node has are printed only for the slowest node.
+/// Prints the broker's own analysis of its latency: the likely causes with their remedies. Each
+/// cause is prefixed with `label`.
+///
+/// Some causes, such as the network, are found on healthy nodes too. They are printed only for the
+/// slowest node.
 fn print_diagnosis(node: &Node, query: &str, label: &str, is_slowest: bool) {
     const ORDINARY_CAUSES: [&str; 5] = [
         "none",
@@ -245,7 +262,8 @@ impl Latency {
             query += &format!("&shard={shard}");
         }
 
-        // Print a summary for each node that has handled such requests.
+        // Print a summary for each node that has handled such requests. `or_warn` prints a warning
+        // for each node that did not respond, and keeps the other responses.
         let nodes = self.nodes()?;
         let mut responses = nodes
             .query(|node| Ok((node, node.api.json(&format!("/v1/latency?{query}"))?)))?
@@ -272,6 +290,8 @@ impl Latency {
         if responses.len() > 1 {
             notice!("showing the stages of the slowest node, {}", node.name());
         }
+
+        // If the requests waited for replication, name the follower that they waited for.
         if at["stages"]["replication"]
             .as_u64()
             .is_some_and(|ns| ns > 0)
@@ -292,6 +312,8 @@ impl Latency {
         Ok(())
     }
 
+    /// Finds the nodes' admin APIs. Prints a warning if a broker was compiled without
+    /// optimizations, because the latency of a debug build is not representative.
     fn nodes(&self) -> anyhow::Result<Nodes> {
         self.node_args
             .find(&self.target)
@@ -339,11 +361,15 @@ impl Latency {
     /// round-trip times.
     fn probe(&self, count: u32) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
+
+        // Warn if this program or a broker is a debug build, which would inflate the round trips.
         unoptimized::warn_of_client_and_brokers(self.target.config()?);
 
         let mut round_trips: Vec<Duration> = Vec::new();
         for _ in 0..count.max(1) {
             let began = Instant::now();
+
+            // With an empty list of topics, the Metadata response has only the brokers.
             block_on(client.describe(Some(&[])))?;
             round_trips.push(began.elapsed());
         }

@@ -246,8 +246,10 @@ pub fn augment(root: clap::Command) -> clap::Command {
     Command::augment_subcommands(root)
 }
 
-/// Runs the subcommand in `matches` and returns its exit code. `completed` builds the set of
-/// commands that `shell` offers for tab completion.
+/// Runs the subcommand in `matches` and returns its exit code.
+///
+/// `completed` builds the set of commands that `shell` offers for tab completion. `load_transform`
+/// is the engine of `transforms test`, or `None` in a build without that engine.
 ///
 /// # Errors
 /// The subcommand is not one that [`augment`] added.
@@ -269,6 +271,8 @@ pub fn run(
         Command::Consume(consume) => consume.run(),
         Command::Query(query) => query.run(),
         Command::Search(search) => search.run(),
+        // The closure runs the subcommands that only this kind of job has. Sinks and indexes have
+        // none, so their closures match on an empty enum.
         Command::Sinks(sinks) => sinks.run(|none| match *none {}),
         Command::Indexes(indexes) => indexes.run(|none| match *none {}),
         Command::Transforms(transforms) => {
@@ -287,6 +291,7 @@ pub fn run(
         Command::Partitions(partitions) => partitions.run(),
         Command::LogLevel(log_level) => log_level.run(),
         Command::Bundle(bundle) => bundle.run(),
+        // `check` returns Nagios exit codes, so its result bypasses `finish`.
         Command::Check { check, output } => return Ok(check.run(output)),
         Command::Users(users) => users.run(),
         Command::Acls(acls) => acls.run(),
@@ -335,7 +340,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
                               has joined the cluster, which needs a majority of the voters, or \
                               all of them for a new cluster";
 
-    // Errors of the schema registry, the analytics service and links have their own hints.
+    // Errors of the schema registry, the analytics service and links have their own hints. The
+    // parameter type of each `hint` function selects the error type to downcast to.
     if let Some(error) = error.downcast_ref() {
         return registry::hint(error);
     }

@@ -92,6 +92,8 @@ impl Node {
 
         match Self::connect(&address, kafka) {
             Ok(node) if node.is(listener) => Ok(node),
+            // The admin API was not reached, or another process answered. A listener on loopback
+            // explains both.
             _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
                 "its admin API at {address} accepts only local clients; start it with --admin \
                  0.0.0.0:PORT --admin-token FILE"
@@ -103,7 +105,9 @@ impl Node {
         }
     }
 
-    /// Returns whether this node is the process that reported `listener`.
+    /// Returns whether this node is the process that reported `listener`. Each broker process has a
+    /// random *instance* ID, which it reports both over the Kafka protocol and through its admin
+    /// API.
     fn is(&self, listener: AdminListener) -> bool {
         self.identity["instance"]
             .as_str()
@@ -262,8 +266,9 @@ impl Nodes {
             };
             match listener {
                 Ok(listener) => {
-                    // With `--shard-direct`, several brokers are one process. Connect to it only
-                    // once.
+                    // With `--shard-direct`, a process advertises each of its threads as a separate
+                    // broker. Those brokers have the same instance ID, so connect to only one of
+                    // them.
                     let is_known = known.iter().any(|node| node.is(listener));
                     if !is_known && instances.insert(listener.instance) {
                         listeners.push((id, listener, broker.addr));

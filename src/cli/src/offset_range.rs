@@ -1,9 +1,11 @@
-//! Resolves offset ranges and reads each partition within its range.
+//! Resolves offset ranges and reads each partition within its range, for `consume`, `topics export`
+//! and `topics trim`.
 //!
 //! [`RangeReader::begin`] records each partition's log start and end offset.
-//! [`RangeReader::limit_to`] turns a range such as `-5` or `@-1h:end` into a start and a *stop
-//! offset* per partition. The caller then polls until [`RangeReader::is_done`]. Unless the reader
-//! follows the topic, records that arrive after `begin` are beyond the stop offsets.
+//! [`RangeReader::limit_to`] turns a range such as `-5` (the last five records) or `@-1h:end` (the
+//! last hour) into a start and a *stop offset* per partition. The caller then polls until
+//! [`RangeReader::is_done`]. Records that arrive after `begin` are beyond the stop offsets. They
+//! are read only if the reader *follows* the topic, as with `consume --follow`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -82,7 +84,8 @@ impl RangeReader {
     }
 
     /// Like [`Self::begin`], for following a topic from its start. This does not look up the end
-    /// offsets, which a node without a quorum does not report.
+    /// offsets, because a node without a quorum does not report them. The log start offsets stand
+    /// in for them.
     pub(crate) fn begin_unbounded(
         client: BlockingClient,
         topic: &str,
@@ -310,7 +313,9 @@ impl RangeReader {
         let fetched = block_on(self.consumer.poll(WAIT))?;
         for reset in self.consumer.resets() {
             let (topic, index) = &reset.partition;
-            // After a truncation the stop offset might never be reached, so fail unless following.
+            // A reset to a higher offset has only skipped deleted records. A reset to a lower
+            // offset means that the log was truncated. The stop offset might then never be reached,
+            // so fail unless following.
             anyhow::ensure!(
                 reset.from < reset.to || self.follows,
                 "{topic}-{index} was truncated or recreated while it was being read, and no \

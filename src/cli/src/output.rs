@@ -66,8 +66,8 @@ impl ClusterArgs {
         Ok(Some(client))
     }
 
-    /// Like [`ClusterArgs::query`], for the partitions that a plan affects. An empty table is
-    /// omitted.
+    /// Like [`ClusterArgs::query`], for the partitions that a command such as `cluster rebalance`
+    /// plans to change. An empty table is omitted.
     pub(crate) fn query_plan(
         &self,
         columns: &[Column],
@@ -233,9 +233,11 @@ impl Output {
         }
     }
 
-    /// Prints a summary of one row, followed by the named tables that have rows. `rows_max` may
-    /// limit a table by name, for a command with `--all`. The JSON formats have one object, with
-    /// each table as an array of objects.
+    /// Prints a summary of one row, followed by the named tables that have rows.
+    ///
+    /// `rows_max` receives a table's name and returns the most rows to print, or `None` for all
+    /// rows. The JSON formats ignore that limit, and print one object with each table as an array
+    /// of objects.
     pub(crate) fn print_sections<'a>(
         &self,
         (columns, summary): (&[Column], Vec<Row>),

@@ -1,4 +1,8 @@
 //! `profile`: manages named connection profiles.
+//!
+//! A *profile* is a saved list of bootstrap servers with client properties. Other commands use the
+//! *active* profile by default. Each subcommand reads all profiles from the user's file, and writes
+//! them back if it changes any.
 
 use clap::{Args, Subcommand};
 use serde_json::json;

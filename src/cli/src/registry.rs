@@ -1,4 +1,8 @@
-//! The connection to a schema registry, and the encoding of records through it.
+//! Selects the schema registry that a command uses, and encodes the records of `produce --schema`.
+//!
+//! [`RegistryArgs`] is the `--registry-url` flag, from which a command gets its client.
+//! [`EncodeArgs::encoder`] fetches the selected schemas once. The resulting [`RecordEncoder`]
+//! converts each JSON key or value to its schema's wire format.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -61,6 +65,7 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
             "the registry requires your Kafka credentials, which are sent only if you name it \
              with --registry-url URL",
         ),
+        // 40401 is the registry API's code for a subject that does not exist.
         RegistryError::Rejected {
             error_code: 40401, ..
         } => Some("list the existing subjects with `tailwater schemas list`"),

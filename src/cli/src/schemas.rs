@@ -1,4 +1,7 @@
 //! `schemas`: manages the subjects of a schema registry.
+//!
+//! A *subject* is a named series of schema versions, such as `orders-value`. Each subcommand calls
+//! the registry's REST API, not the brokers.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -191,11 +194,13 @@ impl Schemas {
         }
     }
 
+    /// Describes the subcommand's columns, for `--format help`.
     fn print_help(&self) -> anyhow::Result<()> {
         let columns = match self.action {
             Action::List { .. } | Action::Register { .. } => VERSION_COLUMNS.to_vec(),
             Action::Get { .. } => [&VERSION_COLUMNS[..], &SCHEMA_COLUMNS].concat(),
             Action::Check(_) => CHECK_COLUMNS.to_vec(),
+            // With `--format help`, `change` prints its own columns and never calls the closure.
             Action::Delete { .. } => return self.output.change("", || Ok(false)),
         };
         self.output.print(&columns, Vec::new())

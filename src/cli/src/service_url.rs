@@ -1,4 +1,9 @@
-//! The rules for finding an HTTP service, and for sending it the user's Kafka credentials.
+//! Finds the URL of an HTTP service, such as the schema registry, and decides whether to send it
+//! the user's Kafka credentials.
+//!
+//! [`ServiceUrl::resolve`] takes the URL from a flag, or else from an environment variable. Without
+//! either, it assumes the service's default port on this host, but only if the broker is local too.
+//! Credentials go only to a URL from the flag, and only over HTTPS or loopback.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,8 @@
-//! The parts of `groups` for share groups.
+//! The parts of the `groups` command that only share groups (KIP-932) need: the rows of `groups
+//! describe`, and a warning for `reset` and `delete`.
+//!
+//! A *dead letter* is a record that the group has given up on, and that the broker copies to the
+//! group's dead-letter topic. It is *pending* until that copy is written.
 
 use serde_json::json;
 use tailwater_client::{Group, block_on};

@@ -1,4 +1,7 @@
 //! `shell`: an interactive prompt with tab completion and a persistent history.
+//!
+//! Each line is a `tailwater` command without the program's name. [`run_line`] runs it by starting
+//! this program again as a child process.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -82,8 +85,8 @@ impl Shell {
         let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
         editor.set_helper(Some(ShellHelper(RefCell::new(completed.clone()))));
 
-        // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored
-        // signal.
+        // Keep Ctrl-C from ending the shell while a command runs. Catch SIGINT instead of ignoring
+        // it, because child processes would inherit an ignored signal. Nothing reads the flag.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
 

@@ -1,4 +1,8 @@
-//! The history file of `shell`, and the rules that keep secrets out of it.
+//! The history file of the interactive `tailwater shell`, and the rules that keep secrets out of
+//! it.
+//!
+//! The shell loads the file when it starts. After each command, it appends the line unless
+//! [`may_have_secret`] suspects a secret in the line.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -93,6 +97,8 @@ pub(crate) fn may_have_secret(root: &clap::Command, words: &[String]) -> bool {
         rest = &rest[1..];
     }
 
+    // A command that takes a password, such as `users add`, is never saved, whatever its arguments
+    // are.
     command
         .get_arguments()
         .any(|argument| argument.get_id() == "password")
@@ -112,6 +118,8 @@ fn is_suspect(word: &str) -> bool {
     FREE_FORM_FLAGS.iter().any(|flag| word.starts_with(flag))
         || value.starts_with("command:")
         || SECRET_MARKERS.iter().any(|marker| lower_case.contains(marker))
-        // A value can hold further settings, so it counts as a name too.
+        // `redact` replaces the word if the name denotes a secret, or if the word is a URL with
+        // credentials. A value can hold further settings, as in `--config=KEY=VALUE`, so the value
+        // is tested as a name too.
         || [name.trim_start_matches('-'), value].iter().any(|name| redact(name, word) != word)
 }

@@ -26,7 +26,8 @@ const SHARED_FLAGS: [&str; 12] = [
     "--format",
 ];
 
-/// rpk's command paths, and the top-level command for each.
+/// The commands that rpk, Redpanda's command line, has in another place. Each entry is the parent
+/// command, the subcommand, and our top-level command for that pair.
 const MOVED_COMMANDS: [(&str, &str, &str); 10] = [
     ("topics", "consume", "consume"),
     ("topics", "produce", "produce"),
@@ -66,8 +67,10 @@ pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsSt
         take_shared_flags(&mut rest, &mut shared);
         let word = |index| rest.get(index).and_then(|word: &OsString| word.to_str());
 
-        // Look for one of rpk's command paths, and count the words that it takes from `rest`.
-        // `security` is not a command here, so it is matched together with the word after it.
+        // Look for one of rpk's command paths, and count the words that it takes from `rest`. At
+        // the root (`path` has only the program's name), match the next two words, because
+        // `security` is not a command here. One level down, match the current command and the next
+        // word.
         let (moved, words) = match (path.len(), word(0), word(1)) {
             (1, Some(parent), Some(name)) => (moved_command(root, parent, name), 2),
             (2, Some(name), _) => (moved_command(root, command.get_name(), name), 1),

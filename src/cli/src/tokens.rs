@@ -142,6 +142,7 @@ impl Tokens {
             Tokens::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.tokens())?.into_iter();
                 let row = |token: DelegationToken| {
+                    // `ends_ms` is the pair of the expiry time and the maximum time.
                     vec![
                         json!(token.id),
                         json!(token.owner),

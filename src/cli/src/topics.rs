@@ -3,6 +3,9 @@
 //! [`Topics::run`] dispatches to one type per subcommand. The subcommands that destroy records,
 //! `delete` and `trim`, first print what they would remove, and apply the change only with
 //! `--execute`. `describe`, `export` and `import` have their own modules.
+//!
+//! `list` also shows *mirrors*, which are read-only copies of another cluster's topics, each with
+//! the name of the *link* that copies it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -446,6 +449,8 @@ impl Trim {
 
         let requested: Vec<i32> = self.partition.into_iter().collect();
         let client = self.cluster_args.target.connect()?;
+
+        // The reader is used only to resolve the position in each partition.
         let mut reader = RangeReader::begin(client, &self.topic, &requested, false)?;
         let mut changes = reader.resolve_offsets(spec)?;
         changes.retain(|change| change.offset > change.log_start_offset);
@@ -532,6 +537,7 @@ impl Watch {
             Ok(rows)
         };
 
+        // `query` connects and prints the first measurement. The loop prints the others.
         let Some(mut client) = self.cluster_args.query(&RATES, &mut measure)? else {
             return Ok(());
         };

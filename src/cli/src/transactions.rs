@@ -361,6 +361,8 @@ impl FindHanging {
                 first.start_offset
             );
         }
+
+        // There is no client with `--format help`, in which case nothing was searched.
         if client.is_some() {
             notice!(
                 "no hanging transaction is older than {age}; `tailwater transactions list` shows \

@@ -1,7 +1,10 @@
-//! Warnings that a measurement comes from an unoptimized build. They go to standard error, in every
-//! output format.
+//! Warns that a measurement comes from an *unoptimized* build: a binary that was compiled without
+//! optimizations, as by `cargo build` without `--release`. Its latency and throughput are not
+//! representative.
 //!
-//! Apache Kafka does not report its build, and gets no warning.
+//! The commands that show latencies call these functions first. A broker reports its build both in
+//! its admin API and as a configuration value. Apache Kafka does not report its build, and gets no
+//! warning. The warnings go to standard error, in every output format.
 
 use std::time::Duration;
 
@@ -29,7 +32,8 @@ pub(crate) fn warn_if_reported(response: &Value) {
 
 /// Warns once if any of `nodes` is unoptimized.
 pub(crate) fn warn_of_nodes(nodes: &Nodes) {
-    // Ignore errors, because the measurement itself reports a node that fails.
+    // `/v1/slow` is requested only for its field `optimized`. Ignore errors, because the
+    // measurement itself reports a node that fails.
     let responses = nodes.query(|node| node.api.json("/v1/slow"));
     if let Some(response) = responses
         .into_iter()

@@ -1,4 +1,8 @@
-//! The flags with which kafka-acls and rpk describe ACLs.
+//! Translates the flags of kafka-acls and rpk (Redpanda's command line) into ACLs.
+//!
+//! `acls add` and `acls remove` call [`EntryFlags::acls`], which returns one ACL for each
+//! combination of the given resources, operations, principals and hosts. `acls list` uses only the
+//! resource flags, as a filter.
 
 use clap::{Args, ValueEnum};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
@@ -126,7 +130,7 @@ impl EntryFlags {
         Ok(all)
     }
 
-    /// Returns the ACLs that the flags describe, of which there is at least one.
+    /// Returns the ACLs that the flags describe. Fails if they describe none.
     pub(super) fn acls(&self) -> Result<Vec<Acl>, Usage> {
         // Combine every principal with each of its hosts.
         let any_host = vec!["*".to_owned()];

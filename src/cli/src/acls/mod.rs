@@ -191,6 +191,8 @@ pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
         ))
     })?;
 
+    // As in Kafka, the cluster resource has the fixed name `kafka-cluster`, and the wildcard is the
+    // literal name `*`.
     let (pattern, name) = match (kind, name) {
         (ResourceType::Cluster, _) => (NamePattern::Literal, "kafka-cluster"),
         (_, "") => {
@@ -341,7 +343,8 @@ impl Remove {
             return Ok(());
         };
 
-        // Removing an ACL has no effect while an otherwise equal ACL for all operations remains.
+        // Warn if a removal has no effect. For example, removing alice's `write` on a topic changes
+        // nothing while she keeps `all` on that topic.
         for acl in kept.iter().filter(|acl| acl.operation == Operation::All) {
             let is_included = |other: &Acl| {
                 Acl {

@@ -1,4 +1,11 @@
-//! The flags of change data capture.
+//! `cdc`: the flags and the `snapshot` subcommand of change data capture.
+//!
+//! A *capture* is a job of the analytics service that copies database tables to topics. It first
+//! reads a *snapshot* of each table's rows, and then follows the database's log of changes.
+//!
+//! [`Jobs`] implements `create`, `alter`, `delete` and the other common subcommands. This file
+//! supplies their flags, which are serialized into the job's settings: [`CdcOptions`] for both
+//! `create` and `alter`, and [`EncodingOptions`] for `create` only.
 
 use std::io::Write as _;
 
@@ -12,6 +19,10 @@ use tailwater_terminal::{TerminalSafe, notice};
 use super::job_options::JobOptions;
 use super::{Jobs, parse_duration_ms};
 
+// The group makes `create` require `--tables` and exactly one of `--postgres` and `--mysql`. Those
+// flags are fields of `CdcOptions`, but `alter` uses that struct too and must not require them. So
+// the group is declared on this struct, which only `create` has. clap flattens both structs into
+// one command, and finds the flags by name.
 #[derive(Debug, Args, Serialize)]
 #[command(group = clap::ArgGroup::new("database").args(["postgres", "mysql"]).required(true).requires("tables"))]
 pub(crate) struct EncodingOptions {
@@ -75,13 +86,14 @@ pub(crate) struct CdcOptions {
     credentials_secret: Option<String>,
 }
 
-/// Returns a parser of a switch whose default is neither value. The empty value removes the
-/// setting.
+/// Returns a parser for `true`, `false` or the empty string. It is for a setting whose default is a
+/// third behaviour. The empty string removes the setting, which restores that default.
 fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
     let values = ["true", "false", ""].map(|text| PossibleValue::new(text).hide(text.is_empty()));
     PossibleValuesParser::new(values).map(|text| text.parse().map_or(text.into(), Value::Bool))
 }
 
+/// Parses a duration into milliseconds. The empty string is kept, and removes the setting.
 fn duration_or_empty(text: &str) -> Result<Value, &'static str> {
     match text {
         "" => Ok(text.into()),
@@ -94,6 +106,8 @@ impl JobOptions for CdcOptions {
     type Immutable = EncodingOptions;
     type Action = CdcAction;
 
+    /// Tells the user what is left to do after the job `old` was altered to `new`, or was deleted
+    /// (`new` is `None`). Pipelines use this too, and return early unless they read a database.
     fn explain(old: &Job, new: Option<&Job>) {
         let Some(cdc) = old.spec.capture() else {
             return;
@@ -160,7 +174,8 @@ impl CdcAction {
                 anyhow::bail!("{name} reads no database, so it has no tables to snapshot")
             };
 
-            // Raising a table's snapshot counter requests a new snapshot.
+            // The job's settings count the snapshots that were requested for each table. The
+            // service takes a new snapshot whenever a count rises.
             let requested = if *all {
                 cdc.tables.clone()
             } else {
@@ -177,8 +192,18 @@ impl CdcAction {
     }
 }
 
-/// Moves the SQL after an error's first line to standard output, from where it can be copied or
-/// piped.
+/// Prints the SQL statements in a "database is not ready" error to standard output, from where they
+/// can be copied or piped. Returns the error without the statements. Any other error is returned
+/// unchanged.
+///
+/// The service rejects a capture if an administrator must first prepare the database. That error
+/// arrives over HTTP as a plain message, so it is recognized by its first word. `postgres/setup.rs`
+/// and `mysql/setup.rs` in the service's `cdc` crate write it in this form:
+///
+/// ```text
+/// database shop is not ready: run these statements in it as an administrator, and try again
+/// <SQL statements>
+/// ```
 pub(super) fn print_statements(error: anyhow::Error) -> anyhow::Error {
     let text = error.to_string();
     let mut out = TerminalSafe::stdout(std::io::stdout().lock());

@@ -1,4 +1,8 @@
-//! `connectors`: a client of Kafka Connect's REST API, for built-in and forwarded connectors alike.
+//! `connectors`: manages connectors through Kafka Connect's REST API, which the analytics service
+//! implements.
+//!
+//! The service runs a *built-in* connector itself. It forwards the requests for any other connector
+//! to a Kafka Connect cluster. The command treats both kinds alike.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -211,6 +215,8 @@ impl Connectors {
                 return Ok(false);
             }
 
+            // If a database must be prepared first, the error has SQL statements for that. Print
+            // them to standard output, unless that output must be JSON.
             client.change_connector(name, &request).map_err(|error| {
                 if self.output.is_non_default() {
                     error.into()

@@ -1,5 +1,12 @@
-//! The flags with the settings of all jobs, and of sinks and indexes. Each struct serializes to the
-//! keys of [`JobSettings`].
+//! The flags that all jobs share, the flags of sinks and indexes, and their conversion to a job's
+//! settings.
+//!
+//! A *job* is a long-running task of the analytics service. A *sink* writes topics to a table, and
+//! an *index* makes a topic searchable. A *transform* runs a jq or WebAssembly program on each
+//! record, and a *pipeline* has a source, steps and an output.
+//!
+//! Each struct of flags serializes to the keys of [`JobSettings`], with null for a flag that was
+//! not given. `create` and `alter` call [`merge`] to lay those keys over the job's settings.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -207,6 +214,8 @@ pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> any
         *variables = merge_variables(old.map_or(&[], Vec::as_slice), variables);
     }
 
+    // Overwrite the old settings, and drop those that were given an empty value. The empty path
+    // stands for the current directory.
     settings.append(&mut given);
     settings.retain(|_, value| value != "" && *value != json!([""]));
     resolve_paths(settings, Some(Path::new("")))
@@ -276,11 +285,15 @@ pub(crate) fn resolve_paths(
     }
 
     for (key, value) in settings {
+        // These keys hold the parts of a pipeline, which have settings of their own.
         if ["source", "steps", "output", "file", "lake"].contains(&key.as_str()) {
             resolve_nested_paths(value, directory)?;
         }
 
         let Value::String(text) = value else { continue };
+
+        // A location with a colon is a URL, such as `s3://bucket`. A model is a path only if it
+        // starts with a dot or a slash, because Hugging Face IDs look like relative paths.
         let is_relative = match key.as_str() {
             "delta" | "parquet" => {
                 !text.is_empty() && !text.starts_with('/') && !text.contains(':')

@@ -1,8 +1,14 @@
-//! The subcommands that all kinds of job share.
+//! The subcommands that all kinds of job share: `create`, `list`, `status`, `alter`, `pause`,
+//! `resume` and `delete`.
+//!
+//! A *job* is a long-running task of the analytics service. For example, a *sink* writes topics to
+//! a table, a *view* keeps the result of a query up to date, a *capture* (CDC) copies a database's
+//! changes to topics, and a *pipeline* passes records from a source through steps to an output. A
+//! job *commits* when it stores its output together with its position in its input.
 //!
 //! [`Jobs`] is generic over a [`JobOptions`] type, which supplies the flags and the extra
-//! subcommands of one kind of job, such as sinks or views. Each subcommand calls the analytics
-//! service over HTTP. `--wait` polls the job's status in [`catch_up`].
+//! subcommands of one kind of job. Each subcommand calls the analytics service over HTTP. `--wait`
+//! polls the job's status in [`catch_up`].
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -337,6 +343,9 @@ impl<O: JobOptions> Jobs<O> {
     ) -> anyhow::Result<()> {
         self.output.change(name, || {
             let client = self.client()?;
+
+            // If a database must be prepared first, the error has SQL statements for that. Print
+            // them to standard output, unless that output must be JSON.
             let mut job = change(&client).map_err(|error| match O::KIND {
                 JobKind::Cdc | JobKind::Pipeline if !self.output.is_non_default() => {
                     super::cdc::print_statements(error)
@@ -427,12 +436,14 @@ impl<O: JobOptions> Jobs<O> {
     }
 }
 
+/// Prints the warnings about the database that a job reads, if it reads one.
 fn warn_of_source(job: &Job) {
     for warning in job.status.source.iter().flat_map(|source| &source.warnings) {
         notice!("warning: {}: {warning}", job.spec.name);
     }
 }
 
+/// Prints a job's error, and the number of records that it has left out for being late.
 fn warn_of_error(job: &Job) {
     if job.status.records_late > 0 {
         notice!(
@@ -460,7 +471,8 @@ fn catch_up(
         _ => Progress::waiting("waiting for a commit"),
     };
 
-    // The end of the database's log when it is first reported.
+    // `log_goal` is the end of the database's log when it is first reported. A pipeline needs a
+    // second goal, because its results wait in a buffer topic before they reach its output.
     let mut log_goal = None;
     let mut has_second_goal = kind == JobKind::Pipeline;
     // A terminal shows errors in the progress line. Without a terminal, print the first error once.
@@ -476,7 +488,9 @@ fn catch_up(
         let mut is_reached = has_committed(&job, &goal);
         let mut activity = format!("lag {}", status.lag());
 
-        // For a database source, also compare the position in the database's log.
+        // For a database source, the snapshot must be over and the position must have reached the
+        // goal in the database's log. A capture reads no partitions, so only these conditions count
+        // for it.
         if let Some(source) = &status.source {
             log_goal = log_goal.or(source.end_position);
             is_reached = (is_reached || kind == JobKind::Cdc)
@@ -495,8 +509,9 @@ fn catch_up(
 
         let error = status.error.as_deref().unwrap_or_default();
         match status.state {
-            // The records that a pipeline's source has read may still be in its buffer. Clear the
-            // goal once, so that the next poll sets a new goal from the current end offsets.
+            // The pipeline has read its source up to the goal, but the results may still be in its
+            // buffer topic. Clear the goal once. The next poll then takes the current end offsets,
+            // including the buffer's, as the second goal.
             JobState::Running if is_reached && has_second_goal => {
                 has_second_goal = false;
                 goal.clear();

@@ -1,4 +1,9 @@
-//! `lineage`: where a topic's records come from and go to.
+//! `lineage`: shows where a topic's records come from and go to.
+//!
+//! The analytics service returns the edges of a graph, whose nodes are topics, consumer groups,
+//! tables and *jobs* (the service's long-running tasks, such as a sink that writes a topic to a
+//! table). The command prints one row per edge. With `--openlineage`, it prints one event per job
+//! in the format of openlineage.io instead.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -53,6 +58,7 @@ fn table(job: &Job) -> Option<Value> {
         .or(sink.parquet.as_deref())
         .map(|location| location.trim_start_matches("file://"));
 
+    // A sink without a Delta Lake or Parquet location writes to an Iceberg catalog.
     let (namespace, name) = match location {
         None => (sink.iceberg.as_deref()?, sink.table.as_deref()?),
         Some(path) if path.starts_with('/') => ("file", path),

@@ -1,5 +1,8 @@
-//! The commands that use the analytics service. They are HTTP clients, so they need none of its
-//! engines.
+//! The commands that use the analytics service.
+//!
+//! That service runs SQL queries, searches, and *jobs*: long-running tasks such as a sink that
+//! writes a topic to a table. The commands only call the service's HTTP API, so they also work in a
+//! build without the service. [`AnalyticsArgs`] finds the service's URL and creates the client.
 
 mod cdc;
 mod connectors;

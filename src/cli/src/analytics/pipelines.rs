@@ -1,4 +1,9 @@
-//! The flags of pipelines, whose values are the YAML of `apply`.
+//! `pipelines`: the flags and the extra subcommands of pipelines.
+//!
+//! A *pipeline* is a job of the analytics service that reads a source, passes each record through a
+//! list of steps, and writes the results to an output. Each of these three parts is a flag whose
+//! value is YAML, as in a file for `tailwater apply`. [`Jobs`] implements the common subcommands,
+//! such as `create`.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -38,6 +43,8 @@ impl JobOptions for PipelineOptions {
     type Immutable = StartOptions;
     type Action = PipelineAction;
 
+    /// A pipeline that reads a database leaves the same things to clean up as a change data capture
+    /// job, such as its publication.
     fn explain(old: &Job, new: Option<&Job>) {
         CdcOptions::explain(old, new);
     }

@@ -158,6 +158,7 @@ fn copy_result(
     for event in client.query(request)? {
         let mut bytes = Vec::new();
         match event? {
+            // The statement was a command, which has no rows. Its tag says what was done.
             QueryEvent::Command(tag) => {
                 notice!("{tag}");
                 break;
@@ -290,7 +291,8 @@ impl RowFormatter {
         let mut table = Table::new();
         table.set_header(self.columns.iter().map(|column| one_line(&column.name)));
 
-        // Escape line breaks in values, except in a query plan, whose text is not record data.
+        // Escape line breaks in values, except in a query plan, whose text is not record data. The
+        // result of `EXPLAIN` is recognized by its first column, `plan_type`.
         let is_plan = self
             .columns
             .first()

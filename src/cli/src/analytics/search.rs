@@ -1,4 +1,8 @@
-//! `search`: finds records through a topic's index.
+//! `search`: finds records through a topic's search index.
+//!
+//! The analytics service keeps the index and runs the search. The command sends one request and
+//! prints the matching records. Warnings, and a hint for a query that looks like SQL, go to
+//! standard error.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -103,6 +107,7 @@ impl Search {
             to_ms: time(&self.to)?,
             sort: self.sort,
             limit: Some(self.limit),
+            // Only a service instance that passes the request on to another sets this.
             forwarded: false,
         };
         let response = self.service.client(&self.target)?.search(&request)?;

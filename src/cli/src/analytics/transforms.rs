@@ -1,4 +1,9 @@
-//! The flags of transforms, and the subcommands that other jobs lack.
+//! `transforms`: the flags of transforms, and their extra subcommands `init`, `test` and `logs`.
+//!
+//! A *transform* is a job of the analytics service that runs a jq expression or a WebAssembly
+//! module on each record of a topic, and writes the results to other topics. `init` creates a
+//! project for such a module, `test` runs a transform in this process, and `logs` reads what a
+//! running transform has printed. [`Jobs`] implements the common subcommands, such as `create`.
 
 use std::fs;
 use std::io::{BufRead as _, Write as _};
@@ -21,7 +26,8 @@ use crate::output::JsonStream;
 use crate::registry::RegistryArgs;
 use crate::{completions, json};
 
-/// The full edition's engine for `transforms test`.
+/// The function that loads a transform for `transforms test`. Only the full edition (`--features
+/// full`) has one.
 ///
 /// Its arguments are the transform's settings, the WebAssembly module, a schema registry and a
 /// function that receives log lines. It returns a function that maps a record to its results, each
@@ -198,6 +204,7 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
         fs::write(file, text.replace(PLACEHOLDER, &name))?;
     }
 
+    // The second file of each template is the source file that the user edits.
     notice!(
         "created {}; in that directory, edit {} and then run:",
         directory.display(),
@@ -294,8 +301,8 @@ impl Test {
     }
 }
 
-/// Prints a job's log lines. They are stored in the job's state topic, which the user must be
-/// allowed to read.
+/// Prints a job's log lines. They are stored in partition 0 of the job's *state topic*, an internal
+/// topic that also has other records. The user must be allowed to read that topic.
 pub(super) fn print_log<O: JobOptions>(
     command: &Jobs<O>,
     name: &str,

@@ -1,4 +1,7 @@
-//! The flags of materialized views, and the subcommands that other jobs lack.
+//! `views`: the flags of materialized views, and their extra subcommands `get` and `export`.
+//!
+//! A *view* is a job of the analytics service that keeps the result of an SQL query on topics up to
+//! date. [`Jobs`] implements the common subcommands, such as `create`.
 
 use std::io::Write as _;
 
@@ -92,6 +95,9 @@ impl ViewAction {
                     time_column: time_column.clone(),
                     forwarded: false,
                 };
+
+                // The response has one entry per requested key, which is `None` if the key has no
+                // row.
                 let row = command
                     .client()?
                     .lookup(name, &request)?

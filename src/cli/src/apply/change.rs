@@ -1,4 +1,10 @@
-//! One step of a plan, which is one request to the cluster.
+//! One step of the *plan* of `tailwater apply`, which is the list of changes that make a cluster
+//! match a YAML file.
+//!
+//! A [`Change`] is an [`Action`] with the text that describes it in a diff. [`Change::send`] is
+//! called twice for each change: first to validate it, and then, if the whole plan is valid, to
+//! apply it. Changes of schema subjects go to the schema registry, changes of jobs and connectors
+//! to the analytics service, and all others to the brokers.
 
 use std::fmt;
 
@@ -151,8 +157,9 @@ impl Change {
         [heading].into_iter().chain(details).collect()
     }
 
-    /// Returns a problem with this change. The problem points at a configuration key if the message
-    /// names exactly one of the change's keys.
+    /// Returns a problem with this change, located at the change's entry in the file. If the
+    /// message names exactly one of the change's configuration keys, the problem is located at that
+    /// key instead, such as `topics.orders.configs."retention.ms"`.
     pub(super) fn problem(&self, message: String) -> Problem {
         // Collect the configuration keys that the change sets.
         let (keys, is_topic): (Vec<&String>, bool) = match &self.action {

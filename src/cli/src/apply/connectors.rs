@@ -1,5 +1,11 @@
-//! The file's `connectors` section. The jobs of built-in connectors are managed only through this
-//! section.
+//! Plans and exports the `connectors` section of a file for `tailwater apply`.
+//!
+//! The analytics service implements Kafka Connect's REST API. [`plan`] has the service compare each
+//! entry with the existing connector, and adds a change to the plan for each difference. With
+//! `--prune` (`prunes`), it also deletes the connectors that the file does not list.
+//!
+//! A *built-in* connector runs as one of the service's own jobs. Such a job is managed only through
+//! this section, not through the file's sections for jobs.
 
 use tailwater_analytics_api::{
     AnalyticsClient, AnalyticsError, ConnectorConfig, ConnectorRequest, JobSpec,

@@ -1,4 +1,8 @@
-//! Recognizes configuration changes that make a broker delete records.
+//! Recognizes configuration changes that make a broker delete records: lower retention, a lower
+//! compaction lag, or another cleanup policy.
+//!
+//! `tailwater apply` calls [`data_loss`] for each value that it would change, and makes such a
+//! change only with `--allow-destructive`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,10 @@
-//! `apply export`: prints a file that matches the cluster.
+//! `apply export`: prints a YAML file that describes the cluster, so that applying the file changes
+//! nothing.
+//!
+//! [`run`] reads each section from the brokers, the schema registry or the analytics service, whose
+//! long-running tasks are called *jobs*. A service is *named* if the user gave its URL, and is
+//! otherwise only assumed to run on this host. An error of a named service fails the export. An
+//! error of an assumed service only omits its sections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -85,7 +91,8 @@ pub(super) fn run(
         notice!("warning: {warning}");
     }
 
-    // Omit the topics that jobs and links manage.
+    // Omit the topics that the file must not manage: the internal state topics of jobs, and the
+    // mirrors that links copy from other clusters.
     let mirrors = links::mirrors(client)?;
     let topics = state
         .topics

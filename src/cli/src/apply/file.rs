@@ -1,4 +1,9 @@
-//! The YAML format that `apply` reads and `apply export` writes.
+//! The YAML format that `tailwater apply` reads and `apply export` writes.
+//!
+//! The types mirror the file one to one, and the module `spec` checks their contents. A section or
+//! value is *managed* if `apply` makes the cluster match it. Whatever is not managed stays as it
+//! is. A *link* mirrors topics from another cluster, and a *job* is a long-running task of the
+//! analytics service, such as a sink.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -139,8 +144,9 @@ pub(super) enum Pattern {
     Prefixed,
 }
 
-/// The quotas of one entity. A name is [`DEFAULT`], or a literal name with an optional `=` before
-/// it.
+/// The quotas of one entity. The name `default` ([`DEFAULT`]) stands for the default entity. A
+/// leading `=` makes a name literal, so `=default` is the user or client that is really called
+/// `default`.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,

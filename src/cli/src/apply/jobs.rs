@@ -1,4 +1,11 @@
-//! The sections with jobs, which are applied to the analytics service.
+//! Plans and exports the sections with jobs (`sinks`, `views` and so on) of a file for `tailwater
+//! apply`.
+//!
+//! A *job* is a long-running task of the analytics service. [`plan`] compares the file's jobs of
+//! one kind with the service's jobs, and adds the differences to the *plan*, the ordered list of
+//! changes. With `--prune` (`prunes`), it also deletes the jobs that the file does not list.
+//! [`order`] then sorts the changes, because one job may read a topic that another writes. A job
+//! that belongs to a connector is left to the section `connectors`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -139,8 +146,8 @@ pub(super) fn plan(
     Ok(())
 }
 
-/// Returns whether `reader` names a topic that `writer` writes to. In a query, any word may be such
-/// a name.
+/// Returns whether `reader` names a topic that `writer` writes to. A view's SQL is not parsed, so
+/// every word in it counts as a possible topic name.
 fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
     let text = match &reader.output {
         JobOutput::View(view) if reader.topic.is_empty() => &view.sql,

@@ -1,5 +1,11 @@
-//! The section `links`. Mirrors belong to their link, so the section `topics` neither exports nor
-//! prunes them.
+//! Plans and exports the `links` section of a file for `tailwater apply`.
+//!
+//! A *link* copies topics from another cluster, and each read-only copy is a *mirror*. A link is
+//! nothing but a set of configuration values: setting the first values creates it, and removing all
+//! values deletes it. [`plan`] therefore expresses every change as a difference of values.
+//! *Pruning* (`--prune`) removes what the file does not list.
+//!
+//! Mirrors belong to their link, so the section `topics` neither exports nor prunes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,6 +106,8 @@ pub(super) fn plan(
     }
 
     for (name, values) in desired {
+        // The action key carries one-off commands, such as a promotion, so it is not a setting that
+        // a file can declare.
         if !values.contains_key("bootstrap.servers")
             || !values.contains_key("topics")
             || values.contains_key(ACTION_CONFIG)

@@ -1,7 +1,9 @@
-//! Finds the line of an entry in a YAML document.
+//! Finds the line of an entry in a YAML document, so that `tailwater apply` can report a problem as
+//! `FILE:LINE`.
 //!
-//! The YAML library reports positions only in errors, so the search deserializes the document and
-//! fails at the entry.
+//! The YAML library reports positions only in errors. So [`line_of`] deserializes the document with
+//! a visitor that follows a path such as `["topics", "orders", "partitions"]`, and fails on purpose
+//! at the end of the path. The position of that error is the result.
 
 use std::fmt;
 

@@ -1,7 +1,10 @@
-//! Recognizes ACL changes after which the caller could no longer list and change ACLs.
+//! Recognizes a *lockout*: an ACL change after which the *caller*, the user who runs `tailwater
+//! apply`, could no longer list and change ACLs. `apply` makes such a change only with
+//! `--allow-lockout`.
 //!
 //! A client cannot ask a broker for its principal, address or roles, or whether it is a super user.
-//! The check therefore considers every identity that the caller may have.
+//! [`may_lock_out`] therefore considers every identity that the caller may have, and compares that
+//! identity's access before and after the change.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +80,8 @@ pub(super) fn may_lock_out(
         hosts.iter().any(|host| {
             let old = decide(&before, principal, host);
             let new = decide(&after, principal, host);
-            // Without any ACL on the cluster, `allow.everyone.if.no.acl.found` may be what allows
-            // the caller.
+            // Access is lost if the decision changes from `Allowed`, or from `NoAclFound` to
+            // `Denied`. `NoAclFound` may mean access, because of `allow.everyone.if.no.acl.found`.
             old != AclDecision::Denied && new != AclDecision::Allowed && new != old
         })
     };
@@ -87,8 +90,8 @@ pub(super) fn may_lock_out(
     match caller {
         // The principal is unknown, so the caller could be anyone.
         None => loses_access("User:*") || principals.any(loses_access),
-        // If no ACL allows the caller, the caller is a super user or has a role. Check the roles
-        // too.
+        // No ACL allows the caller by name, so the caller is a super user or has a role. Check the
+        // roles too, which are the principals that do not start with `User:`.
         Some(caller) if decide(&before, caller, "*") == AclDecision::Denied => {
             loses_access(caller)
                 || principals.any(|name| !name.starts_with("User:") && loses_access(name))

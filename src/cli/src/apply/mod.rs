@@ -5,6 +5,10 @@
 //! changes (`plan`). It changes nothing unless all of the changes pass its own checks (`data_loss`,
 //! `lockout`) and the cluster's validation. The module `reconciler` runs these steps, both for this
 //! command and for the HTTP API (`remote`).
+//!
+//! A *link* mirrors topics from another cluster, and a *job* is a long-running task of the
+//! analytics service. The *plan* is the ordered list of changes. A *lockout* is a change after
+//! which the user could no longer change ACLs or log in.
 
 mod change;
 mod connectors;
@@ -162,7 +166,8 @@ impl Apply {
             return self.export();
         }
 
-        // Parse the file.
+        // Parse the file. An untrusted file is treated like one from a remote caller, so it cannot
+        // refer to this host's files or environment variables.
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
         let origin = if self.untrusted {
@@ -214,6 +219,8 @@ impl Apply {
             return Err(Usage(message.to_owned()).into());
         }
 
+        // The registry and the analytics service may only be assumed to run on this host. Their
+        // errors fail the export only if the user has named their URL.
         let target = &self.cluster_args.target;
         let registry = self.registry.client_if_known(target)?;
         let is_registry_named = self.registry.url().named().is_some();
@@ -309,8 +316,8 @@ impl Services for Apply {
     }
 }
 
-/// Turns a closed output pipe into a failure. For commands that only print, a closed pipe counts as
-/// success, but here the changes were not applied.
+/// Turns a closed output pipe into a failure. Other commands exit with 0 when their reader, such as
+/// `head`, closes the pipe. Here that would hide that no change was applied.
 fn unapplied(error: anyhow::Error) -> anyhow::Error {
     if super::is_closed_pipe(&error) {
         anyhow::anyhow!("standard output was closed, nothing was changed")

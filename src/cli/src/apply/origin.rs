@@ -1,4 +1,9 @@
-//! The origin of a file, which decides what it may refer to.
+//! Restricts what a file for `tailwater apply` may refer to, according to who wrote it.
+//!
+//! A file can refer to other files, such as schemas, and to secrets as `env:NAME` or `file:PATH`.
+//! The local user's references are read from this host. A file that arrives over the HTTP API, or
+//! is applied with `--untrusted`, must not read anything on this host. Its secrets come with the
+//! request instead.
 
 use std::collections::BTreeMap;
 use std::path::Path;

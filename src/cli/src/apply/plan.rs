@@ -58,7 +58,8 @@ pub(super) fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> Str
     )
 }
 
-/// Returns whether a user is an edge site, whose ACLs and quotas `tailwater fleet` manages.
+/// Returns whether a user belongs to an *edge site*, a remote installation that forwards its
+/// records to this cluster. `tailwater fleet` manages the ACLs and quotas of such users.
 fn is_site(user: Option<&str>) -> bool {
     user.is_some_and(|name| site_of_user(name).is_some())
 }
@@ -386,7 +387,7 @@ impl Plan {
         let mut removed: Vec<Acl> = current.difference(&after).cloned().collect();
 
         // Keep the unlisted ACLs unless pruning. Always keep the ACLs of edge sites, and the allow
-        // ACLs of generated users.
+        // ACLs of the users that Tailwater has generated itself, such as the user of its services.
         let is_kept = |acl: &mut Acl| {
             let user = acl.principal.strip_prefix("User:");
             !self.prunes
@@ -402,6 +403,9 @@ impl Plan {
                 && matches!(acl.operation, Operation::All | Operation::Alter)
                 && caller.is_none_or(|caller| [caller, "User:*"].contains(&&*acl.principal))
         };
+
+        // `false` sorts first. The additions are the caller's ACLs, then deny, then allow. The
+        // removals are allow, then deny, then the caller's ACLs.
         added.sort_by_key(|acl| (!is_callers(acl), acl.permission == Permission::Allow));
         removed.sort_by_key(|acl| (is_callers(acl), acl.permission == Permission::Deny));
 

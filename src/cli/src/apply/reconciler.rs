@@ -1,8 +1,14 @@
-//! The steps of `apply`: planning, validation and execution.
+//! The steps of `tailwater apply`, which makes a cluster match a YAML file: planning, validation
+//! and execution.
 //!
 //! A caller runs [`Reconciler::plan`], [`Reconciler::check`], [`execute`] and
 //! [`Reconciler::wait_until_visible`], in that order. The steps print nothing, so that the command
 //! and the HTTP API can share them.
+//!
+//! The *spec* is the parsed file. The *plan* is the ordered list of changes, together with the
+//! *problems* that forbid applying any of them. *Pruning* also deletes what the file does not list.
+//! A *mirror* is a topic that a *link* copies from another cluster, and *jobs*, such as views, run
+//! in the analytics service.
 
 use std::time::{Duration, Instant};
 
@@ -169,6 +175,9 @@ impl Reconciler<'_> {
                 counted(unvalidated, "change")
             ));
         }
+
+        // A lockout is a change that takes away the caller's own access. It is a problem unless the
+        // user has allowed it.
         if !options.allow_lockout {
             plan.problems.extend(plan.lockout.take());
         }
@@ -179,6 +188,9 @@ impl Reconciler<'_> {
     /// time. Kafka's brokers learn of a change only after the change is acknowledged.
     pub(super) fn wait_until_visible(&self, client: &mut BlockingClient) -> Option<String> {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+
+        // Some brokers cannot compare passwords. A password change then appears in every new plan,
+        // so do not wait for it to disappear.
         let is_pending = |change: &&Change| !matches!(&change.action, Action::User(user) if user.is_unverifiable);
 
         // Plan again until no change is left.

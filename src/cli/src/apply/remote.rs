@@ -1,4 +1,10 @@
-//! `apply` for a caller of the HTTP API.
+//! Runs `tailwater apply` for a caller of the HTTP API, who sends a YAML file that the cluster is
+//! to match.
+//!
+//! The HTTP service calls [`apply_remote_file`] for each request. It takes the same steps as the
+//! command: parse the file, compute the list of changes (the *plan*), validate the plan and execute
+//! it. It returns the outcome as a report instead of printing it, and the file cannot refer to this
+//! host's files or environment.
 
 use anyhow::Context as _;
 use tailwater_analytics_api::AnalyticsClient;

@@ -1,7 +1,10 @@
-//! The `schemas` section, which is applied to a schema registry instead of the brokers.
+//! Plans and exports the `schemas` section of a file for `tailwater apply`. This section is applied
+//! to a schema registry instead of the brokers.
 //!
 //! [`parse`] sorts the subjects so that each comes after the subjects that it references. [`plan`]
-//! then looks each schema up in the registry, and registers the missing ones in that order.
+//! then looks each schema up in the registry, and returns changes that register the missing schemas
+//! in that order. *Pruning* (`--prune`) also deletes the subjects that the file neither lists nor
+//! references.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -58,7 +61,9 @@ impl SubjectChange {
         }
     }
 
-    /// Sends the change, or only validates it.
+    /// Sends the change, or only validates it. Only a registration can be validated. An
+    /// incompatible schema is then reported with status 409, as if its registration had been
+    /// rejected.
     pub(super) fn send(&self, only_validate: bool) -> Result<(), RegistryError> {
         let registry = &self.registry;
         let subject = self.subject.as_str();
@@ -172,8 +177,8 @@ pub(super) fn plan(
     let existing = registry.subjects()?;
     let mut changes = Vec::new();
 
-    // The version that has each listed subject's schema, or `None` if the plan registers the
-    // schema.
+    // For each subject that the loop has handled, the version that holds the file's schema. The
+    // value is `None` if the schema is new, so that its version is not known yet.
     let mut versions: BTreeMap<&str, Option<i32>> = BTreeMap::new();
     for spec in subjects {
         let subject = spec.subject.as_str();

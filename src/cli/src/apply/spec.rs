@@ -1,4 +1,9 @@
-//! The desired state: a file's contents, checked as far as that is possible without a cluster.
+//! The *spec*: the desired state that a file for `tailwater apply` describes.
+//!
+//! [`Spec::new`] converts the parsed YAML, and checks it as far as that is possible without a
+//! cluster. It collects every [`Problem`] instead of stopping at the first, so that the user can
+//! fix them all at once. A section is *managed* if the file has it. `apply` leaves the other
+//! sections alone.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,7 +51,7 @@ pub(super) type Limits = BTreeMap<String, f64>;
 /// The desired state. A section that is `None` is not managed.
 #[derive(Debug, Default)]
 pub(super) struct Spec {
-    /// Whether the origin is [`Origin::Remote`].
+    /// Whether the file comes from a remote or untrusted caller ([`Origin::Remote`]).
     pub(super) is_remote: bool,
     pub(super) topics: Option<BTreeMap<String, TopicEntry>>,
     pub(super) brokers: Option<BTreeMap<ConfigResource, Values>>,
@@ -255,6 +260,9 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
             ("ip", &entry.ip),
             ("user", &entry.user),
         ];
+
+        // The name `default` is the default entity, which has no name in the protocol. A leading
+        // `=` makes a name literal, as in `=default`.
         let entity = parts.into_iter().filter_map(|(kind, name)| {
             let name = name.as_deref()?;
             let literal =

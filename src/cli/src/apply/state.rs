@@ -1,4 +1,8 @@
-//! The current state of a cluster, as far as a file can manage it.
+//! Reads the current state of a cluster: its topics, broker configurations, ACLs and quotas.
+//!
+//! `tailwater apply` compares this state with the *spec*, which is the parsed YAML file, and reads
+//! only the sections that the file has. `apply export` reads everything. A value is *pruned* when
+//! `--prune` removes it because the file does not list it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,10 @@
-//! The section `users`: SCRAM credentials, whose passwords the file only refers to.
+//! Plans and exports the `users` section of a file for `tailwater apply`, which manages SCRAM
+//! credentials.
+//!
+//! The file never contains a password, only a reference such as `env:NAME` or `file:PATH`.
+//! [`parse`] resolves the references. [`plan`] asks the broker whether each user already has that
+//! password, and adds the differences to the *plan*, the ordered list of changes. *Pruning*
+//! (`--prune`) also deletes the users that the file does not list.
 
 use std::collections::BTreeMap;
 
@@ -153,6 +159,8 @@ pub(super) fn plan(
     caller: Option<&str>,
     plan: &mut Plan,
 ) -> Result<(), Error> {
+    // Find the name of the user who runs the command. With a delegation token, that is the token's
+    // owner.
     let caller = caller
         .and_then(|principal| principal.strip_prefix("User:"))
         .or(client.token_owner())

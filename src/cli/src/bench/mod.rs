@@ -151,6 +151,8 @@ impl Bench {
         let topic = format!("{TOPIC_PREFIX}{:016x}", u64::from_ne_bytes(random_bytes()));
         let run = Arc::new(Run::new(load, self.target.config()?, &topic));
         let mut client = self.target.connect()?;
+
+        // Warn if this program or a broker is a debug build, whose results are not representative.
         unoptimized::warn_of_client_and_brokers(self.target.config()?);
         let interrupt = Interrupt::catch()?;
         notice!(
@@ -250,6 +252,8 @@ fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurem
 
     // Setting the start time releases all threads at once.
     run.start.get_or_init(Instant::now);
+
+    // `run.window` is the measured time, in nanoseconds since the start of the warm-up.
     let progress = Progress::steps("bench", run.window.end);
     let deadline_ns = run.window.end + DRAIN_TIMEOUT.as_nanos() as u64;
 

@@ -1,4 +1,5 @@
-//! The named loads of `bench`.
+//! The *profiles* of `tailwater bench`: named loads from which the user chooses one. The command's
+//! flags can override a profile's parameters.
 
 use std::time::Duration;
 

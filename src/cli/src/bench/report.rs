@@ -1,4 +1,10 @@
-//! The output of `bench`.
+//! Prints the results of `tailwater bench`, and the list of its *profiles*, which are its named
+//! loads.
+//!
+//! When a benchmark ends, [`Measurement::all`] copies the threads' *tallies* (counts and a latency
+//! histogram): one of the producers, and one of the consumers if there are any. [`print()`] prints
+//! a row for each, and [`check`] fails the command if any record failed or did not finish. With a
+//! fixed rate, each record is *due* at a scheduled time, and its latency counts from then.
 
 use serde_json::{Value, json};
 use tailwater_client::Acks;

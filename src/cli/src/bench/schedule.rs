@@ -1,5 +1,9 @@
-//! When records are due, and which of them are measured. Times are nanoseconds since the start of
-//! the warm-up.
+//! Computes when each record of `tailwater bench` is *due*, which is the time at which it should be
+//! sent.
+//!
+//! The times are fixed in advance and do not depend on the broker's responses (an *open loop*). At
+//! 1,000 records per second with two producers, producer 0 has the records at 0, 2, 4 ms and so on,
+//! and producer 1 those at 1, 3, 5 ms. Times are nanoseconds since the start of the warm-up.
 
 use std::ops::Range;
 

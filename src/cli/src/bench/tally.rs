@@ -1,5 +1,8 @@
-//! The counts and latencies of one measurement. Times are nanoseconds since the start of the
-//! warm-up.
+//! The counts and latencies that the threads of `tailwater bench` collect.
+//!
+//! All producers share one [`Tally`], and all consumers another. A record is *due* at the time at
+//! which it should be sent, and *completes* when it is acknowledged or consumed. Only the *window*,
+//! the time after the warm-up, is measured. Times are nanoseconds since the start of the warm-up.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

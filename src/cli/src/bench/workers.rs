@@ -5,6 +5,9 @@
 //! `max.in.flight.requests.per.connection=1`: each request carries the records that have become due
 //! since the previous request. If there are consumers, each value starts with the record's due
 //! time, from which the consumer computes the end-to-end latency.
+//!
+//! A record is *due* at the time at which the schedule says that it should be sent. The threads add
+//! their counts and latencies to two shared *tallies*, one for producers and one for consumers.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -209,6 +212,9 @@ impl Run {
                 sleep(Duration::from_nanos(
                     schedule.next_due_ns().saturating_sub(now_ns),
                 ));
+
+                // `take_due` excludes its limit, so add 1 ns to include a record that is due right
+                // now.
                 schedule.take_due((self.now_ns() + 1).min(self.window.end), limit)
             }
             _ => return None,

@@ -1,4 +1,8 @@
-//! `cluster balancer`: shows the status of the controller's balancer.
+//! `cluster balancer`: shows the status of the *balancer*, the task on the active controller that
+//! moves replicas to keep the brokers even.
+//!
+//! The command prints the balancer's state and three tables: the *obstacles* that keep it from
+//! moving a replica, each broker's load, and the ongoing moves.
 
 use anyhow::Context as _;
 use clap::Args;

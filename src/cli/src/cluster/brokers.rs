@@ -1,5 +1,10 @@
 //! The commands that change one node: `decommission`, `maintenance`, `add-voter` and
 //! `remove-voter`.
+//!
+//! Each command prints its steps, asks for confirmation, and then runs them. `decommission` first
+//! *cordons* the broker, so that it gets no new replicas (KIP-1066). `maintenance` sets a
+//! configuration key that moves the broker's leaderships away, while its replicas stay. A *voter*
+//! is a node that votes in the Raft quorum of the metadata.
 
 use std::time::{Duration, Instant};
 
@@ -104,6 +109,7 @@ impl Decommission {
         config.bootstrap = others.map(|(_, broker)| broker.addr.clone()).collect();
         let client = &mut block_on(Client::connect(Thread::default(), config))?;
         if is_running {
+            // The value `*` cordons all of the broker's log directories.
             let cordon = ConfigChange::Set(CORDONED.to_owned(), "*".to_owned());
             block_on(client.alter_broker_configs(Some(id), &[cordon]))?;
         }
@@ -248,7 +254,9 @@ impl Maintenance {
         let modes = block_on(client.topic_config_values(&topics, STORAGE_MODE_CONFIG))?;
         let is_diskless = |topic: &str| modes.get(topic).is_some_and(|mode| mode == "diskless");
 
-        // A leadership can move if the partition has another in-sync replica, or is diskless.
+        // A leadership can move if the partition has another in-sync replica. It can also move if
+        // the partition is *diskless*, because its records are then in object storage, where any
+        // broker can read them.
         let can_move = |((topic, _), partition): &(Position, Partition)| {
             partition.isr.len() > 1 || is_diskless(topic)
         };

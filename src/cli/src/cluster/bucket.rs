@@ -1,5 +1,10 @@
 //! `cluster bucket`: resolves a conflict with another copy of the cluster that has written to the
 //! bucket.
+//!
+//! The *bucket* is the object store of tiered storage. Two copies of a cluster can share it, for
+//! example when one was restored from a backup. A cluster that finds the other copy's writes stops
+//! uploading until an operator decides what to do. This command describes the consequences, asks
+//! for confirmation, and sends the decision as a cluster-wide configuration value.
 
 use clap::{Args, ValueEnum};
 use tailwater_client::{ConfigChange, block_on};

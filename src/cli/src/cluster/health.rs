@@ -1,4 +1,12 @@
-//! `check cluster`: reduces the findings of `cluster status` to an exit code and one line.
+//! `check cluster`: reduces the findings of `cluster status` to a Nagios exit code and one line.
+//!
+//! [`check_health`] reads a [`Report`], which has the cluster's metadata and one *probe* per
+//! unfenced broker: what that broker says about itself. Each problem in the report becomes a
+//! [`Finding`], and the worst finding decides the exit code.
+//!
+//! The *bucket* is the object store of tiered storage, and a *diskless* partition writes its
+//! records directly to the bucket. A *damaged* partition has unreadable records and no intact
+//! replica in sync.
 
 use tailwater_client::Error;
 use tailwater_metadata::config::BrokerProblem;
@@ -16,7 +24,9 @@ const PROBLEMS: [(Problem, u8); 4] = [
     (Problem::UnderReplicated, WARNING),
 ];
 
-/// The problems that brokers report, with their severity.
+/// The problems that brokers report, with their severity and their text. `JournalStalled` means
+/// that diskless partitions cannot write to the bucket. `TakeoverPending` means that a new leader
+/// has not yet loaded such partitions from the bucket.
 const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
     (
         BrokerProblem::JournalStalled,
@@ -97,6 +107,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
         }
     };
 
+    // Append the counts as Nagios performance data, which follows a `|`.
     let counts = report
         .counts()
         .map(|(name, count)| format!("{name}={count}"));

@@ -57,6 +57,7 @@ impl Cluster {
             Cluster::Balancer(balancer) => balancer.run(),
             Cluster::Decommission(decommission) => decommission.run(),
             Cluster::Maintenance(maintenance) => maintenance.run(),
+            // The argument tells whether the voter is added.
             Cluster::AddVoter(change) => change.run(true),
             Cluster::RemoveVoter(change) => change.run(false),
             Cluster::Bucket(resolve) => resolve.run(),
@@ -127,6 +128,8 @@ pub(crate) struct Rebalance {
 }
 
 impl Rebalance {
+    /// Plans the reassignments and leader elections that balance the cluster. Fails if a broker
+    /// that has replicas is not running.
     fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Moves> {
         let snapshot = Snapshot::read(client)?;
         let mut replicas = snapshot
@@ -148,6 +151,8 @@ impl Rebalance {
         Moves::plan(client, &snapshot, goal)
     }
 
+    /// Prints the planned moves, asks for confirmation, and runs them. With `--format help` there
+    /// is neither a client nor a plan.
     fn run(&self) -> anyhow::Result<()> {
         let mut planned = None;
         let rows = |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).rows());

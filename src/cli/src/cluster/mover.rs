@@ -1,9 +1,11 @@
-//! Plans reassignments, and runs them in throttled batches.
+//! Plans reassignments, and runs them in throttled batches, for `cluster rebalance` and `cluster
+//! decommission`.
 //!
-//! [`Moves::plan`] asks the planner for each partition's new replicas. [`Moves::run`] then takes
-//! one batch of moves at a time: it sets the replication throttle, starts the reassignments and
-//! polls until they are complete. At the end it removes the throttle and elects the preferred
-//! leaders.
+//! A *move* is the reassignment of one partition. [`Moves::plan`] asks the planner in
+//! `tailwater_metadata` for the replicas that reach a *goal*, such as draining a broker of its
+//! replicas. [`Moves::run`] then takes one batch of moves at a time: it sets the replication
+//! throttle, starts the reassignments and polls until they are complete. At the end it removes the
+//! throttle and elects the preferred leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -56,7 +58,11 @@ pub(super) struct MoveOptions {
 }
 
 impl MoveOptions {
-    /// Returns the goal of `--by-load`, with the balancer's default tolerance.
+    /// Returns the goal of `--by-load`. Like the controller's balancer by default, it tolerates a
+    /// difference of 10% of the mean load between two brokers.
+    ///
+    /// A partition that is written at more than half of the throttle is not copied, because the
+    /// throttled copy might never catch up.
     pub(super) fn load_goal(self) -> Goal<'static> {
         Goal::Load(LoadGoal {
             tolerance: 0.1,
@@ -143,6 +149,7 @@ impl Moves {
             }
         }
 
+        // Put the partitions that are already being reassigned first (`false` sorts first).
         moves.sort_by_key(|step| !snapshot.reassignments.contains_key(&step.partition));
         Ok(Self {
             moves,
@@ -207,6 +214,9 @@ impl Moves {
     ) -> anyhow::Result<()> {
         let signals = Signals::register()?;
         let mut progress = Progress::new(self.moves.len(), self.copy_bytes())?;
+
+        // A throttle of 0 means no limit, so remove any throttle that an earlier run has left
+        // behind.
         if options.throttle == ByteSize(0) {
             self.throttle.remove(client)?;
         }
@@ -414,6 +424,8 @@ impl Signals {
         let received = Arc::default();
         let is_fatal = Arc::default();
         for signal in [SIGINT, SIGTERM] {
+            // The handlers run in this order. The first terminates the process only if an earlier
+            // signal has made the second set `is_fatal`.
             signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_fatal))?;
             signal_hook::flag::register(signal, Arc::clone(&is_fatal))?;
             let number = signal.unsigned_abs() as usize;

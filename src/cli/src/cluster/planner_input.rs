@@ -1,4 +1,11 @@
-//! Reads what the planner needs to know about a cluster.
+//! Collects the input of the *planner*, the algorithm in `tailwater_metadata` that places replicas
+//! on brokers, and runs it.
+//!
+//! `cluster rebalance` and `cluster decommission` call [`PlannerInput::read`] and then
+//! [`PlannerInput::plan`]. The planner puts new replicas only on *usable* brokers. A *cordoned*
+//! broker is configured to get no new replicas (KIP-1066), and a broker in *maintenance* is
+//! configured to lead no partitions. A *diskless* partition has its records in object storage, and
+//! has only one replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,8 +72,9 @@ impl PlannerInput {
                     .is_some_and(|value| value == "true")
                 {
                     input.in_maintenance.insert(id);
-                    // The controller would reject a diskless partition, whose only replica must
-                    // lead.
+                    // A diskless partition's only replica must lead, so the controller would reject
+                    // its move to this broker. If any topic is diskless, place nothing on this
+                    // broker.
                     planned.is_usable &= !modes.values().any(|mode| mode == "diskless");
                 }
 
@@ -101,7 +109,8 @@ impl PlannerInput {
             let traffic = traffic.unwrap_or_default();
             load.in_bytes_per_s += traffic.in_bytes_per_s as f64;
             load.out_bytes_per_s += traffic.out_bytes_per_s as f64;
-            // A diskless partition moves without its data.
+            // Only a diskless partition has a fixed replication factor. It moves without its data,
+            // so its size stays 0.
             if !partition.has_fixed_factor {
                 load.size_bytes = load.size_bytes.max(*size_bytes as f64);
             }

@@ -1,4 +1,7 @@
-//! The state of a cluster that the commands start from.
+//! Reads a cluster's brokers, partitions and ongoing reassignments.
+//!
+//! The `cluster` commands read one [`Snapshot`] when they start, and compute their report or their
+//! plan from it. A partition is identified by a [`Position`]: its topic's name and its index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //! [`Report::read`] needs only one broker to respond. It reads the metadata from that broker, and
 //! then *probes* every unfenced broker for its state and its replicas' end offsets. Whatever cannot
 //! be read is reported as a warning. `check cluster` uses the same report.
+//!
+//! A *damaged* replica has records that cannot be read. A *cordoned* broker gets no new replicas,
+//! and a broker in *maintenance* leads no partitions. The *bucket* is the object store of tiered
+//! storage, to which a *diskless* partition writes its records directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -287,6 +291,8 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
         };
     };
 
+    // A broker reports its problems as a configuration value, which is a comma-separated list of
+    // their names.
     let mut read = |keys: &[&str]| block_on(client.broker_configs(id, keys));
     let configs = read(&[MAINTENANCE, CORDONED, REPLICATION_FACTOR]).and_then(|mut configs| {
         configs.extend(read(&[BrokerProblem::CONFIG])?);
@@ -482,6 +488,7 @@ impl Report {
             .get(&*name.0)
             .and_then(|value| value.parse().ok());
 
+        // A probe reports a damaged replica with an end offset of `None`.
         let is_damaged = |id| {
             self.probes
                 .get(id)

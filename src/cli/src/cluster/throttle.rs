@@ -73,8 +73,9 @@ impl Throttle {
             return Ok(());
         }
 
-        // Set the lists before the rates, and remove them after the rates. `find` looks only for
-        // lists, so it then never misses a rate.
+        // Set the lists before the rates. `remove` uses the opposite order, so the rates are never
+        // set without a list. If this process is killed, `find` therefore only needs to look for
+        // lists.
         for (topic, ReplicaLists { leaders, followers }) in &lists {
             self.topics.insert(Arc::clone(topic));
             let changes = [(LEADERS, leaders), (FOLLOWERS, followers)]

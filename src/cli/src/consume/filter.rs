@@ -1,4 +1,7 @@
 //! Record filters for `consume`: regular expressions, jq expressions and sampling.
+//!
+//! [`Filters::compile`] turns the flags into a [`Filter`] once. The command then calls
+//! [`Filter::apply`] for each record, and the resulting [`Verdict`] says what to print.
 
 use clap::Args;
 use regex::bytes::{Regex, RegexBuilder};
@@ -52,7 +55,8 @@ pub(super) enum Verdict {
 }
 
 impl Filters {
-    /// Returns the N of `--sample N`, which [`Filter`] does not apply.
+    /// Returns the N of `--sample N`. The caller applies that limit itself, because an exact count
+    /// needs all records, and [`Filter`] sees one at a time.
     pub(super) fn sample_count(&self) -> Option<usize> {
         match self.sample? {
             Sample::Count(count) => Some(count),
@@ -100,10 +104,14 @@ impl Filter {
         };
         let matches = is_in(&self.value, &record.value) && is_in(&self.key, &record.key);
         let has_regex = self.value.is_some() || self.key.is_some();
+
+        // Skip a record that does not match or, with `--invert`, a record that matches.
         if has_regex && matches == self.inverts {
             return Ok(Verdict::Skip);
         }
 
+        // The hash of the record's position is uniform below 2^32, and the threshold is the sampled
+        // fraction of 2^32.
         if let Some(Sample::Fraction(threshold)) = self.sample
             && sample_hash(partition, record.offset) >= threshold
         {

@@ -1,5 +1,8 @@
 //! The kcat-compatible format strings of `consume -f`, and the Kafka-compatible output of
 //! `consume --property`.
+//!
+//! Both are parsed once into a [`Template`], which is a list of literals and placeholders.
+//! [`Template::write`] then prints each record.
 
 use std::io::{self, Write};
 
@@ -128,6 +131,8 @@ impl Template {
         let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(-1, |bytes| bytes.len() as i64);
         for part in &self.0 {
             match part {
+                // Literals come from the user, so they are not escaped on a terminal. A record's
+                // bytes are.
                 Part::Literal(literal) => out.write_trusted(literal)?,
                 Part::Value => out.write_all(&bytes(&record.value))?,
                 Part::ValueLength => write!(out, "{}", length(&record.value))?,

@@ -1,5 +1,9 @@
-//! `consume --sample`: selects records by a hash of their position, so that every run selects the
-//! same ones.
+//! `consume --sample`: selects records by a hash of their partition and offset, so that every run
+//! selects the same records.
+//!
+//! For a percentage, the command prints each record whose hash is below a threshold. For a count N,
+//! it offers every record to a [`Reservoir`], which keeps the N records with the lowest hashes, and
+//! prints those at the end.
 
 use std::collections::BTreeMap;
 

@@ -40,6 +40,8 @@ impl Consume {
         closed?;
         interrupt.terminate_if_raised();
 
+        // If `--count` or a jq failure ended the reading, records are expected to remain.
+        // Otherwise, tell the user about any that remain.
         if printer.left == Some(0) || printer.has_stopped_at_failure() {
             Ok(())
         } else {

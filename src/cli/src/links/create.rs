@@ -1,4 +1,10 @@
 //! `links create` and `links alter`.
+//!
+//! A *link* makes this cluster, the *destination*, copy topics from a *source* cluster. Each
+//! read-only copy is a *mirror*. A link is a set of configuration values, so both commands turn
+//! their flags into such values and send them to the destination. `create` then waits for the
+//! link's first synchronization. With `--dry-run`, it connects to the source itself instead, and
+//! lists the topics that the link would mirror.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,12 @@
 //! `links failover`: promotes mirrors without their source, and reports what they may lack.
+//!
+//! A *link* copies topics from a *source* cluster. Each read-only copy is a *mirror*, and
+//! *promoting* it makes it writable. This command is for a source that is gone, so it does not wait
+//! for the remaining records.
+//!
+//! The promotion records a *handover* for each partition: the offset at which mirroring ended. The
+//! report compares it with the source's last known end offset. For example, a handover at 90 and a
+//! source end of 100 mean that at least 10 offsets are missing.
 
 use anyhow::ensure;
 use clap::Args;
@@ -59,6 +67,9 @@ impl Failover {
     fn fail_over(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
         let status = link.status()?;
         let mut before = self.selection.of(&status)?;
+
+        // Skip the topics that are not mirrors: a rejected topic was never copied, and a frozen
+        // topic is a local one that is read-only for a switchover to the other cluster.
         let is_not_mirror = |topic: &mut TopicStatus| {
             matches!(topic.state, TopicState::Rejected | TopicState::Frozen)
         };
@@ -119,7 +130,8 @@ impl Failover {
     }
 }
 
-/// Compares what was known of the source `before` the promotion with where mirroring ended.
+/// Returns the gap of each partition of a topic, given the topic's status `before` and `after` the
+/// promotion. A dry run has no handovers, so the mirror's current end offsets take their place.
 fn gaps_of<'a>(before: &'a TopicStatus, after: &'a TopicStatus) -> impl Iterator<Item = Gap<'a>> {
     let count = match after.state {
         TopicState::Promoted => after.handovers.len(),
@@ -132,7 +144,8 @@ fn gaps_of<'a>(before: &'a TopicStatus, after: &'a TopicStatus) -> impl Iterator
             .map(|handover| handover.offset)
             .or(known.map(|known| known.end));
 
-        // The offsets of a source that has diverged say nothing about this log.
+        // A held mirror has records that the source has lost. The two logs have diverged, so the
+        // source's end offset says nothing about this log.
         let source_end = if before.state == TopicState::Held {
             None
         } else {

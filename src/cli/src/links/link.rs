@@ -1,8 +1,11 @@
-//! Requests about one link on one cluster.
+//! The requests that the `links` commands send about one link on one cluster.
 //!
-//! A link is a configuration resource. An *action*, such as a promotion, is sent as JSON in the
-//! value of a special configuration key. Actions take effect asynchronously, so the commands poll
-//! the link's status with [`wait_until`].
+//! A *link* copies topics from a *source* cluster. Each read-only copy is a *mirror*, until a
+//! *promotion* makes it writable.
+//!
+//! In the protocol, a link is a configuration resource. An *action*, such as a promotion, is sent
+//! as JSON in the value of a special configuration key. Actions take effect asynchronously, so the
+//! commands poll the link's status with [`wait_until`].
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -20,7 +23,8 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How long an action is retried, which outlasts the election of a controller or a leader.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The state in which a switchover waits for mirrors.
+/// The `state` argument of [`Link::wait_for_topics`] for mirrors that must keep copying their
+/// source during the wait.
 pub(super) const FOLLOWING: Option<TopicState> = Some(TopicState::Following);
 
 /// A link, and a client of the cluster that has it.
@@ -45,7 +49,9 @@ pub(super) fn names_in(topics: &[TopicStatus], states: &[TopicState]) -> Vec<Str
     found.map(|topic| topic.topic.clone()).collect()
 }
 
-/// Repeats `attempt` until it has a result or fails. After `deadline`, fails with the last reason.
+/// Repeats `attempt` until it has a result or fails. `attempt` returns `Ok(Ok(result))` when it is
+/// done, `Ok(Err(reason))` to be called again, and `Err` to fail at once. After `deadline`, this
+/// fails with the last reason.
 pub(super) fn wait_until<T>(
     what: &str,
     deadline: Instant,
@@ -117,7 +123,7 @@ impl<'a> Link<'a> {
         self.alter(&resets, only_validate)
     }
 
-    /// Sends an action once.
+    /// Sends an action once. Long JSON is split into several values of the same key.
     pub(super) fn send(&mut self, action: &LinkAction) -> Result<(), Error> {
         let json = serde_json::to_string(action).expect("an action is serializable");
         let set = |part: &str| ConfigChange::Set(ACTION_CONFIG.to_owned(), part.to_owned());
@@ -141,7 +147,8 @@ impl<'a> Link<'a> {
         )
     }
 
-    /// Waits until the next status shows every earlier action.
+    /// Waits until the next status shows every earlier action. It does so with an action that
+    /// changes nothing, a `Fence` of no topics.
     pub(super) fn wait_for_earlier_actions(&mut self) -> anyhow::Result<()> {
         self.perform(&LinkAction::Fence(Vec::new()))
     }
@@ -235,7 +242,7 @@ fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
 /// Checks that a mirror has committed exactly the records below the source's `ends`.
 pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
     // Equal offsets mean equal records only once the leaders have checked their logs against the
-    // source.
+    // source. A known lag shows that they have.
     let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
     if is_checked && mirror.settled_ends().as_deref() == Some(ends) {
         Ok(())

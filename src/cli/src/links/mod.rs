@@ -4,6 +4,8 @@
 //! read-only *mirror* until it is *promoted* to a writable topic. `switchover` promotes mirrors
 //! without losing records, and `failover` promotes them when the source is gone. The brokers do the
 //! copying. These commands only send requests through [`Link`] and poll its status.
+//!
+//! During a switchover, the source's topics are *frozen*, which means read-only.
 
 mod create;
 mod failover;
@@ -216,8 +218,8 @@ fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Prints a link's source and notes. Returns a row for each problem of the whole link, and then a
-/// row for each topic.
+/// Prints a link's source and its *notes*, which are warnings about what it does not copy. Returns
+/// a row for each problem of the whole link, and then a row for each topic.
 fn status_rows(status: &LinkStatus) -> Vec<Row> {
     match status.groups {
         _ if status.paused => notice!("source {}; the link is paused", status.source),

@@ -1,4 +1,8 @@
-//! The switchover from a source that cannot be made read-only.
+//! The switchover from a source cluster that cannot be made read-only, such as Apache Kafka.
+//!
+//! A *link* copies the source's topics to read-only *mirrors* on this cluster. A *switchover* waits
+//! until the mirrors have all records, and then *promotes* them to writable topics. The promotion
+//! records a *handover* for each partition: the offset at which mirroring ended.
 //!
 //! The user must have stopped the source's producers. [`switch`] checks that by comparing the
 //! source's end offsets before the mirrors catch up, after they have caught up, and after the
@@ -89,6 +93,8 @@ fn catch_up(
 
 /// Checks that the source still ends at `ends`, and has no open transaction.
 fn check_idle(source: &mut BlockingClient, topics: &[String], ends: &Ends) -> anyhow::Result<()> {
+    // The client reads committed records, so `Latest` is the last stable offset. It is below the
+    // high watermark while a transaction is open.
     let stable = end_offsets(source, topics, OffsetQuery::Latest)?;
     let current = end_offsets(source, topics, OffsetQuery::HighWatermark)?;
     if let Some(name) = topics.iter().find(|name| current[*name] != ends[*name]) {

@@ -1,5 +1,10 @@
 //! The switchover between two Tailwater clusters, after which the source mirrors the destination.
 //!
+//! The *link* on the destination copies the source's topics to read-only *mirrors*, which are then
+//! *following*. The switchover *promotes* the mirrors to writable topics. A *reverse link* on the
+//! source then copies them back. Each topic has a *revision*, a counter that an action can require
+//! to be unchanged. To *fence* a mirror is to raise its revision.
+//!
 //! [`Reversal::run`] derives the next step from a topic's state on both sides. A *frozen* topic is
 //! a source topic that has been made read-only.
 //!
@@ -107,8 +112,9 @@ impl<'a> Reversal<'a> {
             self.drain(&mirrors)
                 .map_err(|error| self.roll_back(&mirrors, error))?;
 
-            // Promote only if no cancellation has fenced the mirrors. After a timeout the promotion
-            // may have taken effect, so the source must stay frozen in that case.
+            // Promote only if the mirrors still have the revisions in `topics`, which means that no
+            // cancellation has fenced them. After a rejection, unfreeze the source. After a timeout
+            // the promotion may have taken effect, so the source must stay frozen.
             let expected = topics.iter().map(TopicStatus::precondition).collect();
             match self.destination.perform(&LinkAction::PromoteIf(expected)) {
                 Err(error) if !error.is::<NoResponse>() => {
@@ -273,6 +279,9 @@ impl<'a> Reversal<'a> {
         let bootstrap = self.own_bootstrap(cluster);
         let mut configs = self.destination.configs()?;
         configs.insert("bootstrap.servers".to_owned(), bootstrap);
+
+        // The link's secret names the credentials for the source, which do not apply in the other
+        // direction.
         configs.remove("secret");
         // The source may have no bucket.
         configs.remove("remote.storage.enable");

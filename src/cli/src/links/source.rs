@@ -1,5 +1,9 @@
-//! The command's own connection to the source of a link. The link's credentials never leave the
-//! brokers.
+//! Connects a `links` command directly to the *source*, the cluster from which a *link* copies
+//! topics.
+//!
+//! The brokers have their own credentials for the source, which never leave them. A command that
+//! must read the source, such as `links verify`, therefore takes separate client properties from
+//! `--from-config` and `--from-setting`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -50,8 +54,8 @@ impl SourceArgs {
     }
 }
 
-/// The context of a failure to connect to the source, to which hints about `-b`, `-F` and `-X` do
-/// not apply.
+/// The context of an error in connecting to the source. It selects a hint about `--from`, because
+/// the usual hints about `-b`, `-F` and `-X` apply only to the destination.
 #[derive(Debug)]
 pub(crate) struct SourceUnreachable;
 
@@ -89,6 +93,8 @@ pub(super) fn check_identity(
         );
     }
 
+    // A recreated topic has another ID. A nil ID means that the link does not know the original's
+    // ID.
     for mirror in topics {
         let name = &*mirror.topic;
         let id = mirror.source_topic_id;

@@ -1,8 +1,12 @@
-//! `links switchover`: promotes mirrors once they have all records and group offsets of their
-//! source.
+//! `links switchover`: moves topics from another cluster to this one without losing records.
 //!
-//! If the source is a Tailwater cluster, the module `reversal` freezes it and reverses the link.
-//! Otherwise, the module `one_way` relies on the user to have stopped the source's producers.
+//! A *link* copies topics from its *source* cluster to read-only *mirrors*. The switchover waits
+//! until the mirrors have all records and group offsets, and then *promotes* them to writable
+//! topics. It prints each partition's *handover*, the offset at which mirroring ended.
+//!
+//! If the source is a Tailwater cluster, the module `reversal` *freezes* its topics (makes them
+//! read-only) and afterwards has the source mirror this cluster. Otherwise, the module `one_way`
+//! relies on the user to have stopped the source's producers.
 //!
 //! The command has no state of its own. It derives the next step from the topics' states on both
 //! clusters, so running it again completes an interrupted switchover.
@@ -65,6 +69,8 @@ impl Switchover {
         }
     }
 
+    /// Cancels an interrupted switchover, which makes the source writable again. Returns whether
+    /// any topic was frozen.
     fn undo(&self, link: &mut Link<'_>) -> anyhow::Result<bool> {
         let status = link.status()?;
         let mut topics = self.selection.of(&status)?;
@@ -132,7 +138,8 @@ impl Switchover {
     }
 }
 
-/// Rejects a topic that the switchover would leave behind.
+/// Rejects a topic that the switchover would leave behind. A *rejected* topic cannot be mirrored,
+/// and a *held* mirror has stopped because it has records that the source has lost.
 fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
     let name = &topic.topic;
     let state = topic.state;

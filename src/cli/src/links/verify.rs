@@ -1,6 +1,9 @@
 //! `links verify`: reads each mirrored topic and its original in the source cluster, and compares
 //! every batch by header and recomputed checksum.
 //!
+//! A *link* copies the source's topics to read-only *mirrors*. A mirror that has been *promoted* to
+//! a writable topic is compared only up to its *handovers*, the offsets at which mirroring ended.
+//!
 //! The two clusters compact independently. If the batches of a compacted topic differ, the last
 //! committed record of each key is compared instead. That comparison keeps all keys of one
 //! partition in memory.
@@ -137,8 +140,9 @@ fn compare_topic(
         TopicState::Promoted => topic.handovers.len() as i32,
         _ => topic.partitions.len() as i32,
     };
-    // A promoted topic is disconnected unless a switchover has reversed the link. After a reversal,
-    // the source's later records are copies from this cluster, so they are not missing here.
+    // Decide whether the source's records after the handover count as missing. They do if the
+    // source is still an ordinary topic. After a switchover that reversed the link, the source
+    // mirrors this cluster, so its later records are copies from here.
     let is_disconnected = topic.state == TopicState::Promoted && !source_side.is_mirror()?;
 
     let progress = Progress::steps(
@@ -276,8 +280,9 @@ fn compare_keys(
         in_mirror.or(in_source).map(|last| last.offset)
     };
 
-    // Detect a transaction that has ended in the source cluster but is still open in the mirror,
-    // although both have the same records.
+    // Detect a transaction that has ended in the source cluster but is still open in the mirror.
+    // The mirror's last stable offset then stays below the source's, although the mirror has all
+    // records up to the source's.
     let hangs_at = (mirror_end < source_end && source_end <= both.end).then_some(mirror_end);
 
     let keys = mirror_data.keys().chain(source_data.keys());

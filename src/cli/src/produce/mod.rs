@@ -29,7 +29,9 @@ use input::{Input, InputRecord, LineFormat, Lines};
 
 use tailwater_analytics_api::ValueTemplate;
 
-/// The broker records the stage times of every request whose client ID has this prefix.
+/// The prefix of the client ID with `--explain`. For every request from such a client, the broker
+/// records the time of each *stage*, which is a step of its processing such as waiting for
+/// replication.
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
 
 /// How long `--explain` waits for the broker to record the stage times of the request.
@@ -181,7 +183,8 @@ impl Produce {
         })
     }
 
-    /// Returns a record with the default key and headers from the command line.
+    /// Returns a record with the default key and headers from the command line. Its timestamp is a
+    /// placeholder, because each record gets its own.
     fn common(&self) -> anyhow::Result<Record> {
         let headers = self.header.iter().map(|header| {
             let divided = header.split_once('=');
@@ -335,7 +338,9 @@ impl Produce {
         Ok(summary)
     }
 
-    /// Prints the stage times of the last produce request from `client`, which delivered `last`.
+    /// Implements `--explain`: fetches the stage times of the last produce request with the client
+    /// ID `client` from the broker's admin API, and prints them as a chart. `last` is the batch
+    /// that the request delivered.
     fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
         // Ask the leader of the last record's partition, or else the first node.
         let leader = last.and_then(|last| self.leader(last.partition));

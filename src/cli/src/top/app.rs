@@ -1,4 +1,12 @@
-//! The state of the terminal UI. It has no I/O or clock: times are durations since the UI started.
+//! The state of the terminal UI of `tailwater top`.
+//!
+//! The event loop passes key presses to [`App::handle_key`] and query results to
+//! [`App::handle_update`], and then draws the state. There is no I/O or clock here: times are
+//! durations since the UI started.
+//!
+//! Each tab shows one table, called a *view*. Two kinds of query fill them. A *sample* is taken all
+//! the time, and has the cluster's totals and the tables of topics and partitions. The *rows* of
+//! any other view are queried only while its tab is shown.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -85,6 +93,7 @@ pub(super) struct App {
 impl App {
     /// Creates the state, showing the tab of `view` or else the overview.
     pub(super) fn new(address: String, api: String, view: Option<View>) -> Self {
+        // Search from the end, because the overview has the same view as the tab "Shards".
         let tab = TABS.iter().rposition(|(_, shown)| Some(*shown) == view);
         Self {
             address,

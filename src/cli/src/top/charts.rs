@@ -1,4 +1,7 @@
-//! The throughput and latency charts of the overview.
+//! Draws the throughput and latency charts on the overview tab of `tailwater top`.
+//!
+//! Each chart has two lines, with one point for each entry of `app.history`: the cluster's totals
+//! of the last two minutes.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! `top`: live broker activity, as a full-screen UI on a terminal and as repeated tables otherwise.
+//! `top`: shows live broker activity, as a full-screen UI on a terminal and as repeated tables
+//! otherwise.
 //!
-//! `views` queries the brokers, `app` holds the UI's state, `render` draws it, and `session`
-//! connects the three to a terminal.
+//! A *view* is one table, such as that of the topics or of the *shards*, which are the brokers'
+//! threads. The module `views` queries the brokers, `app` holds the UI's state, `render` draws it,
+//! and `session` connects the three to a terminal.
 
 mod app;
 mod charts;
@@ -94,7 +96,8 @@ impl Top {
             }
         }
 
-        // Print plain tables. The view of groups has no latencies, and needs no admin API.
+        // Print plain tables, after a warning if a broker is a debug build. The view of groups
+        // skips that check, because it has no latencies and needs no admin API.
         if view != View::Group {
             unoptimized::warn_of_nodes(&*source.nodes()?);
         }

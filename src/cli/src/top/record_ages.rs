@@ -1,7 +1,9 @@
-//! The age of a group's oldest unconsumed record.
+//! The age of a group's oldest unconsumed record, for the column `lag_seconds` of `tailwater top`.
 //!
 //! Finding that record's timestamp takes a fetch, which is too expensive for every refresh.
-//! [`RecordAges`] therefore caches the timestamp for each partition.
+//! [`RecordAges`] therefore caches the timestamp for each partition. While the committed offset
+//! stays the same, the record is the same, so its age grows without a new fetch. Once the offset
+//! moves, the age stays at its last value until the next fetch.
 
 use std::collections::BTreeMap;
 

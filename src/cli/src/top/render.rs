@@ -1,4 +1,8 @@
-//! Draws the terminal UI. Every text that comes from a broker or a client is escaped.
+//! Draws the terminal UI of `tailwater top` from the state in [`App`].
+//!
+//! The event loop calls [`render`] after each event and at least once per second. From top to
+//! bottom, the screen has a title, a status line, the tabs, the current tab's charts or table, and
+//! key hints. Every text that comes from a broker or a client is escaped with `one_line`.
 
 use std::time::Duration;
 

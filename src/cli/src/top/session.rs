@@ -1,7 +1,12 @@
-//! Runs the UI on a terminal.
+//! Runs the full-screen UI of `tailwater top` on a terminal.
 //!
-//! Each query and the keyboard have their own thread, so a broker that does not respond never
-//! blocks drawing or `q`. The threads are not joined: they end with the process.
+//! Each query of the brokers and the keyboard have their own thread, so a broker that does not
+//! respond never blocks drawing or `q`. The threads send events to the loop in [`show`], which
+//! applies them to the UI's state and redraws. The threads are not joined: they end with the
+//! process.
+//!
+//! A *view* is the table of one tab. A *sample* is the query for the cluster's totals, which runs
+//! whichever tab is shown.
 
 use std::io::{self, Stdout};
 use std::mem::ManuallyDrop;
@@ -79,7 +84,9 @@ fn restore_terminal() {
 /// Shows the UI, starting with `view` or else the overview, until the user quits or a signal
 /// arrives.
 pub(super) fn run(source: &Source, view: Option<View>) -> anyhow::Result<()> {
-    // Report wrong arguments and warnings on the normal screen, with the usual exit status.
+    // Check the arguments and run one query before entering the full screen. Errors and warnings
+    // then appear on the normal screen, with the usual exit status. The view of groups skips the
+    // query, because it needs no admin API.
     source.target.config()?;
     if view != Some(View::Group) {
         source.rows(View::Stage)?;

@@ -1,4 +1,8 @@
-//! A table that can be scrolled and sorted. Only its visible rows are formatted.
+//! A table of `tailwater top` that can be scrolled and sorted.
+//!
+//! Each *view*, such as that of the topics, has one [`DataTable`]. Its rows arrive as JSON values,
+//! already in the view's own order, and are replaced on every refresh. Only the visible rows are
+//! formatted, and the suffix of a column's name, such as `_us`, selects the unit.
 
 use std::cmp::Ordering;
 
@@ -73,6 +77,9 @@ impl DataTable {
     /// view's own order.
     pub(super) fn move_sort_column(&mut self, step: isize) {
         let count = self.columns.len();
+
+        // Cycle through `count + 1` positions. The extra position, `count`, stands for the view's
+        // own order.
         let next = self.sort_column.unwrap_or(count).cast_signed() + step;
         let next = next.rem_euclid(count.cast_signed() + 1).cast_unsigned();
         self.sort_column = (next < count).then_some(next);

@@ -2,6 +2,10 @@
 //!
 //! [`Source::rows`] returns the rows of one [`View`]. The view of groups uses the Kafka protocol.
 //! All other views query every node's admin API and merge the responses.
+//!
+//! A *shard* is one of a broker's threads (one per CPU). A *stage* is one step in the
+//! processing of a request, such as waiting for replication. A result is a [`Partial`], which also
+//! says why some nodes are missing from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -321,7 +325,9 @@ impl Source {
         })
     }
 
-    /// Returns the API's recent request rate per second and its latency percentiles.
+    /// Returns the recent request rate and latency percentiles of the selected Kafka API, on one
+    /// shard or on the whole node. The request names one API, so the response's `apis` has at most
+    /// one element.
     fn latency(&self, node: &Node, shard: Option<usize>) -> anyhow::Result<ApiLatency> {
         let mut path = format!(
             "/v1/latency?api={}&percentile=50,99,99.9&last={WINDOW_SECONDS}",
@@ -392,6 +398,8 @@ impl Source {
             };
             vec![json!(stage), json!(node.id()), of(P50), of(P99), of(P999)]
         });
+
+        // Drop the stages without any time. The first two cells are the stage and the broker.
         Ok(rows
             .filter(|row| row.iter().skip(2).any(|us| !us.is_null()))
             .collect())
@@ -423,6 +431,8 @@ impl Source {
                 json!(lag.len()),
             ]);
         }
+
+        // Sort by the column `lag`.
         rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_i64()));
         Ok(rows)
     }

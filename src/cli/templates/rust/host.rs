@@ -1,4 +1,8 @@
 //! Bindings for version 2 of the `redpanda_transform` ABI. There is no need to change them.
+//!
+//! The *host* is the service that runs this WebAssembly module. It calls `_start` once, which then
+//! reads records from the host forever and passes each to `transform` in `lib.rs`. Keys, values and
+//! headers cross the boundary as in a Kafka record: a zigzag varint length, then the bytes.
 
 use std::sync::LazyLock;
 
@@ -14,6 +18,7 @@ pub struct Record {
     pub timestamp_ms: i64,
 }
 
+/// An output parameter, which the host fills in.
 type Out<'a> = &'a mut i64;
 
 #[link(wasm_import_module = "redpanda_transform")]
@@ -66,6 +71,7 @@ pub fn write(record: &Record) {
 
 /// Sends a record to one of the output topics.
 pub fn write_to(topic: &str, record: &Record) {
+    // Option 1 names the output topic.
     let mut options = vec![1];
     put_bytes(&mut options, Some(topic.as_bytes()));
     write_with(record, &options);
