@@ -1,4 +1,8 @@
-//! A small cache of the registry's responses.
+//! The cache in which `RegistryClient` keeps the registry's responses for a few seconds.
+//!
+//! The caller gives each entry a lifetime and a *weight*, which is an estimate of its memory in
+//! bytes. There is no background task: lookups ignore expired entries, and each insertion removes
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of entries.
 const ENTRIES_MAX: usize = 1_000;
-/// The maximum total weight of the entries. A weight is an estimate of memory in bytes.
+/// The maximum total weight of the entries, in bytes.
 const WEIGHT_MAX: usize = 32 << 20;
 
 /// A map whose entries expire. When a limit is reached, the entries that expire soonest are

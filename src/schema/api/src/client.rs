@@ -24,8 +24,8 @@ use crate::{
 const CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 /// How long a schema is cached by id. A schema never changes, but the permission to read it may.
 const SCHEMA_LIFETIME: Duration = Duration::from_secs(10);
-/// How long the id of a subject's latest version is cached, and how long a failure to get a schema
-/// is.
+/// How long the id of a subject's latest version is cached. A failure to load a schema is cached
+/// for the same time.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(2);
 
 /// A failure of a [`RegistryClient`].
@@ -255,8 +255,10 @@ impl RegistryClient {
         self.call(Method::GET, &format!("/schemas/ids/{id}"), String::new())
     }
 
-    /// Returns the parsed schema with this id. Failures are cached too, because any record may look
-    /// as if it had an id.
+    /// Returns the parsed schema with this id.
+    ///
+    /// Failures are cached too. Any value that starts with a zero byte looks as if it had a schema
+    /// id, and such records would otherwise cause one request each.
     pub fn schema(&self, id: i32) -> Result<RegisteredSchema> {
         if let Some(cached) = self.by_id.get(&id, Instant::now()) {
             return cached;
@@ -345,7 +347,6 @@ impl RegistryClient {
 
             // Include deleted versions: a soft-deleted schema may reference a schema that was
             // deleted later.
-            // A soft-deleted schema may reference one that was deleted after it.
             let subject = escape(&reference.subject);
             let version = reference.version;
             let path = format!("/subjects/{subject}/versions/{version}?deleted=true");

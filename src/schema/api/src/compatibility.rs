@@ -1,4 +1,8 @@
-//! The compatibility levels of a subject.
+//! The compatibility levels of a subject, which decide whether the registry accepts a new version.
+//!
+//! Each level is a check that one schema, the *reader*, can read the data of another, the *writer*.
+//! [`CompatibilityLevel::check`] assigns these roles to the new schema and to one earlier version.
+//! The caller chooses the earlier versions, using [`CompatibilityLevel::is_transitive`].
 
 use std::fmt;
 use std::str::FromStr;

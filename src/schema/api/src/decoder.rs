@@ -1,4 +1,9 @@
-//! Conversion of Kafka records to JSON, for display.
+//! Converts Kafka records that have a schema id to JSON, for readers such as `tailwater consume`,
+//! the console and the search indexer.
+//!
+//! [`RecordDecoder::decode`] fetches the schema of the key and of the value from the registry. It
+//! never fails: a key or value that cannot be decoded stays as it is, and the first error is kept
+//! for the caller to report.
 
 use std::borrow::Cow;
 
@@ -6,8 +11,8 @@ use tailwater_client::Record;
 
 use crate::{RegistryClient, RegistryError, schema_id_header};
 
-/// A converter of keys and values that have a schema id to JSON. It leaves all other data
-/// unchanged, and blocks while it fetches a schema.
+/// A converter that replaces a record's key and value with JSON if they have a schema id. It leaves
+/// all other data unchanged, and blocks while it fetches a schema.
 #[derive(Debug)]
 pub struct RecordDecoder {
     /// `None` if there is no registry, or it cannot be used.
@@ -46,6 +51,9 @@ impl RecordDecoder {
     fn decode_part(&mut self, record: &Record, is_key: bool) -> Option<String> {
         let registry = self.registry.as_ref()?;
         let bytes = if is_key { &record.key } else { &record.value };
+
+        // The schema id is either a prefix of the bytes or in a header. The last such header
+        // counts.
         let name = schema_id_header(is_key).as_bytes();
         let header = record.headers.iter().rfind(|header| header.key == name);
         let header = header.and_then(|header| header.value.as_deref());
@@ -57,7 +65,6 @@ impl RecordDecoder {
 
         // Stop using a registry that is unreachable or rejects the credentials. Otherwise every
         // record could wait for a timeout.
-        // Otherwise every record could wait for a timeout.
         if let RegistryError::Unreachable(_) | RegistryError::Rejected { status: 401, .. } = error {
             self.registry = None;
         }

@@ -1,6 +1,10 @@
 //! Avro, Protobuf and JSON schemas behind one type, Confluent's wire format, and a schema registry
 //! client.
 //!
+//! [`Schema`] parses and compares schemas, and converts records to and from JSON, by calling the
+//! crate of the schema's format. [`RegistryClient`] fetches and registers schemas over HTTP, and
+//! [`RecordDecoder`] uses that client to show Kafka records as JSON.
+//!
 //! ```
 //! use tailwater_schema::{CompatibilityLevel, Schema, SchemaType};
 //!

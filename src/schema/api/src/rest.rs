@@ -1,5 +1,8 @@
-//! The HTTP transport of the clients for the schema registry and for services with the same error
-//! format.
+//! The blocking HTTP transport of the schema registry's client and the analytics service's client.
+//!
+//! [`RestClient`] sends requests to paths below one base URL, with the user's credentials, time
+//! limits and a limit on the response's size. An error response is returned with its status and its
+//! unparsed body, which each client converts to an error type of its own.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -61,6 +64,8 @@ impl RestClient {
             return Err(RestError::InvalidUrl(reason.to_owned()));
         }
 
+        // With `false`, the agent returns an error status as an ordinary response, so that `send`
+        // can read its body.
         Ok(Self {
             agent: http::agent(REQUEST_TIMEOUT, false, trust).map_err(RestError::InvalidUrl)?,
             url: url.trim_end_matches('/').to_owned(),
@@ -127,7 +132,8 @@ impl RestClient {
     }
 }
 
-/// Returns the `Authorization` header for Kafka credentials, if they have one.
+/// Returns the `Authorization` header for Kafka credentials. Returns `None` for salted SCRAM
+/// credentials, which lack the password that Basic authentication needs.
 pub fn authorization(credentials: &SaslCredentials) -> Option<Secret> {
     use SaslCredentials::{OAuthBearer, Plain, SaltedScram, Scram};
     Some(Secret(match credentials {

@@ -1,4 +1,8 @@
-//! A schema of any format, as text and parsed.
+//! One type for Avro, Protobuf and JSON schemas, so that callers need not know the format.
+//!
+//! A [`SchemaSource`] is the unparsed text that the registry's REST API exchanges.
+//! [`Schema::parse`] turns such text into a [`Schema`], whose methods dispatch to the crate of its
+//! format. A *payload* is the part of a record's key or value that follows the schema id.
 
 use std::fmt;
 use std::str::FromStr;
@@ -132,7 +136,8 @@ impl Schema {
         })
     }
 
-    /// Checks what a registry requires only of a new schema: that Avro's defaults are valid.
+    /// Runs the checks that a registry applies to a new schema but not to a stored one. The only
+    /// such check is that the defaults of Avro fields are valid.
     ///
     /// # Errors
     /// The schema must not be registered.
@@ -162,8 +167,8 @@ impl Schema {
         }
     }
 
-    /// Returns the text that a registry stores. Two schemas are the same if this and their
-    /// references are equal.
+    /// Returns the *canonical* text, which is the form that a registry stores. Two schemas are the
+    /// same if their canonical texts and their references are equal.
     pub fn canonical(&self) -> &str {
         match self {
             Self::Avro(schema) => schema.canonical(),
@@ -246,8 +251,8 @@ impl Schema {
         }
     }
 
-    /// Converts a payload to JSON with Avro's logical types applied, which [`Schema::encode`] does
-    /// not accept.
+    /// Converts a payload to JSON with Avro's logical types applied: a timestamp, for example,
+    /// becomes an ISO 8601 string. [`Schema::encode`] does not accept this form of JSON.
     ///
     /// # Errors
     /// The payload is malformed, or exceeds a limit.

@@ -1,5 +1,8 @@
-//! Confluent's wire format: a zero byte and the schema id in four big-endian bytes, before the
-//! payload or in a header.
+//! Confluent's wire format, in which a record's key or value names its schema.
+//!
+//! A zero byte and the schema id in four big-endian bytes come before the encoded data, the
+//! *payload*. With schema 7, a value starts with `00 00 00 00 07`. A producer may put these five
+//! bytes in a record header instead.
 
 use std::sync::Arc;
 
@@ -41,8 +44,12 @@ pub fn schema_id_header(is_key: bool) -> &'static str {
     }
 }
 
-/// Returns the schema id and the payload of a key or value, given its [`schema_id_header`] if it
-/// has one. In a header, Protobuf's message indexes follow the id, and are put before the payload.
+/// Returns the schema id and the payload of a key or value, or `None` if it has no schema id.
+/// `header` is the value of the record's [`schema_id_header`], if any.
+///
+/// A Protobuf payload starts with *message indexes*, which select a message type in the schema. If
+/// the id is in a header, the indexes follow it there, and this function moves them to the front of
+/// the payload.
 pub fn split_schema_id(bytes: &[u8], header: Option<&[u8]>) -> Option<(i32, Vec<u8>)> {
     if let Some((id, message_indexes)) = header.and_then(split_id_prefix) {
         return Some((id, [message_indexes, bytes].concat()));
@@ -56,8 +63,8 @@ fn split_id_prefix(bytes: &[u8]) -> Option<(i32, &[u8])> {
     let (id, rest) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
     let id = i32::from_be_bytes(*id);
 
-    // Reject 0, which no registry assigns. A small big-endian number would otherwise look like an
-    // id.
+    // Reject the id 0, which no registry assigns. Otherwise a small 64-bit big-endian number, which
+    // starts with five zero bytes, would look like a value with a schema id.
     (id > 0).then_some((id, rest))
 }
 

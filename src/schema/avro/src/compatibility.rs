@@ -53,8 +53,8 @@ enum Check<'a> {
     Nested(Segment, Pair),
     /// Holds if the reader's union can read the writer's branch with this index.
     WriterBranch(usize, Pair),
-    /// A branch of the reader's union. If it is compatible, so is the union, whatever the other
-    /// checks say.
+    /// Holds if this branch of the reader's union can read the writer's type. One such branch makes
+    /// the whole union compatible, and cancels the union's other checks.
     ReaderBranch(Pair),
 }
 
@@ -191,6 +191,8 @@ impl<'a> Checker<'a> {
             (_, Kind::Union(branches)) => {
                 let branches = branches.iter().enumerate();
                 checks.extend(branches.map(|(index, &branch)| {
+                    // Both sides are unions if their kinds are the same. The two checks differ only
+                    // in how a failure is reported.
                     if is_same_kind {
                         Check::WriterBranch(index, (reader_id, branch))
                     } else {
@@ -200,8 +202,8 @@ impl<'a> Checker<'a> {
             }
             // The reader needs one branch that fits. The final failure remains only if none does.
             (Kind::Union(branches), _) => {
-                // Skipping other names keeps two unions of many records from comparing the fields
-                // of every pair.
+                // Try only the branches whose name and kind match. Otherwise two unions of many
+                // records would compare the fields of every pair of records.
                 let candidates = branches.iter().filter(|&&branch| {
                     let branch = &self.reader[branch];
                     self.names_match(branch, writer) && kinds_match(&branch.kind, &writer.kind)
@@ -402,7 +404,7 @@ impl<'a> Checker<'a> {
                     ),
                 )
             }
-            // Java throws an exception here, so it has no name for this.
+            // Java throws an exception in this case, so this kind is not one of Java's.
             Problem::AmbiguousField(index, Field { name, .. }) => (
                 "AMBIGUOUS_FIELD_ALIAS",
                 format!("/fields/{index}/aliases"),

@@ -16,7 +16,10 @@ use crate::{AvroSchema, UnionStyle, check_record_size};
 
 type Result<'a, T = ()> = std::result::Result<T, RecordError<'a>>;
 
-/// Converts a payload that holds exactly one value. With `is_logical`, logical types are applied.
+/// Converts a payload that holds exactly one value.
+///
+/// With `is_logical`, logical types are applied: a date, for example, becomes `"1970-01-02"`
+/// instead of `1`.
 pub(crate) fn decode(
     schema: &AvroSchema,
     payload: &[u8],
@@ -76,6 +79,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
+    /// Converts a value that contains no other values. `logical` is the logical type to apply, if
+    /// any.
     fn scalar(&mut self, kind: &Kind, logical: Option<LogicalType>) -> Result<'a> {
         match kind {
             Kind::Null => self.out.push_str("null"),
@@ -164,6 +169,7 @@ impl<'a> Decoder<'a> {
     fn block_count(&mut self) -> Result<'a, u64> {
         let count = self.long()?;
         if count < 0 {
+            // Skip the size. It is only useful for jumping over the block.
             self.long()?;
         }
         Ok(count.unsigned_abs())
@@ -232,6 +238,8 @@ impl<'a> Decoder<'a> {
         self.out.push('"');
         for character in characters {
             write_char(&mut self.out, character);
+
+            // The extra byte is for the closing quote.
             check_record_size(self.out.len() + 1)?;
         }
         self.out.push('"');
@@ -256,6 +264,7 @@ impl<'a> Decoder<'a> {
             }
             bits |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
+                // Undo the zigzag encoding, in which 0, 1, 2, 3 stand for 0, -1, 1, -2.
                 return Ok((bits >> 1) as i64 ^ -((bits & 1) as i64));
             }
         }

@@ -1,4 +1,9 @@
-//! The check of fields' defaults, by the rules of Java's `Schema.isValidDefault`.
+//! Checks that each field's default is a value of the field's type, by the rules of Java's
+//! `Schema.isValidDefault`.
+//!
+//! The registry runs [`check`] on a new schema only, because stored schemas may have invalid
+//! defaults. The check walks each default and its type together, and counts its work in *steps* so
+//! that a hostile schema cannot take unlimited time.
 
 use tailwater_schema_format::{Json, SchemaError, check_limit};
 
@@ -67,7 +72,7 @@ fn is_valid(types: &TypeTable, id: TypeId, value: &Json, steps: &mut usize) -> b
             .iter()
             .any(|branch| is_valid(types, *branch, value, steps)),
         (Kind::Record(record), Json::Object(members)) => record.fields.iter().all(|field| {
-            // Looking a member up takes linear time.
+            // Charge a step for each member, because `Json::get` searches linearly.
             *steps += 1 + members.len();
             if *steps > STEPS_MAX {
                 return false;

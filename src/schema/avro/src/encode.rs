@@ -4,6 +4,9 @@
 //! of a union a value has, so the encoder tries the plausible branches in turn, and discards the
 //! output of each attempt that fails. Because of this backtracking, all work is counted in *steps*
 //! and limited.
+//!
+//! A union's value is *tagged* if an object names its branch, as in `{"string":"a"}`, and *bare*
+//! if it is only `"a"`.
 
 use tailwater_schema_format::{Json, SchemaError, check_limit};
 
@@ -30,6 +33,8 @@ const EXACT_INTEGER_END: f64 = (1u64 << 53) as f64;
 
 type Result<'a, T = ()> = std::result::Result<T, RecordError<'a>>;
 
+/// Converts JSON text to one value of the schema. `unions` says whether bare union values are
+/// accepted.
 pub(crate) fn encode(
     schema: &AvroSchema,
     json: &str,
@@ -56,6 +61,7 @@ pub(crate) fn encode(
 /// The origin of a value, which decides how its unions are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
+    /// The JSON text that the caller passed.
     Input(UnionStyle),
     /// A field's default. Its unions are never tagged, and take the first branch that matches.
     Default,
@@ -180,8 +186,8 @@ impl<'a> Encoder<'a> {
             self.spend(1 + name.len() / BYTES_PER_STEP)?;
             match record.positions.get(name) {
                 Some(&position) => values[position] = Some(value),
-                // Java ignores extra members of a default, and the record's sender cannot remove
-                // them.
+                // Ignore an unknown member in a default, as Java does. The default is part of the
+                // schema, so the record's sender could not correct it.
                 None if source == Source::Default => {}
                 None => {
                     return Err(RecordError::invalid(format!(
@@ -228,6 +234,9 @@ impl<'a> Encoder<'a> {
             } else {
                 depth
             };
+
+            // Write the branch's index and then the value. A failed attempt is truncated away
+            // below.
             self.long(candidate.index as i64);
             match self.value(
                 branches[candidate.index],
@@ -267,7 +276,8 @@ impl<'a> Encoder<'a> {
             }
         }
 
-        // Input takes the best fit first, whereas a default keeps the order of the branches.
+        // For the caller's input, try the best fit first: `1` in `["double", "long"]` becomes a
+        // long. For a default, keep the order of the branches.
         let is_input = source != Source::Default;
         if is_input {
             fits.sort_unstable();

@@ -61,10 +61,11 @@ pub struct AvroSchema {
 }
 
 impl AvroSchema {
-    /// Parses a schema. `dependencies` has every schema after those that it references.
+    /// Parses a schema. In `dependencies`, each schema must come after the schemas that it
+    /// references.
     ///
-    /// Defaults and logical types are not validated, because a registry may already store such a
-    /// schema. An invalid default fails the encoding of a record that needs it.
+    /// Defaults and logical types are not validated, because a registry may already store a schema
+    /// in which they are invalid. An invalid default fails the encoding of a record that needs it.
     ///
     /// # Errors
     /// The schema or a dependency is invalid, or exceeds a limit.
@@ -94,8 +95,6 @@ impl AvroSchema {
 
         // Printing moves each definition to its type's first use. Check that this has not nested
         // the canonical text too deeply to be parsed again.
-        // A definition moves to its type's first use, which can nest it too deeply to be parsed
-        // again.
         if parser.has_forward_references {
             Json::parse(&schema.canonical).map_err(|error| {
                 SchemaError::InvalidSchema(format!("with types defined at first use: {error}"))

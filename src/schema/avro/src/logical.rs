@@ -1,4 +1,9 @@
-//! Logical types, and the [`ValueType`] of records that are decoded with them.
+//! Avro's logical types, which give an underlying type a meaning such as a date or a decimal.
+//!
+//! The decoder calls [`LogicalType::of`] for each value, and then formats the value so that it can
+//! be read without the schema: the int `1` of the logical type `date` becomes `"1970-01-02"`.
+//! [`value_type`] describes the resulting JSON as a [`ValueType`], from which the analytics service
+//! derives the types of columns.
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
@@ -7,7 +12,8 @@ use tailwater_schema_format::{Json, TypeExpansion, ValueType};
 use crate::types::{Kind, Type, TypeId, TypeTable};
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
-/// Maximum number of a type's properties that are searched, which happens for every value.
+/// Maximum number of a type's properties that are searched. The search is repeated for every
+/// decoded value, so it must be short.
 const PROPERTIES_MAX: usize = 16;
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -43,8 +49,9 @@ impl LogicalType {
             (Kind::Bytes | Kind::Fixed(_), "decimal") => {
                 let precision = digits(property("precision")?)?;
                 let scale = property("scale").map_or(Some(0), digits)?;
-                // Kafka Connect declares 64 digits by default. Only values that need more than 38
-                // are errors.
+                // Cap the precision at 38 digits instead of rejecting a larger one, because Kafka
+                // Connect declares 64 digits by default. Decoding fails only for a value that is
+                // really too large.
                 let precision = precision.min(ValueType::PRECISION_MAX);
                 (precision >= scale.max(1)).then_some(Self::Decimal { precision, scale })
             }

@@ -22,9 +22,11 @@ use crate::types::{
 /// Maximum size of a full name, field name, alias or symbol. It bounds the cost of comparing two of
 /// them.
 const NAME_BYTES_MAX: usize = 1024;
-/// Maximum total size of full names, each of which repeats a namespace that the text has only once.
+/// Maximum total size of all full names. A schema may write a long namespace once, and every name
+/// inside that namespace then stores a copy.
 const FULL_NAMES_BYTES_MAX: usize = 32 << 20;
 
+/// The members of a type's object that Avro defines. Any other member is kept as a custom property.
 const TYPE_ATTRIBUTES: &[&str] = &[
     "type",
     "name",
@@ -72,6 +74,8 @@ impl Parser {
         }
     }
 
+    /// Parses a type and returns its position in the table. `namespace` is the enclosing namespace,
+    /// in which names without a dot are resolved.
     fn parse_type(&mut self, json: &Json, namespace: &str, depth: usize) -> Result<TypeId> {
         check_limit("the schema's nesting depth", depth, DEPTH_MAX)?;
 
@@ -129,6 +133,7 @@ impl Parser {
             return id;
         }
 
+        // `Kind::Null` only stands in until the definition replaces it.
         let id = self.types.push(Kind::Null, Vec::new());
         self.types[id].name = Some(Box::new(TypeName {
             full: full.to_owned(),
@@ -206,12 +211,13 @@ impl Parser {
         let is_first = self.undefined.remove(&id);
         let kind = match keyword {
             "enum" => {
+                // An enum's `default` is a standard attribute, and not a custom property.
                 properties.retain(|(key, _)| key != "default");
                 parse_enum(json, &full)?
             }
             "fixed" => parse_fixed(json, &full)?,
-            // A record remains a placeholder while its fields are parsed, so no definition among
-            // them equals it.
+            // A record's table entry stays a placeholder while its fields are parsed. A second
+            // definition of the record inside its own fields is therefore rejected as different.
             _ => Kind::Record(Box::new(Record {
                 is_error: keyword == "error",
                 ..self.parse_record(json, &full, depth)?
@@ -268,6 +274,7 @@ impl Parser {
         };
         let type_id = self.parse_type(field_type, split_name(record).0, depth + 1)?;
 
+        // Ascending is the default order, and is stored as `None`.
         let order = match json.get("order").map(Json::as_str) {
             None => None,
             Some(Some(order)) if order.eq_ignore_ascii_case("ascending") => None,

@@ -1,5 +1,6 @@
-//! The canonical text, which equals Java's so that schemas taken over from another registry keep
-//! their identity.
+//! Prints a parsed schema as its *canonical text*, which a registry stores and compares to
+//! recognize a schema. The text equals that of Java's `Schema.toString()`, so that schemas taken
+//! over from another registry keep their identity.
 //!
 //! [`print()`] writes compact JSON with attributes in Java's order. A named type is defined at its
 //! first use, and later uses are written as its name.
@@ -51,6 +52,8 @@ impl<'a> Printer<'a> {
                 self.write_definition(avro_type, name, namespace, depth)?;
             }
             (Some(name), _) => {
+                // A later use is written as a name. A type `T` without a namespace is shadowed if
+                // the current namespace also defines a `T`.
                 let is_shadowed = self.defined.contains(&(namespace, &name.full));
                 let reference = relative_name(&name.full, namespace, is_shadowed);
                 write_string(&mut self.out, &reference);
@@ -122,6 +125,9 @@ impl<'a> Printer<'a> {
         }
 
         self.write_members(&avro_type.properties);
+
+        // Always pass `is_shadowed`, because the parser puts an alias without a dot in the type's
+        // namespace.
         self.write_aliases(&name.aliases, |alias| relative_name(alias, namespace, true));
         self.out.push('}');
         Ok(())
@@ -232,10 +238,11 @@ impl<'a> Printer<'a> {
     }
 }
 
-/// Returns the shortest way to write a full name inside `enclosing`.
+/// Returns the shortest way to write a full name inside the namespace `enclosing`.
 ///
-/// A name without a namespace gets a leading dot if it would otherwise be read as one in
-/// `enclosing`. Java omits the dot, which changes the schema's meaning.
+/// `is_shadowed` says that a name without a namespace would be misread as a name in `enclosing`.
+/// For example, `T` inside the namespace `a` would mean `a.T`, so it is written as `.T`. Java omits
+/// this dot, which changes the schema's meaning.
 fn relative_name(full: &str, enclosing: &str, is_shadowed: bool) -> String {
     let (namespace, simple) = split_name(full);
     let is_keyword = Kind::primitive(simple).is_some()

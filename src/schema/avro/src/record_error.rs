@@ -1,4 +1,8 @@
-//! The error of encoding and decoding, which collects its path while it propagates.
+//! The error for a record that cannot be encoded or decoded, with the path to the offending value.
+//!
+//! The encoder and the decoder are recursive. As an error returns through each level, that level
+//! adds its field name, key or index with [`RecordError::at`]. The conversion to [`SchemaError`]
+//! then prints a path such as `$.items[2].price`.
 
 use tailwater_schema_format::{DEPTH_MAX, SchemaError, check_limit};
 

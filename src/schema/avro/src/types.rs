@@ -1,5 +1,8 @@
-//! The types of a schema, in a flat table so that no chain of references makes `Drop` or `Debug`
-//! recurse.
+//! The parsed form of an Avro schema, which the parser builds and the other modules read.
+//!
+//! All types are in one flat [`TypeTable`], and refer to each other by [`TypeId`]. A recursive type
+//! therefore needs no cycle of pointers, and a long chain of references cannot make `Drop` or
+//! `Debug` overflow the stack.
 
 use std::collections::HashMap;
 use std::fmt;

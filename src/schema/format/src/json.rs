@@ -1,4 +1,8 @@
 //! A JSON value that keeps the order of object members.
+//!
+//! The Avro and JSON Schema crates parse schemas and records into [`Json`], so that a schema can be
+//! printed again in its author's order. `serde_json` does the parsing and printing, through the
+//! `Deserialize` and `Serialize` implementations here.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,4 +1,9 @@
-//! The type of a decoded value, independent of the schema format.
+//! The type of a decoded record, independent of the schema format. The analytics service derives
+//! the types of a topic's columns from it.
+//!
+//! A schema is a graph that may have cycles, but a [`ValueType`] is a finite tree. Each format's
+//! crate *expands* its graph into the tree by calling [`TypeExpansion::visit`] for every type. That
+//! method cuts off recursive and oversized parts, which become [`ValueType::Any`].
 
 /// Maximum number of types and references on a path from the root.
 const PATH_LENGTH_MAX: usize = 48;

@@ -2,6 +2,11 @@
 //!
 //! Each subschema is a [`Node`], whose fields are its keywords with subschemas replaced by their
 //! [`NodeId`]. The `loader` module builds the graph, and validation and comparison only read it.
+//!
+//! A subschema applies *in place* if it applies to the same value as its parent, as under `$ref` or
+//! `allOf`. The other subschemas descend to a member or an item, as under `properties`. An
+//! *equality key* is normalized JSON text, which is the same for equal values such as `1` and
+//! `1.0`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -113,8 +118,10 @@ impl Graph {
         self.nodes.len() == other.nodes.len() && self.nodes.iter().zip(&other.nodes).all(same)
     }
 
-    /// Rejects cycles and long chains of subschemas that do not descend into the record, by a
-    /// topological sort.
+    /// Rejects cycles and long chains of in-place subschemas, by a topological sort.
+    ///
+    /// A cycle such as `{"$ref": "#"}` would be applied to the same value forever. A cycle through
+    /// `properties` is allowed, because it ends with the record's nesting.
     pub(crate) fn check_chains(&self) -> Result<(), SchemaError> {
         // Count the in-place edges that lead to each node.
         let mut incoming = vec![0_usize; self.nodes.len()];

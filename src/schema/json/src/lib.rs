@@ -59,7 +59,9 @@ impl JsonSchema {
         check_sizes(text, dependencies)?;
         let json = parse_document(text, "the schema")?;
         let canonical = json.to_string();
-        // Numbers can become longer, and the canonical text must be accepted too.
+        // Check the size again, because printing can lengthen a number: `1e9` becomes
+        // `1000000000.0`. The canonical text is stored, and must be accepted when it is parsed
+        // later.
         check_sizes(&canonical, &[])?;
 
         // The schema itself is the first document, and has no name.
@@ -121,9 +123,8 @@ impl JsonSchema {
         let compact = text::compact(json, "the record's nesting depth")?;
         let record = text::to_value(Json::parse(json).map_err(malformed_record)?);
 
-        // Reject duplicate members, which parsing has merged. Only the last would be validated, and
-        // a consumer may read the first.
-        // Only the last of two members would be validated, and a consumer may read the first.
+        // Reject duplicate members, which parsing has merged. In `{"a":"x","a":1}` only the last
+        // value would be validated, but a consumer may read the first.
         if text::count_members(&record) != compact.members {
             let message = "an object has two members with the same name";
             return Err(SchemaError::InvalidRecord(message.to_owned()));

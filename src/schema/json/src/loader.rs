@@ -5,6 +5,9 @@
 //! subschema, and registers the `$id`s and anchors. The second resolves each node's references,
 //! which may point to any document.
 //!
+//! As in the JSON Schema specification, a *resource* is a subschema with a base URI of its own, and
+//! an *anchor* is a name for a subschema within a resource, which `#name` refers to.
+//!
 //! `$dynamicRef` and `$recursiveRef` are resolved once: to the root schema's anchor if it has one,
 //! and otherwise as `$ref`.
 
@@ -26,8 +29,8 @@ use crate::uri;
 const SUBSCHEMAS_MAX: usize = 50_000;
 const URI_BYTES_MAX: usize = 2048;
 const PATTERN_MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the keywords of all subschemas. References to overlapping places count the same
-/// text repeatedly.
+/// Maximum total size of the keywords of all subschemas. The total can exceed the size of the
+/// documents: if references point to nested places, each target stores its own copy of the text.
 const KEYWORD_BYTES_MAX: usize = 16 << 20;
 /// The size that the keywords may have in addition to twice the size of the documents, up to
 /// [`KEYWORD_BYTES_MAX`]. The limit is this tight because parsed JSON can take a hundred times the
@@ -65,6 +68,8 @@ pub(crate) fn load(documents: &[(&str, Value)]) -> Result<Graph, SchemaError> {
             name.len(),
             URI_BYTES_MAX,
         )?;
+
+        // Load the document as a subschema, with its name as the base URI.
         loader.path = vec![format!("{}#", excerpt(name))];
         let name = uri::join("", uri::split_fragment(name).0);
         let id = loader.subschema(
@@ -85,7 +90,6 @@ pub(crate) fn load(documents: &[(&str, Value)]) -> Result<Graph, SchemaError> {
     }
 
     // Resolve the references. This can add nodes, so the end of the loop is not known in advance.
-    // Resolving a reference can add nodes.
     let mut id = 0;
     while id < loader.nodes.len() {
         loader.link(id, &names)?;
@@ -336,7 +340,7 @@ impl<'a> Loader<'a> {
         Ok(pattern)
     }
 
-    /// Resolves the references of one node.
+    /// Resolves the references of one node. `names` has the root node of each document, by name.
     fn link(&mut self, id: NodeId, names: &BTreeMap<String, NodeId>) -> Result<(), SchemaError> {
         let Source { value, scope } = self.sources[id].clone();
         let dynamic = match scope.draft {
@@ -357,6 +361,8 @@ impl<'a> Loader<'a> {
             check_limit("a $ref's size in bytes", reference.len(), URI_BYTES_MAX)?;
 
             let mut target = self.resolve(reference, &scope.base, names)?;
+
+            // A dynamic reference prefers the root schema's matching anchor.
             if keyword != "$ref" {
                 target = self.outermost_anchor(target).unwrap_or(target);
             }
@@ -453,12 +459,17 @@ fn draft_of(uri: &str) -> Option<Draft> {
     }
 }
 
-/// How a keyword's value contains subschemas.
+/// The way in which a keyword's value contains subschemas.
 enum Layout {
+    /// The value is plain data, as for `minimum`.
     None,
+    /// The value is a subschema, as for `not`.
     One,
+    /// The value is an array of subschemas, as for `allOf`.
     List,
+    /// The value is a subschema or an array of them, as for `items` before draft 2020-12.
     OneOrList,
+    /// The value is an object whose members are subschemas, as for `properties`.
     Named,
 }
 

@@ -1,4 +1,8 @@
-//! Conversions between JSON text and values, and excerpts for messages.
+//! Helpers for untrusted JSON text and values, which the rest of the crate shares.
+//!
+//! [`compact`] limits the nesting of a schema or record before a recursive parser sees it.
+//! [`equality_key`] lets `enum`, `const` and `uniqueItems` compare values as strings. [`excerpt`]
+//! and the functions after it shorten input that is quoted in error messages.
 
 use serde_json::Value;
 use tailwater_schema_format::{DEPTH_MAX, Json, SchemaError, check_limit};
@@ -12,7 +16,8 @@ pub(crate) struct Compact {
     pub(crate) members: usize,
 }
 
-/// Removes whitespace and limits nesting. It does not check the syntax.
+/// Removes whitespace and limits nesting, without checking the syntax. `depth_name` names the limit
+/// in the error.
 pub(crate) fn compact(json: &str, depth_name: &'static str) -> Result<Compact, SchemaError> {
     let mut text = String::with_capacity(json.len());
     let mut members = 0;
@@ -45,8 +50,8 @@ pub(crate) fn compact(json: &str, depth_name: &'static str) -> Result<Compact, S
     Ok(Compact { text, members })
 }
 
-/// Converts parsed JSON. `Value`'s own parser is avoided because it gives some member names a
-/// special meaning.
+/// Converts parsed JSON to a `Value`. `Value`'s own parser is avoided because it gives a special
+/// meaning to member names such as `$serde_json::private::RawValue`.
 pub(crate) fn to_value(json: Json) -> Value {
     match json {
         Json::Null => Value::Null,

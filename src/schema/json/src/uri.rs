@@ -1,5 +1,8 @@
-//! Resolution of URI references (RFC 3986, section 5). It accepts any text, because a dependency's
-//! name need not be a URI.
+//! Resolves the URIs in `$id` and `$ref` against a base URI, for the loader (RFC 3986, section 5).
+//!
+//! For example, `../b.json` against `http://host/x/y/a.json` is `http://host/x/b.json`. The
+//! functions accept any text and never fail, because the name of a referenced schema need not be a
+//! URI.
 
 /// Resolves `reference` against `base`. Neither has a fragment.
 pub(crate) fn join(base: &str, reference: &str) -> String {

@@ -4,6 +4,11 @@
 //! keywords, then the subschemas that apply to the same value (`$ref`, `allOf` and so on), and then
 //! the members or items. A *trial* is an application whose mismatch is only a result and not an
 //! error, as under `anyOf` or `not`.
+//!
+//! A member or item is *evaluated* once a subschema has been applied to it. The keywords
+//! `unevaluatedProperties` and `unevaluatedItems` apply only to the rest, so [`Evaluated`] tracks
+//! the positions. All work is charged in *steps* of roughly constant CPU time, and validation fails
+//! when a record has used up its steps.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -374,8 +379,9 @@ impl Validation<'_> {
         members: &Map<String, Value>,
         evaluated: &mut Evaluated,
     ) -> Outcome {
-        // Scalars come first, so that an alternative with the wrong discriminator fails before it
-        // descends.
+        // Validate the scalars in a first pass, and objects and arrays in a second. Alternatives
+        // often differ in a scalar such as `"kind": "circle"`. A wrong alternative then fails
+        // before it descends into nested values.
         for containers in [false, true] {
             self.steps.spend(members.len() / ELEMENTS_PER_STEP)?;
             for (position, (name, value)) in members.iter().enumerate() {
@@ -391,7 +397,8 @@ impl Validation<'_> {
         Ok(())
     }
 
-    /// Validates one member, and returns whether a subschema applied to it.
+    /// Validates one member, and returns whether a subschema applied to it. `evaluated` says
+    /// whether a subschema under `$ref`, `allOf` or the like has already evaluated the member.
     fn member(&mut self, node: &Node, name: &str, value: &Value, evaluated: bool) -> Outcome<bool> {
         self.steps.spend(name.len() / NAME_BYTES_PER_STEP)?;
         if let Some(id) = node.property_names {
@@ -461,6 +468,8 @@ impl Validation<'_> {
         for (index, item) in items.iter().enumerate() {
             if self.matches(id, item, &mut Evaluated::untracked())? {
                 count += 1.0;
+
+                // Only since draft 2020-12 does `contains` count as evaluating an item.
                 if node.draft >= Draft::Draft202012 {
                     evaluated.mark(index);
                 }
@@ -493,6 +502,7 @@ fn has_type(value: &Value, expected: JsonType, draft: Draft) -> bool {
         JsonType::Array => value.is_array(),
         JsonType::Object => value.is_object(),
         JsonType::Number => value.is_number(),
+        // Draft 4 does not count `1.0` as an integer, but the later drafts do.
         JsonType::Integer if draft == Draft::Draft4 => value.is_i64() || value.is_u64(),
         JsonType::Integer => value.as_f64().is_some_and(|number| number.fract() == 0.0),
     }
@@ -504,7 +514,8 @@ fn compile_assertions(node: &Node) -> Result<Option<Box<Validator>>, SchemaError
     let present = ASSERTIONS
         .iter()
         .filter_map(|&keyword| node.keywords.get_key_value(keyword));
-    // The format `regex` would parse the record's string as a pattern, whose cost is not limited.
+    // Leave out `"format": "regex"`. It would parse the record's string as a pattern, and that cost
+    // is not limited.
     let wanted = present.filter(|(_, value)| *value != "regex");
     let schema: Map<_, _> = wanted
         .map(|(keyword, value)| (keyword.clone(), value.clone()))

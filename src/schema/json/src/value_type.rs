@@ -1,4 +1,9 @@
-//! The [`ValueType`] of the records that a schema accepts.
+//! Derives the [`ValueType`] of the records that a schema accepts. The analytics service uses it
+//! for the types of a topic's columns.
+//!
+//! The result is an approximation. [`value_type`] starts from a subschema's `type` keyword, and
+//! refines the type with `$ref`, `allOf`, `oneOf` and `anyOf`. Values that have no single type,
+//! such as "a string or a number", are [`ValueType::Any`].
 
 use jsonschema::JsonType;
 use serde_json::Value;

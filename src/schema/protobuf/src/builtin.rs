@@ -1,4 +1,9 @@
-//! The files that a schema can import without a reference.
+//! The `.proto` files that a schema can import without registering them as references, as in
+//! Confluent's registry.
+//!
+//! The compiler looks here when an import is not among the schema's references. The well-known
+//! types come from `prost-reflect` as descriptors. The files under `google/type/` and `confluent/`
+//! are kept here as text.
 
 use prost_reflect::DescriptorPool;
 use prost_reflect::prost_types::FileDescriptorProto;

@@ -1,4 +1,5 @@
-//! Confluent's compatibility rules for Protobuf.
+//! Checks by Confluent's rules whether one Protobuf schema, the *reader*, can read the data of
+//! another, the *writer*.
 //!
 //! Messages are matched by name and fields by number. Whatever no rule here rejects is compatible:
 //! adding and reordering messages, any change to an enum, and adding, removing and renaming fields
@@ -33,7 +34,6 @@ pub(crate) fn compare(
     comparison.match_messages(reader.messages(), writer.messages());
 
     // Use a work list instead of recursion, because types may be recursive and their chains long.
-    // Types may be recursive and their chains long, so the pairs are a work list.
     let mut next = 0;
     while let Some(pair) = comparison.pairs.get(next) {
         let reader = pair.reader.clone();
@@ -209,8 +209,9 @@ impl Comparison {
 
         // The reader must not put fields in one oneof that the writer can set together.
         for oneof in reader.oneofs() {
-            // The writer sets at most one of the members only if they are one field, or come from
-            // one oneof.
+            // The writer sets at most one of the members only if they are a single field, or all
+            // come from one oneof. So count the members that are plain fields in the writer
+            // (`independent`), and the writer's oneofs that hold the others (`origins`).
             let mut independent = 0;
             let mut origins = BTreeSet::new();
             for old in oneof
@@ -270,7 +271,8 @@ impl Comparison {
         }
     }
 
-    /// Returns the rule that two types of the reader's `field` violate.
+    /// Returns the name of the rule that a change from the type `old` to `new` violates, or `None`.
+    /// Imported message types are queued for comparison, as a dependence of the reader's `field`.
     fn compare_types(
         &mut self,
         field: &FieldDescriptor,
@@ -282,7 +284,8 @@ impl Comparison {
                 if local_name(&new) != local_name(&old) {
                     return Some("FIELD_NAMED_TYPE_CHANGED");
                 }
-                // The two schemas' own messages are compared by name anyway.
+                // Queue only imported messages. `match_messages` already pairs the messages that
+                // the two schemas define themselves.
                 if is_imported(&new) || is_imported(&old) {
                     self.enqueue(new, old, Some(field));
                 }
@@ -343,6 +346,8 @@ fn scalar_group(kind: Kind) -> Kind {
     }
 }
 
+/// Returns the oneof in which a field was written. The synthetic oneof of a proto3 `optional` field
+/// does not count.
 fn declared_oneof(field: &FieldDescriptor) -> Option<OneofDescriptor> {
     field
         .containing_oneof()

@@ -1,4 +1,6 @@
-//! Compilation of text and descriptors into a descriptor pool.
+//! Compiles a schema and the schemas that it references, for `ProtobufSchema::parse`.
+//!
+//! The *pool* is `prost-reflect`'s set of compiled files, which resolves type names and options.
 //!
 //! A [`Compiler`] first takes the dependencies, and then the schema itself. Each file passes
 //! through the same stages:
@@ -6,6 +8,10 @@
 //! ```text
 //!   Base64 descriptor --printer--> text --scanner--> parser --prepare--> pool --printer--> canonical text
 //! ```
+//!
+//! The `scanner` module limits the text before it is parsed, and `prepare` checks and adjusts the
+//! parsed file. The *canonical text* is the form that a registry stores. *Undeclared* options are
+//! custom options that no file declares; they bypass the pool, which would reject them.
 //!
 //! Only parsed text enters the pool. A client's descriptor is printed first, so that it passes the
 //! same checks as text.
@@ -28,8 +34,8 @@ use crate::{ProtobufSchema, builtin, invalid_schema, scanner};
 
 /// Maximum number of named definitions in a schema and its dependencies together.
 const DEFINITIONS_MAX: usize = 100_000;
-/// Maximum number of enum values that the pool may compare with defaults, each of which it finds by
-/// linear search.
+/// Maximum number of comparisons that the pool may need to resolve the defaults of enum fields. The
+/// pool finds each default by a linear search of the enum's values.
 const DEFAULT_COMPARISONS_MAX: usize = 20_000_000;
 /// The schema's file name in the pool. No import can have it.
 const ROOT_NAME: &str = "";
@@ -134,7 +140,8 @@ impl Compiler {
     /// Returns `input` as `.proto` text. Text is returned unchanged, and a Base64 descriptor is
     /// printed.
     fn to_text(&self, name: &str, input: &str) -> Result<String, SchemaError> {
-        // Every statement has a semicolon or a brace, so no schema's text is Base64.
+        // Treat the input as a descriptor if it has only Base64 digits. That never holds for
+        // `.proto` text, in which every statement has a semicolon or a brace.
         let digits = input.trim().trim_end_matches('=');
         let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'/';
         if digits.is_empty() || !digits.bytes().all(is_digit) {
@@ -147,12 +154,15 @@ impl Compiler {
         let descriptor = decode_descriptor(&self.pool, &bytes)?;
         let text = print(&descriptor, Order::Declared)?;
 
+        // A custom option extends a message of descriptor.proto, so a file without imports has
+        // none.
         let file = Node(&descriptor);
         if file.strings("dependency").next().is_none() {
             return Ok(text);
         }
-        // Print again with the custom options. They have names only once the files that declare
-        // them, possibly including this file, are compiled.
+        // Print again with the custom options. A descriptor has only their field numbers, and their
+        // names are known once the files that declare them are compiled. Those files are the
+        // imports, and this file too if it declares extensions.
         let mut scratch = self.clone();
         if declares_extensions(file, "message_type") {
             scratch.add_text(name, &text)?;
@@ -201,8 +211,8 @@ impl Compiler {
             self.enum_defaults * self.largest_enum,
             DEFAULT_COMPARISONS_MAX,
         )?;
-        // Confluent's registry accepts these options without their import, and Kafka Connect relies
-        // on that.
+        // Import `confluent/meta.proto` implicitly if its options are used. Confluent's registry
+        // accepts these options without the import, and Kafka Connect relies on that.
         if uses_confluent_meta && file.package() != "confluent" && !self.sees_confluent_meta(&file)
         {
             self.require(builtin::CONFLUENT_META)?;
@@ -235,7 +245,8 @@ impl Compiler {
     }
 
     /// Replaces public imports by direct ones, and returns a descriptor that has only the original
-    /// imports.
+    /// imports. For example, if the file imports `a`, and `a` has `import public "b"`, the file
+    /// then imports both `a` and `b`.
     ///
     /// The pool takes exponential time on some graphs of public imports, and does not follow their
     /// chains.

@@ -2,7 +2,10 @@
 //!
 //! Java clients register `.proto` text, and other clients a `FileDescriptorProto` in Base64. Both
 //! are compiled and then printed by one printer, so the two forms of a schema have the same
-//! canonical text.
+//! *canonical text*, which is the text that a registry stores.
+//!
+//! A record's payload starts with *message indexes*, Confluent's path to the record's message type
+//! in the file. A single zero byte selects the first message.
 //!
 //! ```
 //! use tailwater_schema_protobuf::ProtobufSchema;
@@ -52,8 +55,8 @@ pub struct ProtobufSchema {
     file: FileDescriptor,
     /// The encoded `FileDescriptorProto` of `canonical`.
     descriptor: Vec<u8>,
-    /// The same descriptor without undeclared options, which a client's descriptor pool would
-    /// reject.
+    /// The same descriptor without the custom options that no file declares. A client's descriptor
+    /// pool would reject such options.
     serialized: Vec<u8>,
     canonical: String,
 }

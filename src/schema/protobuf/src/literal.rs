@@ -1,5 +1,9 @@
-//! The tokens of `.proto` text. Everything that the printer takes from a descriptor is validated or
-//! escaped here.
+//! Formats the names, strings, defaults and option values that the printer writes as `.proto` text.
+//!
+//! A descriptor comes from a client and is untrusted. A field named `a = 1; int32 b`, for example,
+//! would change the meaning of the printed text. Everything that the printer takes from a
+//! descriptor is therefore validated or escaped here. A [`Node`] is one message of the descriptor,
+//! read by field name.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -125,6 +129,8 @@ fn unescape(mut text: &[u8]) -> Option<Vec<u8>> {
     while let Some(&byte) = text.split_off_first() {
         if byte != b'\\' {
             bytes.push(byte);
+        // A one-letter escape such as `\t`. The two byte strings list the letters and their values
+        // in the same order.
         } else if let Some(index) = b"abfnrtv?\\'\""
             .iter()
             .position(|known| Some(known) == text.first())
@@ -173,8 +179,8 @@ impl EnumNames {
     }
 }
 
-/// Returns the names and values of a definition's options: the standard ones and then the custom
-/// ones, by number, and last the undeclared ones.
+/// Returns the names and values of a definition's options. The standard options come first and the
+/// custom options next, each by field number. Custom options that no file declares come last.
 pub(crate) fn options(
     definition: Node<'_>,
     names: &mut EnumNames,
@@ -190,8 +196,9 @@ pub(crate) fn options(
         .map(|(field, value)| (field.name().to_owned(), field.kind(), value));
 
     let custom = options.0.extensions().map(|(extension, value)| {
-        // Names that `Preparation` makes absolute are printed as Confluent's clients expect them,
-        // without a dot.
+        // Print an imported option without a leading dot, as in `(confluent.field_meta)`, because
+        // Confluent's clients expect that form. `Preparation` makes such a name absolute again when
+        // the text is parsed. Only the schema's own file has an empty name.
         let is_imported =
             !extension.parent_file().name().is_empty() && extension.full_name().contains('.');
         let dot = if is_imported { "" } else { "." };

@@ -1,4 +1,7 @@
-//! Access to descriptors by reflection, which unlike prost's structs preserves custom options.
+//! Reads the messages of a Protobuf descriptor by field name, for the printer and the compiler.
+//!
+//! They use reflection because prost's generated structs drop custom options. The accessors of
+//! [`Node`] never fail: a field that is unset or of another type reads as empty, zero or false.
 
 use std::borrow::Cow;
 

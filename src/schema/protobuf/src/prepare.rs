@@ -1,9 +1,10 @@
-//! Checks and adjustments of a parsed file, before it is added to a descriptor pool.
+//! Checks and adjusts a parsed `.proto` file, before the compiler adds it to the *pool*, which is
+//! `prost-reflect`'s set of compiled files.
 //!
-//! The pool stores every full name, compares every field with every range, and assumes that map
-//! entries are well formed. [`Preparation::run`] therefore visits every definition to limit names
-//! and ranges and to check map entries. On the way it adjusts option names and defaults, and
-//! collects the counts that the compiler limits.
+//! The pool is not built for hostile input. It stores every full name, compares every field with
+//! every range, and assumes that map entries are well formed. [`Preparation::run`] therefore visits
+//! every definition to limit names and ranges and to check map entries. On the way it adjusts
+//! option names and defaults, and collects the counts that the compiler limits.
 
 use std::collections::HashSet;
 
@@ -87,8 +88,9 @@ impl<'a> Preparation<'a> {
         Ok(pass)
     }
 
-    /// Returns the last parts of the names of the custom options that match no extension, wherever
-    /// it is declared.
+    /// Returns the custom options that are used, but that neither this file nor a file in the pool
+    /// declares. Options are matched and returned by the last part of their names: `pii` for
+    /// `(acme.pii)`.
     pub(crate) fn undeclared_options(&self) -> HashSet<String> {
         let mut names = &self.custom_options - &self.extensions;
         for extension in self.pool.all_extensions() {
@@ -109,10 +111,11 @@ impl<'a> Preparation<'a> {
         Ok(scope_bytes + name.len() + 1)
     }
 
-    /// Makes the full names of imported options absolute.
+    /// Makes the names of imported options absolute by adding a leading dot, and records the other
+    /// custom options.
     ///
-    /// Java clients write `(confluent.field_meta)` even in the package `io.confluent`, where that
-    /// name is shadowed.
+    /// Java clients write `(confluent.field_meta)` even in the package `io.confluent`. Without the
+    /// dot, the name would resolve to `io.confluent.field_meta` there, which does not exist.
     fn qualify<'o>(&mut self, options: impl Iterator<Item = &'o mut UninterpretedOption>) {
         for part in options
             .flat_map(|option| &mut option.name)

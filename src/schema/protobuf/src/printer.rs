@@ -1,4 +1,6 @@
-//! Printing of a `FileDescriptorProto` as `.proto` text.
+//! Prints a `FileDescriptorProto` as `.proto` text. The compiler uses it to produce the *canonical
+//! text* that a registry stores, and to convert a client's descriptor to text. A [`Node`] is one
+//! message of the descriptor, read by field name.
 //!
 //! [`print()`] arranges the declarations of the file and of each message in a [`Scope`], and then
 //! writes them line by line. A message's fields come first, then its oneofs, messages, enums and
@@ -20,7 +22,7 @@ use crate::{invalid_schema, scanner};
 
 const FIELD_NUMBER_MAX: i32 = (1 << 29) - 1;
 
-/// The order of the declarations whose order has no meaning.
+/// The order in which to print declarations whose order has no meaning, such as imports and fields.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Order {
     Declared,
@@ -242,7 +244,8 @@ fn is_group(field: Node<'_>) -> bool {
     field.int("type") == Type::Group as i32
 }
 
-/// Tells whether `field` and `entry` are what a `map<K, V>` field compiles to.
+/// Returns whether `field` and `entry` are exactly what a `map<K, V>` field compiles to: a repeated
+/// field, and a nested message such as `TagsEntry` that has only `key = 1` and `value = 2`.
 fn is_map(field: Node<'_>, entry: Node<'_>) -> bool {
     let is_plain = |(member, (name, number)): (Node<'_>, (&str, i32))| {
         (member.name(), member.int("number")) == (name, number)
@@ -430,6 +433,7 @@ impl Printer {
             self.block(&mut scope, oneof)?;
         }
 
+        // Print all remaining messages, and then the enums.
         self.blocks_before(&mut scope, usize::MAX)?;
         for enumeration in node.nodes("enum_type") {
             self.enumeration(enumeration)?;
@@ -554,6 +558,9 @@ impl Printer {
             ));
         };
 
+        // The field declares a message, which gets the next index when the text is parsed. Fail if
+        // the descriptor has the message at another index, because records would then select the
+        // wrong message.
         if index != scope.printed {
             return Err(invalid_schema(format!(
                 "no .proto text has the message of '{name}' at index {index}"
@@ -567,6 +574,7 @@ impl Printer {
             );
         }
 
+        // A map's entry message is not printed, but it still takes an index.
         scope.printed += 1;
         let types: Vec<String> = message
             .nodes("field")

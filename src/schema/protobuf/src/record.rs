@@ -44,7 +44,8 @@ pub(crate) fn encode(
         .encode_to_vec();
     deserializer.end().map_err(invalid_record)?;
 
-    // Reading it back applies the limits of `decode`, also inside `Any`.
+    // Decode the result again to check its required fields, and to apply the limits of `decode`,
+    // also inside `Any` values.
     Reader {
         checks_required: true,
         ..Reader::default()
@@ -60,7 +61,9 @@ pub(crate) fn encode(
 
 /// Appends the path to `message` in its file.
 fn write_indexes(message: &MessageDescriptor, payload: &mut Vec<u8>) {
-    // A descriptor's path alternates between a field number of descriptor.proto and an index.
+    // Keep every second element of the descriptor's path, which alternates between a field number
+    // of descriptor.proto and an index. `[4, 1, 3, 0]` is the first nested message of the second
+    // message, and becomes `[1, 0]`.
     let mut indexes: Vec<i32> = message.path().iter().copied().skip(1).step_by(2).collect();
     if indexes == [0] {
         indexes.clear();
@@ -155,7 +158,8 @@ fn check_json(json: &str) -> Result<(), SchemaError> {
     let mut depth = 0_usize;
     let mut values = 0;
     let mut in_string = false;
-    // The encoder measures a value again for each message around it.
+    // Each value costs as many steps as its depth, because the encoder computes a value's size
+    // again for each enclosing message.
     let mut steps = 0;
 
     let mut bytes = json.bytes();
@@ -214,6 +218,7 @@ impl Reader {
         Ok(message)
     }
 
+    /// Counts values (memory) and steps (CPU time) against the record's limits.
     fn charge(&mut self, values: usize, steps: usize) -> Result<(), SchemaError> {
         self.values += values;
         self.steps += steps;
@@ -221,7 +226,8 @@ impl Reader {
         check_limit(RECORD_STEPS, self.steps, STEPS_MAX)
     }
 
-    /// Measures a message or group without allocating. `kind` is `None` in an unknown group.
+    /// Walks the bytes of a message or group without allocating, and charges what decoding them
+    /// will cost. `kind` is `None` in a group that the schema does not know.
     fn scan(
         &mut self,
         kind: Option<&MessageDescriptor>,

@@ -24,8 +24,8 @@ pub(crate) fn editions_error() -> SchemaError {
 /// Checks the limits, and returns the text in ASCII and without comments, with its line numbers
 /// intact.
 ///
-/// The parser's lexer recurses on runs of multi-byte characters, so those in strings become
-/// escapes.
+/// Multi-byte characters in strings become octal escapes, because the parser's lexer recurses on
+/// runs of such characters.
 pub(crate) fn sanitize(text: &str) -> Result<String, SchemaError> {
     let mut scanner = Scanner::default();
     let mut rest = text.trim_start_matches('\u{feff}');
@@ -74,14 +74,14 @@ struct Scanner {
     brackets: Vec<char>,
     /// The number of dots since the last separator.
     name_dots: usize,
-    /// The length of the last dotted name. The parser copies the name in an `extend` to each of its
-    /// fields.
+    /// The length of the last dotted name. It is limited because the parser copies the name after
+    /// `extend` to each field of that block.
     name_bytes: usize,
     is_after_dot: bool,
     /// The `extensions` statement that is being scanned.
     extensions: Option<ExtensionsStatement>,
-    /// The size of the copies that the parser will make. It copies the options of an `extensions`
-    /// statement to each of its ranges.
+    /// The total size of the options that the parser will copy. For `extensions 1, 2, 3 [options];`
+    /// it gives each of the three ranges its own copy.
     copied_option_bytes: usize,
 }
 
@@ -184,6 +184,8 @@ impl Scanner {
         match symbol {
             ',' => statement.commas += 1,
             '[' => statement.options_start = Some(self.output.len()),
+            // The statement ends. Only a semicolon completes a real `extensions` statement; after
+            // the other symbols, the word was just a name.
             ';' | '{' | '}' | ']' | ')' | '>' => {
                 let option_bytes = statement
                     .options_start

@@ -1,4 +1,8 @@
-//! The [`ValueType`] of a message in Protobuf's JSON mapping.
+//! Derives the [`ValueType`] of the JSON to which a Protobuf message is decoded. The analytics
+//! service uses it for the types of a topic's columns.
+//!
+//! [`value_type`] descends through the message's fields. [`TypeExpansion`] ends the descent at
+//! recursive or oversized types, which become [`ValueType::Any`].
 
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tailwater_schema_format::{TypeExpansion, ValueType};

@@ -1,4 +1,10 @@
-//! The rules for `allOf`, `anyOf` and `oneOf`.
+//! The compatibility rules for *combinations*: subschemas with `allOf`, `anyOf` or `oneOf`.
+//!
+//! The keyword is the *combinator*, and the subschemas under it are *branches*. Two forms are
+//! *implicit* combinations: a list of types counts as an `anyOf`, and several kinds of constraint
+//! in one subschema count as an `allOf`. A [`View`] is a subschema with its kind, or *facet*.
+//! `written` is from the schema that wrote the records, and `read` is from the schema that must
+//! accept them.
 //!
 //! If both subschemas are combinations, each branch of the shorter list needs a compatible branch
 //! of its own in the other list. That is a bipartite matching, which is found with augmenting
@@ -27,7 +33,8 @@ impl Comparison {
         let written = self.branches(writer)?;
         let read = self.branches(reader)?;
 
-        // Find the pairs of which one must be compatible.
+        // If only one side is a combination, collect candidate pairs. One compatible candidate is
+        // enough.
         let candidates: Vec<_> = match (writer.facet.combinator(), reader.facet.combinator()) {
             (Some(_), Some(_)) => {
                 if check_combinators(writer, reader, written.len(), read.len(), report) {
@@ -60,6 +67,9 @@ impl Comparison {
         }
 
         type_changed(writer, reader, report);
+
+        // `type_changed` reports nothing for Kafka Connect's `bytes`, and then no details are added
+        // either.
         if !report.is_empty() {
             report.nest("", closest);
         }
@@ -85,8 +95,8 @@ impl Comparison {
             owners: vec![None; read.len()],
             partners: vec![None; written.len()],
         };
-        // Branches usually keep their order, and then a long list needs no comparison of every
-        // pair.
+        // First match the branches that have the same index. Branches usually keep their order, so
+        // this avoids comparing every pair of two long lists.
         for index in 0..written.len().min(read.len()) {
             if self.compare(written[index], read[index])?.is_empty() {
                 matching.owners[index] = Some(index);
@@ -111,8 +121,9 @@ impl Comparison {
         self.explain(writer, written, read, &matching, report)
     }
 
-    /// Matches the writer's branch `start` by a breadth-first search for an augmenting path.
-    /// `edges` caches the reader's compatible branches for each of the writer's.
+    /// Tries to match the writer's branch `start`, by a breadth-first search for an augmenting
+    /// path. `edges[i]` caches the indexes of the reader's branches that are compatible with the
+    /// writer's branch `i`, and is `None` until they are needed.
     fn augment(
         &mut self,
         start: usize,
@@ -197,7 +208,8 @@ fn check_combinators(
     let writer_has = writer.facet.describe();
     let reader_has = reader.facet.describe();
 
-    // The keyword may change only in a way that cannot exclude values.
+    // The keyword may change only in a way that cannot exclude values: to `anyOf`, from a single
+    // branch to a single branch or a `oneOf`, or from an `allOf` to a single branch.
     let widened = to == "anyOf"
         || (written == 1 && (read == 1 || to == "oneOf"))
         || (read == 1 && from == "allOf");

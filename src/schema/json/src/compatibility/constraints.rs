@@ -1,4 +1,10 @@
-//! The rules for keywords that have no subschemas.
+//! The compatibility rules for keywords that have no subschemas: bounds, `pattern`, `multipleOf`,
+//! `enum` and `const`.
+//!
+//! The comparison calls these functions for two subschemas of the same kind (`facet`). The *reader*
+//! must accept every value that the *writer* allows, so the reader may loosen or drop a constraint
+//! but not add or tighten one. For example, a reader with `"maxLength": 5` cannot read a writer
+//! with `"maxLength": 10`. The names in capitals are Confluent's names for the incompatibilities.
 
 use crate::validation::NAME_BYTES_PER_STEP;
 use std::cmp::Ordering::{self, Greater, Less};
@@ -241,8 +247,8 @@ fn is_multiple(value: &Number, divisor: &Number) -> bool {
         return false;
     };
 
-    // The value's digits do not end in zero, so it is no multiple of a number with a larger
-    // exponent.
+    // The value's digits do not end in zero, so the value cannot be a multiple of a number with a
+    // larger exponent. For example, 25 is not a multiple of 1e1.
     if value.exponent < divisor.exponent {
         return false;
     }

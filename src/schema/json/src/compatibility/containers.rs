@@ -1,9 +1,15 @@
-//! The rules for objects and arrays.
+//! The compatibility rules for object and array schemas. They check that the *reader*'s schema
+//! accepts the records of the *writer*'s schema.
 //!
-//! A property or tuple item that both schemas declare is compared directly. One that only one
-//! schema declares is compared with the other schema's [`ContentModel`]. For example, a reader
-//! cannot add a typed property if the writer's model is open, because the writer may already have
-//! written any value under that name.
+//! A property or tuple item that both schemas declare is compared directly. If only one schema
+//! declares it, it is compared with the other schema's *content model*, which is what that schema
+//! allows for undeclared properties or items: any value (*open*), no value (*closed*), or the
+//! values of a subschema (*partially open*). For example, a reader cannot add a typed property if
+//! the writer's model is open, because the writer may already have written any value under that
+//! name.
+//!
+//! A [`View`] is a subschema with its kind (`facet`), and `view.at(id)` is another subschema of the
+//! same schema. Work is charged to `steps`, which limits the comparison's CPU time.
 
 use crate::validation::NAME_BYTES_PER_STEP;
 use tailwater_schema_format::SchemaError;
@@ -149,6 +155,9 @@ impl Comparison {
         let read = ContentModel::of_object(reader);
         let found = self.additional(rules, written, read)?;
         report.nest(&segment(rules.additional), found);
+
+        // If the reader restricts `unevaluatedProperties`, it must also keep the properties that
+        // the writer declares under `allOf`, `$ref` and the like.
         if reader.node.additional_properties.is_none() && !matches!(read, ContentModel::Open) {
             self.still_evaluated(
                 rules.additional,
@@ -242,8 +251,8 @@ impl Comparison {
 
         report.nest("/contains", self.compare(written, read)?);
 
-        // With an upper bound, a wider `contains` is a problem too, so compare in the other
-        // direction.
+        // With `maxContains`, a reader whose `contains` matches more items can exceed the bound.
+        // Compare in the other direction to detect that.
         if reader.node.keywords.contains_key("maxContains")
             && !self.compare(read, written)?.is_empty()
         {
@@ -439,7 +448,9 @@ impl Comparison {
             let path = format!("/dependencies{}", segment(name));
             match writer.node.dependent_schemas.get(name) {
                 Some(writes) => {
-                    // Written records match all of the writer's schemas, so any pairing is safe.
+                    // A property can have two schemas, from `dependencies` and `dependentSchemas`.
+                    // Written records match all of the writer's schemas, so each schema of the
+                    // reader may be compared with any of them.
                     for (&written, &read) in writes.iter().cycle().zip(reads) {
                         report.nest(&path, self.compare(writer.at(written), reader.at(read))?);
                     }
@@ -457,7 +468,8 @@ impl Comparison {
     }
 }
 
-/// Checks that a property that only the reader requires has a default.
+/// Reports a property that the reader requires and the writer may omit, unless the reader gives it
+/// a default. `property` is the reader's subschema for `name`.
 fn check_required(
     writer: View<'_>,
     reader: View<'_>,
@@ -475,6 +487,7 @@ fn check_required(
         return;
     }
 
+    // An undeclared property of an open writer is left to the rule for added properties.
     let is_declared = writer.node.properties.contains_key(name);
     let is_open = writer.node.pattern_properties.is_empty()
         && matches!(ContentModel::of_object(writer), ContentModel::Open);

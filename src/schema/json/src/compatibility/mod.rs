@@ -1,10 +1,15 @@
 //! Compatibility of two schemas by the rules of Confluent's registry, under its default (strict)
 //! policy.
 //!
-//! [`compare`] descends through the writer's and the reader's schema together, one pair of
-//! [`View`]s at a time. The kinds of the two views select the rules, which are in the submodules.
-//! Results are remembered, so that shared and recursive subschemas are not compared again.
-//! Throughout, `written` is a part of the writer's schema and `read` is the reader's counterpart.
+//! The question is whether the *reader*'s schema accepts the records that were valid under the
+//! *writer*'s. Throughout, `written` is a part of the writer's schema and `read` is the reader's
+//! counterpart.
+//!
+//! [`compare`] descends through both schemas together, one pair of [`View`]s at a time. A *view* is
+//! a subschema classified as one kind of constraint, its *facet*: a type, an enumeration, an
+//! `anyOf` and so on. The two facets select the rules, which are in the submodules. Results are
+//! remembered, so that shared and recursive subschemas are not compared again. Work is counted in
+//! *steps* of roughly constant CPU time, and limited.
 //!
 //! The rules compare structure, and are not a proof that one schema accepts all values of another.
 //! As in Confluent's registry, changes to `format`, `if` and the schemas under `patternProperties`
@@ -92,10 +97,11 @@ type Pair = [(*const Node, Facet); 2];
 struct Comparison {
     steps: Budget,
     depth: usize,
-    /// The pairs that are compatible, assuming that the pairs still being compared are. The
-    /// assumption ends the recursion of recursive schemas.
+    /// The pairs that are known or assumed to be compatible. A pair is assumed to be compatible
+    /// while it is being compared, which ends the recursion of recursive schemas.
     compatible: HashSet<Pair>,
-    /// The same pairs, in the order in which they were added.
+    /// The pairs of `compatible` in the order in which they were added, so that the results that
+    /// rest on a wrong assumption can be removed.
     assumptions: Vec<Pair>,
     incompatible: HashMap<Pair, Report>,
 }
@@ -201,7 +207,8 @@ impl Comparison {
 
 /// Reports that the two views are of different kinds.
 fn type_changed(writer: View<'_>, reader: View<'_>, report: &mut Report) {
-    // Kafka Connect has described byte strings with different JSON types.
+    // Accept a change of type if both sides are Kafka Connect's `bytes`. Connect has described byte
+    // strings with different JSON types.
     let is_bytes = |view: View<'_>| {
         view.node
             .keywords

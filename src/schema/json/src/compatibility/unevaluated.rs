@@ -3,6 +3,9 @@
 //! These keywords apply to the properties or items that no other keyword *evaluates*, including the
 //! keywords under `allOf`, `$ref` and the like. A reader that evaluates less than the writer
 //! therefore applies them to more values, and may reject what the writer allows.
+//!
+//! For example, the writer's schema declares the property `a` under `allOf`. The reader's schema
+//! drops that declaration and has `"unevaluatedProperties": false`, so it rejects `{"a": 1}`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -54,7 +57,8 @@ impl Comparison {
         report: &mut Report,
     ) -> Result<(), SchemaError> {
         let mut written = self.evaluated_in_place(writer, evaluated)?;
-        // The writer's own properties and tuple items are compared with the reader's content model.
+        // Leave out the properties and tuple items that the writer declares directly. The caller
+        // has already compared those with what the reader allows.
         for own in evaluated(writer.node) {
             if matches!(own, Evaluated::Name(_) | Evaluated::Index(_)) {
                 written.remove(&own);

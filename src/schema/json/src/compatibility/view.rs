@@ -1,8 +1,10 @@
-//! The classification of subschemas that Confluent's rules are defined on.
+//! Classifies subschemas for the compatibility check, because Confluent's rules compare one kind of
+//! constraint at a time.
 //!
-//! Each subschema is exactly one thing: a type, an enumeration, a combination and so on. One that
-//! is several, such as `type` beside `enum`, counts as an `allOf` of those facets, and a list of
-//! types counts as an `anyOf`.
+//! Such a kind is a *facet*: a type, an enumeration, a `not`, or a combination such as `anyOf`. A
+//! [`View`] is a subschema together with the facet that is being compared. A subschema with several
+//! facets, such as `{"type": "string", "enum": ["a"]}`, counts as an `allOf` with one branch for
+//! each facet. A list of types counts as an `anyOf`.
 
 use std::collections::HashSet;
 

@@ -1,9 +1,15 @@
-//! ECMA-262 regular expressions with limited size and matching cost.
+//! Compiles and runs the ECMA-262 regular expressions of `pattern` and `patternProperties`, with
+//! limits on their size and matching cost.
 //!
-//! The engines cannot be interrupted, so each compilation and search is charged in advance for its
-//! worst case. To keep ordinary patterns cheap, both start with a small limit and are retried with
-//! larger ones. [`Shape`] provides the estimates; its *positions* are the length of the pattern
-//! with counted repetitions written out.
+//! The `jsonschema` crate provides two engines: `regex`, which takes linear time, and
+//! `fancy_regex`, which backtracks. Neither can be interrupted, so the worst case of each operation
+//! is charged to a [`Budget`] in advance: bytes for a compilation, and *steps* of CPU time for a
+//! search. To keep ordinary patterns cheap, both operations start with a small limit and are
+//! retried with larger ones.
+//!
+//! [`Shape`] provides the estimates. A pattern's *positions* are its length with counted
+//! repetitions written out, so `a{1000}` has about a thousand. A *state* is a state of the compiled
+//! automaton.
 
 mod shape;
 
@@ -25,8 +31,8 @@ const MEMORY_BYTES_PER_TEXT_BYTE: usize = 64;
 const SIZE_LIMITS: [usize; 3] = [16 << 10, 256 << 10, 2 << 20];
 /// Limits on the backtracks of one search that are tried in turn.
 const BACKTRACK_LIMITS: [usize; 3] = [128, 2_000, 20_000];
-/// Maximum positions of a backtracking pattern. Its repetitions are loops, which count towards no
-/// other limit.
+/// Maximum positions of a pattern that needs the backtracking engine. That engine runs a repetition
+/// as a loop, so a large count is caught by neither the size limit nor the backtrack limit.
 const BACKTRACKING_POSITIONS_MAX: usize = 10_000;
 /// The compiled size that counts for a case-insensitive class, because folding it can take
 /// milliseconds.
@@ -135,6 +141,7 @@ impl Pattern {
     /// Returns the worst-case steps of searching `bytes` of text with at most `backtracks`
     /// backtracks.
     fn search_steps(&self, bytes: usize, backtracks: usize) -> usize {
+        // Estimate the number of states that the engine visits for each byte.
         let positions = self.shape.positions;
         let states = if self.shape.is_sequential {
             self.text.len()

@@ -1,8 +1,9 @@
-//! Upper bounds on the cost of a pattern, found without compiling it.
+//! Estimates the worst-case cost of an untrusted regular expression, before it is compiled.
 //!
-//! [`Shape::of`] scans the pattern once, counting a position for each atom and multiplying at each
-//! counted repetition. For example, `a{3}` has 4 positions: three copies of the atom, and the
-//! operator.
+//! The main measure is the number of *positions*: the pattern's length with counted repetitions
+//! written out. [`Shape::of`] scans the pattern once. It counts a position for each *atom* (a
+//! character, class or escape), and multiplies at each counted repetition. For example, `a{3}` has
+//! 4 positions: three copies of the atom, and the operator.
 
 /// The properties of a pattern that decide its cost. Where the syntax is ambiguous, they are
 /// overestimated.
@@ -36,7 +37,8 @@ impl Shape {
         shape.is_sequential =
             text.starts_with('^') && !text.contains(['(', '|']) && scanner.repetitions <= 1;
 
-        // The count is unreliable for unknown syntax, so assume the worst.
+        // The count is unreliable for unknown syntax, so assume the worst. If the pattern also
+        // backtracks, the caller rejects it instead.
         if shape.has_extensions && !shape.backtracks {
             shape.positions = usize::MAX;
         }
@@ -62,8 +64,9 @@ struct Scanner<'a> {
     repetitions: usize,
     has_flags: bool,
     in_class: bool,
-    /// Whether a class had a bracket that dialects read differently. Any later group may then start
-    /// anywhere.
+    /// Whether a class had a bracket that regex dialects read differently, as in `[[a]]` or `[]a]`.
+    /// The scanner then cannot tell where a group starts, and assumes that it starts with the
+    /// pattern.
     is_ambiguous: bool,
 }
 
