@@ -1,4 +1,11 @@
-//! A bounded cache of the texts with which schemas are stored.
+//! Caches the text under which a submitted schema would be stored, so that a repeated request does
+//! not need a worker process to parse the schema again.
+//!
+//! That text is the *canonical* form, or the *normalized* (sorted) form if normalization is
+//! requested. The cache approximates LRU eviction with two maps, called *generations*. New entries
+//! go into the current generation, and a hit in the previous generation moves the entry there too.
+//! When the current generation is full it becomes the previous one, and the older entries are
+//! dropped.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -15,11 +22,8 @@ use crate::worker::{SchemaText, Task, TaskRunner};
 const GENERATION_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 4 << 10;
 
-/// Canonical and normalized texts by the digest of a schema and its dependencies, so that an entry
-/// is never stale.
-///
-/// When the current generation is full, it replaces the previous one. A hit moves an entry to the
-/// current generation.
+/// A cache of canonical and normalized texts. The key is a digest of the schema and of all schemas
+/// that it references, so an entry is never stale.
 #[derive(Debug, Default)]
 pub(crate) struct TextCache(Mutex<Generations>);
 
@@ -31,8 +35,11 @@ struct Generations {
 }
 
 impl TextCache {
-    /// Returns the normalized or else the canonical text. This can take long, so call it on a
-    /// blocking thread.
+    /// Returns the normalized text if `normalize` is set, and otherwise the canonical text.
+    /// `resolved` has the schemas that `source` references.
+    ///
+    /// On a miss, `run` parses the schema in a worker process. That can take long, so call this
+    /// method on a blocking thread.
     pub(crate) fn text(
         &self,
         run: TaskRunner<'_>,

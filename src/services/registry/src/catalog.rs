@@ -5,6 +5,13 @@
 //! [`Analyzer`] then examines the candidate on a blocking thread. The state is locked only briefly,
 //! so it may change in the meantime. A [`Registration`] therefore records what it was based on, and
 //! the writer verifies that this still holds.
+//!
+//! The [`Catalog`] holds the *state*, which is the in-memory contents of the `_schemas` topic, and
+//! the *writer* is the task that appends to that topic. The parsing itself happens in worker
+//! processes. A schema is stored as its *canonical* text, or as its *normalized* (sorted) text if
+//! normalization is requested. A *data contract* is Confluent's `metadata` and `ruleSet` of a
+//! version. This registry cannot create contracts, but preserves those that *another registry*,
+//! such as Confluent's, wrote to the topic.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -40,7 +47,8 @@ pub(crate) struct Catalog {
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) subject: String,
-    /// The schema as it was sent, except that no reference has version -1.
+    /// The schema as it was sent, except that version -1 (the latest) in a reference is replaced by
+    /// a number.
     source: SchemaSource,
     /// Whether the request has no `schemaType`, which may be why the schema does not parse.
     pub(crate) is_type_omitted: bool,
@@ -82,8 +90,11 @@ pub(crate) enum Prepared {
 }
 
 impl Candidate {
-    /// Resolves the schema's references. If the schema `is_new`, its references must not be
-    /// soft-deleted, except in an import.
+    /// Copies the subject's versions and settings from the state, and resolves the schema's
+    /// references.
+    ///
+    /// `is_new` is set for a registration or a compatibility check, and not for a lookup. A new
+    /// schema must not reference soft-deleted versions, except in import mode.
     pub(crate) fn new(
         state: &State,
         subject: &str,
@@ -203,7 +214,8 @@ impl Catalog {
     }
 }
 
-/// A catalog, and the way in which one request parses schemas.
+/// The operations that one request runs on the catalog. `run` sends each parsing task to a worker
+/// process on that request's behalf.
 pub(crate) struct Analyzer<'a> {
     catalog: &'a Catalog,
     run: TaskRunner<'a>,
@@ -287,6 +299,7 @@ impl Analyzer<'_> {
             known.get_or_init(|| digest);
         }
 
+        // The cell now holds the stored schema's digest, or `None` if that schema is invalid.
         Ok(known.get() == Some(&Some(parsed.digest)))
     }
 
@@ -344,6 +357,7 @@ impl Analyzer<'_> {
         candidate: &Candidate,
         only: Option<i32>,
     ) -> Result<Vec<Conflict>, ApiError> {
+        // Run the checks that apply only to a new schema, such as the validity of Avro defaults.
         self.run_on(candidate, Task::CheckNew)?;
 
         // Select the versions to compare with.

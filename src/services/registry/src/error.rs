@@ -76,6 +76,9 @@ pub(crate) enum ApiError {
 
 impl ApiError {
     /// Returns the `error_code` of the response body.
+    ///
+    /// Clients match on these numbers. A code is an HTTP status, usually followed by two digits for
+    /// the cause: 40401 is status 404 for a missing subject.
     pub(crate) fn error_code(&self) -> i32 {
         match self {
             Self::BadRequest(_) => 400,

@@ -1,7 +1,7 @@
 //! The schema registry's configuration keys.
 //!
-//! `src/main.rs` also compiles this file, so that editions without the service accept the same
-//! configuration. It may therefore use only `tailwater_settings`.
+//! `src/main.rs` also compiles this file, so that a binary built without the registry accepts the
+//! same configuration. The file may therefore use only `tailwater_settings`.
 
 use tailwater_settings::Key;
 

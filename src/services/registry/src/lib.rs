@@ -1,8 +1,8 @@
 //! The schema registry: Confluent's REST API over the `_schemas` topic.
 //!
 //! Every instance reads the whole topic into memory and serves reads from there. Any instance can
-//! write: it takes over a transactional ID that all share, and responds once it has read its own
-//! records back.
+//! write: it fences the previous writer by taking over the transactional ID that all instances
+//! share, and responds once it has read its own records back.
 //!
 //! | Module | Responsibility |
 //! |---|---|

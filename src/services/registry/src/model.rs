@@ -1,4 +1,10 @@
-//! The values that the registry stores.
+//! The values that the registry keeps in memory: schemas, the versions of subjects, configurations
+//! and modes.
+//!
+//! They are decoded from the `_schemas` topic, which *another registry*, such as Confluent's, may
+//! have written before this one. Members that this registry does not understand are therefore
+//! preserved. A schema's *canonical* text is the form in which this registry would store it, and
+//! its *normalized* text is the sorted form for `normalize=true`.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,10 +16,12 @@ use tailwater_schema::{CompatibilityLevel, SchemaSource};
 /// The members of a JSON object that this registry preserves but does not interpret.
 pub(crate) type Extra = Map<String, Value>;
 
-/// The members of a version that form its data contract. They are part of a schema's identity.
+/// The members of a version that form its *data contract*, Confluent's term for metadata and rules
+/// attached to a schema. They are part of a schema's identity.
 pub(crate) const CONTRACT_FIELDS: [&str; 2] = ["metadata", "ruleSet"];
 
-/// Returns whether a value is null, false, an empty string, or a collection of only such values.
+/// Returns whether a value says nothing: null, false, an empty string or array, or an object that
+/// has only such values.
 pub(crate) fn is_blank(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -97,6 +105,7 @@ pub(crate) enum VersionSelector {
 impl From<i32> for VersionSelector {
     fn from(number: i32) -> Self {
         match number {
+            // The REST API accepts -1 as a synonym for `latest`.
             -1 => Self::Latest,
             _ => Self::Number(number),
         }

@@ -1,8 +1,13 @@
 //! The rules for writes: which records a command appends, given the state.
 //!
-//! The writer passes each [`Command`] to [`Batch::plan`], which checks it against the committed
-//! state and adds its records to the batch. The batch then becomes one transaction. This module
-//! does no I/O and parses no schemas.
+//! The *writer*, which is the task that appends to the `_schemas` topic, passes each [`Command`] to
+//! [`Batch::plan`]. That method checks the command against the *state*, the committed contents of
+//! the topic, and adds its records to the batch. The batch then becomes one transaction. This
+//! module does no I/O and parses no schemas.
+//!
+//! A *scope* is what a configuration or mode applies to: a subject, or [`GLOBAL`] for the whole
+//! registry. An *edge site* is a remote installation that forwards its topics to this cluster, and
+//! registers their schemas under the subjects `sites.SITE.*`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -37,7 +42,10 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Registration {
     pub(crate) subject: String,
     pub(crate) schema: Arc<StoredSchema>,
+    /// The id and the version number that the request asks for, if any.
     pub(crate) placement: Placement,
+    /// The subject's revision at the time of the check. It changes whenever the subject's versions
+    /// do.
     pub(crate) revision: u64,
     pub(crate) config: ScopeConfig,
     pub(crate) mode: Mode,
@@ -152,7 +160,9 @@ impl Batch {
             Command::DeleteMode { scope } => delete_mode(state, scope),
         }?;
 
-        // A deletion also needs a tombstone for each other encoding of its key in the topic.
+        // Add the records. Compaction compares keys as bytes, and another registry may have written
+        // the same JSON key with other spacing or order. A deletion therefore needs a tombstone for
+        // each such alias.
         for change in changes {
             let key = change.key();
             let value = change.value();
@@ -288,7 +298,6 @@ impl Registration {
         };
 
         // An existing version may be written again only with the same schema and id.
-
         let Ok(taken) = state.version(subject, number.into(), true) else {
             return Ok(number);
         };
@@ -352,7 +361,8 @@ pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
     }
 }
 
-/// Checks that an edge site's subjects may grow, so that a stolen site cannot fill the registry.
+/// Checks that an edge site's subjects may grow, so that an attacker with one site's credentials
+/// cannot fill the registry.
 fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
     let Some((site, _)) = subject
         .strip_prefix("sites.")
@@ -389,6 +399,8 @@ fn delete_version(
     selector: VersionSelector,
     is_permanent: bool,
 ) -> Result<Plan, ApiError> {
+    // For a soft deletion, `latest` means the latest live version. In all other cases a
+    // soft-deleted version is found too.
     let with_deleted = is_permanent || selector != VersionSelector::Latest;
     let version = state.version(subject, selector, with_deleted)?;
     let name = subject.to_owned();
@@ -403,8 +415,8 @@ fn delete_version(
         return Err(ApiError::VersionNotSoftDeleted(name, number));
     }
 
-    // A permanent deletion is also blocked by soft-deleted referrers. They can still be fetched by
-    // id, and then need their references.
+    // A version that other versions reference cannot be deleted. Soft-deleted referrers block only
+    // a permanent deletion: they can still be fetched by id, and then need their references.
     if state
         .referrers(subject, number, is_permanent)
         .next()
@@ -458,7 +470,6 @@ fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Result<Pl
     }
 
     // No other subject may reference the versions that are deleted.
-
     let versions = state.versions(subject, is_permanent);
     let numbers: Vec<i32> = versions.map(|version| version.number).collect();
     for number in &numbers {

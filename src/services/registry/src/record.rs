@@ -7,6 +7,10 @@
 //!   key:   {"keytype":"SCHEMA","subject":"orders-value","version":1,"magic":1}
 //!   value: {"subject":"orders-value","version":1,"id":7,"schema":"...","deleted":false}
 //! ```
+//!
+//! *Other registries*, such as Confluent's, may have written the topic before this one and may read
+//! it later. A *context* is Confluent's namespace for subjects and ids; only the default context is
+//! supported. [`GLOBAL`] stands for a key without a subject, which applies to the whole registry.
 
 use std::sync::Arc;
 
@@ -19,9 +23,11 @@ use crate::model::{
 };
 use crate::subject::{GLOBAL, unqualified};
 
-/// The key of the record that holds the highest id. Other registries ignore NOOP records. The space
-/// makes the key differ from that of their own NOOP records, so that compaction does not replace
-/// this record with one of those.
+/// The key of the record that holds the highest id ever assigned.
+///
+/// It is a NOOP key, so other registries ignore the record. They also write NOOP records
+/// themselves, without the space after the comma. The space keeps compaction from replacing this
+/// record with theirs.
 const MAX_ID_KEY: &str = r#"{"keytype":"NOOP", "magic":0}"#;
 
 /// The decoded key and value of a record. A value of `None` is a tombstone, and the subject of a
@@ -126,8 +132,8 @@ impl SchemaValue {
     }
 
     fn into_version(mut self, number: i32) -> Version {
-        // Separate the data contract, which is part of the schema's identity, from the other extra
-        // members.
+        // Separate the data contract (`metadata` and `ruleSet`), which is part of the schema's
+        // identity, from the other extra members.
         let fields = CONTRACT_FIELDS.into_iter();
         let contract = fields.filter_map(|name| self.extra.remove_entry(name));
         let contract = contract.filter(|(_, value)| !is_blank(value)).collect();
@@ -158,10 +164,12 @@ impl Change {
             return Ok(parse::<MaxIdValue>(value)?.map(|value| Self::MaxId(value.max_id)));
         }
         let key: Key<String> = serde_json::from_slice(key)?;
-        // Each context has ids of its own, which would collide with those of the default context.
+        // Skip the records of other contexts. Each context has ids of its own, which would collide
+        // with those of the default context.
         let subject = unqualified(key.subject.as_deref().unwrap_or(GLOBAL));
         let subject = subject.ok_or(RecordError::OtherContext)?.to_owned();
 
+        // An empty value counts as a tombstone.
         let value = value.filter(|value| !value.is_empty());
         Ok(Some(match key.keytype.as_str() {
             "SCHEMA" => {

@@ -1,4 +1,8 @@
-//! Transitive resolution of a schema's references.
+//! Collects the schemas that a schema references, directly or indirectly, because a parser needs
+//! the texts of all of them.
+//!
+//! A reference names a subject and a version. [`resolve`] follows references depth first through
+//! the registry's in-memory state, rejects cycles, and limits the number of schemas.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,7 +13,8 @@ use crate::error::ApiError;
 use crate::model::StoredSchema;
 use crate::state::State;
 
-/// A reference, whose version is never -1, and the schema that it refers to.
+/// A reference and the schema that it refers to. The reference has a real version number, never -1
+/// (the latest).
 #[derive(Debug, Clone)]
 pub(crate) struct Resolved {
     pub(crate) reference: Reference,

@@ -1,4 +1,7 @@
-//! The schema registry as a service of the `tailwater` binary.
+//! Plugs the schema registry into the `tailwater` binary as the service `registry`.
+//!
+//! The service host calls `validate` to check the settings, and then `run` to serve. The registry
+//! parses schemas in child processes of the same binary, which enter through `run_worker`.
 
 use std::io;
 
@@ -25,6 +28,8 @@ impl Service for RegistryService {
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
         let settings = context.settings;
         if !context.uses_sasl || settings.is_set("registry-client-config") {
+            // Start the service. `Null` means that no further settings are passed to `run`, whereas
+            // `None` would skip the service.
             return Ok(Some(Value::Null));
         }
         let reason = "the registry needs Kafka credentials of its own for the topic _schemas: \

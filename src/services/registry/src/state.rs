@@ -3,6 +3,11 @@
 //! [`State::apply`] is the only way in which records change the state. The subjects and their
 //! versions are the primary data. They are indexed by id, fingerprint and reference, mostly in
 //! ordered sets of pairs that are searched by their first element. This module does no I/O.
+//!
+//! A *fingerprint* is a digest of a schema's contents. A *scope* is what a configuration or mode
+//! applies to: a subject, or [`GLOBAL`] for the whole registry. A soft-deleted version stays in the
+//! state with `is_deleted` set, and the parameter `with_deleted` makes a lookup include it.
+//! *Another registry*, such as Confluent's, may have written some of the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -46,9 +51,12 @@ pub(crate) struct State {
     referrers: BTreeSet<(VersionKey, VersionKey)>,
     configs: BTreeMap<String, ScopeConfig>,
     modes: BTreeMap<String, Mode>,
-    /// Pairs of a key as this registry encodes it and a different encoding that is in the topic. A
-    /// deletion needs a tombstone for each, or the old record would reappear once compaction has
-    /// dropped the tombstone.
+    /// Pairs of a record key as this registry encodes it and an *alias*: the same JSON key with
+    /// other bytes, as another registry wrote it.
+    ///
+    /// Compaction compares keys as bytes, so a deletion needs a tombstone for each alias. Otherwise
+    /// the old record would stay in the topic, and take effect again once compaction has dropped
+    /// our tombstone.
     key_aliases: BTreeSet<(Vec<u8>, Vec<u8>)>,
     max_id: i32,
     /// The number of changes applied so far.
@@ -90,8 +98,9 @@ fn set_scoped<T: serde::Serialize>(
 }
 
 impl State {
-    /// Forgets the topic's contents. Ids and revisions continue, because clients and pending writes
-    /// remember them.
+    /// Forgets the topic's contents, before the topic is loaded again. The highest id and the
+    /// revision are kept so that neither is reused: clients cache ids, and pending writes hold
+    /// revisions.
     pub(crate) fn reset(&mut self) {
         *self = Self {
             max_id: self.max_id,
@@ -100,7 +109,8 @@ impl State {
         };
     }
 
-    /// Applies the result of decoding a record that has this key.
+    /// Applies the result of decoding a record that has this key. `Ok(None)` stands for a record
+    /// without an effect. An error means that the record was skipped.
     pub(crate) fn apply(
         &mut self,
         key: &[u8],
@@ -454,6 +464,8 @@ impl State {
             .map(|(id, _)| (self.schemas[id].fingerprint, *id));
         assert_eq!(schemas.collect::<BTreeSet<_>>(), self.ids_by_fingerprint);
         assert_eq!(self.schemas.len(), self.ids_by_fingerprint.len());
+
+        // The estimate exceeds the versions' share exactly if there are other entries.
         let others = self.configs.len() + self.modes.len() + self.key_aliases.len();
         assert_eq!(self.bytes.cmp(&bytes), others.cmp(&0));
     }

@@ -1,4 +1,10 @@
-//! Subject names: their syntax, and the topic whose ACLs apply to each.
+//! Validates the subject names in requests, and maps each subject to the topic whose ACLs apply to
+//! it.
+//!
+//! Confluent's registry has *contexts*, which are namespaces written before a name:
+//! `:.staging:orders-value`. The prefix `:.:` is the default context, and `:*:` means all contexts.
+//! This registry has only the default context, so it strips those two prefixes and rejects the
+//! others.
 
 use crate::error::ApiError;
 
@@ -44,9 +50,9 @@ fn is_topic_name(name: &str) -> bool {
 
 /// Returns the topic whose ACLs apply to a subject: `orders` for `orders-value` and `orders-key`.
 ///
-/// The result is used only for the ACL check; subjects are stored under their exact names. The
-/// subjects of a topic are therefore reachable only with permissions on that topic, even if other
-/// names map to it too.
+/// Several subjects can map to one topic. For example, `a/b` and `a_b` both map to `a_b`. The
+/// result is used only for the ACL check, and subjects are stored under their exact names, so such
+/// subjects remain distinct.
 pub(crate) fn acl_topic(subject: &str) -> String {
     let topic = subject.strip_suffix("-value");
     let topic = topic.or_else(|| subject.strip_suffix("-key"));

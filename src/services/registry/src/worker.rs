@@ -99,6 +99,8 @@ pub(crate) fn serve() -> io::Result<()> {
     let mut last: Option<(SchemaText, Result<Schema, SchemaError>)> = None;
     loop {
         let (text, task): (SchemaText, Task) = channel.receive()?;
+
+        // Drop the kept schema if this task is about another one.
         last.take_if(|(known, _)| *known != text);
         let (_, schema) = last.get_or_insert_with(|| (text.clone(), text.parse()));
         let schema = schema.as_ref().map_err(SchemaError::clone);
@@ -111,7 +113,8 @@ pub(crate) fn serve() -> io::Result<()> {
     }
 }
 
-/// Runs a task in a worker of `principal`, and blocks until it is done.
+/// Runs a task in a worker process, and blocks until it is done. A worker is reused only for
+/// requests of the same `principal`.
 pub(crate) fn run_in_worker(
     pool: &Arc<ProcessPool>,
     principal: &str,
@@ -120,6 +123,8 @@ pub(crate) fn run_in_worker(
 ) -> Result<Vec<String>, ApiError> {
     let busy = |resource| ApiError::from(ServiceError::Busy(resource));
     let invalid = |reason: &str| ApiError::InvalidSchema(reason.to_owned());
+
+    // `false` asks for a worker with normal priority instead of background priority.
     let mut worker = pool.take(principal, false).map_err(|_| busy("processes"))?;
 
     let cancelled = async {
@@ -128,8 +133,8 @@ pub(crate) fn run_in_worker(
         }
     };
     Handle::current().block_on(async {
-        // Wait for the response, unless the worker is evicted, the request is cancelled, or the
-        // task takes too long.
+        // Wait for the response, unless the request is cancelled, the task takes too long, or the
+        // worker is evicted because the services have reached their memory limit.
         let evicted = worker.watch();
         let exchange = async {
             worker.send(request).await?;

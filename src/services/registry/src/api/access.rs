@@ -1,5 +1,9 @@
-//! Authorization. Each subject maps to a topic, and the broker's ACLs on that topic decide what the
-//! caller may do with the subject.
+//! Authorizes the registry's requests, each of which is a [`Call`].
+//!
+//! The registry has no ACLs of its own. Each subject maps to a topic, such as `orders-value` to
+//! `orders`, and the broker is asked which operations the caller may perform on that topic. Reading
+//! a subject needs Describe. The global configuration and mode, whose scope is [`GLOBAL`], use the
+//! ACLs of the cluster instead.
 
 use tailwater_security::Operation;
 
@@ -58,8 +62,8 @@ impl Call {
             if operations.contains(&operation) {
                 return Ok(());
             }
-            // The broker reports a caller's operations on the cluster only if it may describe the
-            // cluster.
+            // Name Describe in the message too. Without Describe on the cluster, the broker reports
+            // no operations at all, even if the caller has the requested one.
             let reason = match operation {
                 Operation::Describe => "this request needs Describe on the cluster".to_owned(),
                 _ => format!("this request needs Describe and {operation:?} on the cluster"),

@@ -1,4 +1,4 @@
-//! The REST API.
+//! Routes the requests of Confluent's schema registry REST API.
 //!
 //! All routes lead to [`handle`], which wraps the request in a [`Call`] and matches its path in
 //! [`route_read`] or [`route_write`]. The endpoints are methods of `Call`, in the modules `reads`
@@ -32,11 +32,12 @@ use crate::error::ApiError;
 use crate::storage::{Store, WriteQueue};
 use crate::subject::{self, GLOBAL};
 
-/// The endpoint that Karapace's client polls before it sends requests.
+/// The endpoint that the client of Karapace, another schema registry, polls before it sends
+/// requests.
 pub(crate) const MASTER_AVAILABLE_PATH: &str = "/master_available";
 
-/// The labels of the request metrics. All lead to one handler, which decodes and matches the path
-/// itself.
+/// The route patterns, which exist only to label the request metrics. All lead to [`handle`], which
+/// decodes and matches the path itself.
 const ROUTES: [&str; 7] = [
     "/",
     "/{*path}",
@@ -49,10 +50,14 @@ const ROUTES: [&str; 7] = [
 
 /// The state that all requests share.
 struct Registry {
+    /// The in-memory contents of the `_schemas` topic.
     store: Arc<Store>,
+    /// The queue of the task that appends to the topic.
     queue: WriteQueue,
     subject_locks: SubjectLocks,
+    /// The limit on each principal's queued writes.
     write_shares: WriteShares,
+    /// The child processes that parse schemas.
     workers: Arc<ProcessPool>,
 }
 
@@ -127,10 +132,15 @@ async fn handle(
     response
 }
 
+/// Serves a GET or HEAD request, given its decoded path segments.
+///
+/// The flag of `get_schema` and `get_version` asks for the bare schema text. The flag of
+/// `list_uses` adds version numbers to the subjects.
 async fn route_read(call: &Call, path: &[&str]) -> Reply {
     let name = subject::parse;
     match *path {
         [] => reply(&json!({})),
+        // A context is a namespace for subjects. Only the default context, named `.`, exists.
         ["contexts"] => call.params.page()?.of(["."]),
         ["v1", "metadata", "id"] => {
             let id = call.registry.store.cluster_id();
@@ -166,6 +176,8 @@ async fn route_read(call: &Call, path: &[&str]) -> Reply {
 
 async fn route_write(call: &Call, method: &str, path: &[&str]) -> Reply {
     let name = subject::parse;
+
+    // A configuration or mode applies to the subject in the path, or else to the whole registry.
     let scope = || path.get(1).copied().map_or(Ok(GLOBAL), name);
     match (method, path) {
         ("POST", []) => reply(&json!({})),
@@ -191,8 +203,8 @@ async fn route_write(call: &Call, method: &str, path: &[&str]) -> Reply {
     }
 }
 
-/// Returns the error for a request that matches no route. Clients probe for optional features and
-/// expect 404.
+/// Returns the error for a request that matches no route: 405 for a known path, and otherwise 404.
+/// Clients probe for optional features, and expect 404 if a feature is missing.
 fn unrouted(path: &[&str]) -> ApiError {
     match path {
         []

@@ -1,5 +1,10 @@
-//! The GET endpoints. They are served from memory, after catching up with the topic if something is
-//! not found.
+//! The registry's GET endpoints, which are served from the *state*: this instance's in-memory copy
+//! of the `_schemas` topic.
+//!
+//! The state may lag behind writes made through other instances. To *catch up* is to wait until it
+//! has reached the topic's current end. A lookup catches up only if it finds nothing. A list of
+//! subjects or schemas cannot tell that something is missing, so it first calls `refresh`, which
+//! tries to catch up for a short time. Lists leave out the subjects that the caller may not read.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -55,7 +60,8 @@ impl Call {
         reply(&view)
     }
 
-    /// Fails unless the caller may read one of the subjects that have the id.
+    /// Fails unless the caller may read one of the subjects that have the id. A denial is returned
+    /// as `IdNotFound`, which `schema_by_id` retries and then converts.
     async fn require_id(&self, id: i32) -> Result<(), ApiError> {
         // Check the first subject alone before collecting all of them, because it nearly always
         // decides.
@@ -78,7 +84,8 @@ impl Call {
 
     /// Returns the schema with an id, if the caller may read it.
     async fn schema_by_id(&self, id: i32) -> Result<Arc<StoredSchema>, ApiError> {
-        // The parameter only selects a context.
+        // Validate the `subject` parameter, but do not use it. It only selects one of Confluent's
+        // contexts (namespaces), and this registry has just the default context.
         subject::parse_prefix(self.params.text("subject"))?;
         let find = |state: &State| state.schema(id).cloned().ok_or(ApiError::IdNotFound(id));
         let stored = self.read(find).await?;
@@ -119,6 +126,8 @@ impl Call {
         let page = self.params.page()?;
         let with_deleted = self.params.flag("deleted");
         self.refresh().await;
+
+        // Check that the id exists and that the caller may read it.
         self.schema_by_id(id).await?;
 
         let mut uses: Vec<VersionKey> = self.peek(|state| {
@@ -180,7 +189,8 @@ impl Call {
         page.finish()
     }
 
-    /// Returns whether `deleted` and `deletedOnly` select an item.
+    /// Returns whether the query parameters `deleted` and `deletedOnly` select an item.
+    /// `is_deleted` says whether the item is soft-deleted.
     fn is_selected(&self, is_deleted: bool) -> bool {
         if self.params.flag("deletedOnly") {
             is_deleted
@@ -191,6 +201,7 @@ impl Call {
 
     pub(super) async fn list_subjects(&self) -> Reply {
         self.scan(|state, name, page| {
+            // A subject is soft-deleted if it has no live version.
             let is_deleted = state.versions(name, false).next_back().is_none();
             if self.is_selected(is_deleted) {
                 page.push(&name)
@@ -266,8 +277,11 @@ impl Call {
         self.params.page()?.of(ids)
     }
 
-    /// Authorizes reading a setting, and returns whether the scope must have a value of its own.
+    /// Authorizes reading the configuration or mode of `scope`, which is a subject or [`GLOBAL`].
     /// Every caller may read the global settings, because they apply to every subject.
+    ///
+    /// Returns true if the request asks only for the subject's own value, without a fallback to the
+    /// global value.
     async fn authorize_setting(&self, scope: &str) -> Result<bool, ApiError> {
         if scope != GLOBAL {
             self.require(Operation::Describe, scope).await?;

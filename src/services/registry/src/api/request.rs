@@ -1,4 +1,8 @@
-//! Parsing of paths, query parameters and request bodies.
+//! Parses the paths, query parameters and JSON bodies of the registry's requests, for the handlers.
+//!
+//! The functions accept the variations that existing clients send, and return Confluent's error for
+//! the endpoint if the input is invalid. A body that asks for a feature that this registry lacks is
+//! rejected. The schema text itself is not parsed here.
 
 use std::collections::HashMap;
 
@@ -42,6 +46,7 @@ pub(super) fn parse_id(text: &str) -> Result<i32, ApiError> {
     text.parse().map_err(|_| ApiError::SchemaNotFound)
 }
 
+/// Parses a version in a path: a number from 1, or `latest` or its synonym -1.
 pub(super) fn parse_version(text: &str) -> Result<VersionSelector, ApiError> {
     match text.parse() {
         Ok(number @ (-1 | 1..)) => Ok(VersionSelector::from(number)),
@@ -70,7 +75,8 @@ impl Params {
         self.text(name).eq_ignore_ascii_case("true")
     }
 
-    /// Returns an empty page for `offset` and `limit`. A negative value is the default.
+    /// Returns an empty page for the parameters `offset` and `limit`. A missing or negative value
+    /// means no offset or no limit.
     pub(super) fn page(&self) -> Result<Page, ApiError> {
         let number = |name| match self.text(name) {
             "" => Ok(None),
@@ -148,7 +154,8 @@ pub(super) struct Submitted {
     pub(super) is_type_omitted: bool,
 }
 
-/// Parses the body of a registration, lookup or compatibility check.
+/// Parses the body of a registration, lookup or compatibility check. The [`Placement`] has the id
+/// and the version number that the request asks for, if any.
 pub(super) fn parse_schema(
     headers: &HeaderMap,
     body: &[u8],
@@ -161,7 +168,8 @@ pub(super) fn parse_schema(
     ];
     let body: SchemaBody = parse_body(headers, body, ApiError::InvalidSchema)?;
 
-    // Reject data contracts and tags instead of silently dropping them.
+    // Reject Confluent's data contracts (`metadata`, `ruleSet`) and tags instead of silently
+    // dropping them.
     if let Some(problem) = unsupported(&body.extra, |name| FEATURES.contains(&name)) {
         return Err(ApiError::InvalidSchema(problem));
     }

@@ -1,4 +1,7 @@
-//! Response bodies.
+//! Builds the JSON bodies of the registry's successful responses, in Confluent's format.
+//!
+//! A handler returns a [`Reply`]. [`SchemaView`] is the body for one schema or version, and
+//! [`Page`] serializes a list item by item, applying `offset`, `limit` and a size limit.
 
 use axum::http::{HeaderMap, header};
 use serde::Serialize;
@@ -67,6 +70,7 @@ impl<'a> SchemaView<'a> {
             subject: None,
             version: None,
             id: None,
+            // Confluent's format omits the type of an Avro schema.
             schema_type: Some(stored.source.schema_type)
                 .filter(|schema_type| *schema_type != SchemaType::Avro),
             references: &stored.source.references,

@@ -1,5 +1,9 @@
-//! Each principal's share of the writer's queue. A principal that has used up its share waits for
-//! its own writes, so it does not delay other principals.
+//! Limits how much of the registry's write queue one principal can occupy.
+//!
+//! All writes wait in one queue for the task that appends them to the `_schemas` topic. Before a
+//! handler queues a write, it acquires the write's *weight*, an estimate of its cost, from the
+//! principal's *share*. A principal that has used up its share waits for its own writes, so it does
+//! not delay other principals.
 
 use tailwater_service::Budget;
 
@@ -7,7 +11,8 @@ use crate::planner::Command;
 
 /// The maximum total weight of a principal's queued writes. A small registration weighs 1.
 const WRITE_WEIGHT_MAX: usize = 256;
-/// The weight of a command that needs a transaction of its own.
+/// The weight of a command that needs a transaction of its own, which is any command but a
+/// registration. Registrations are batched, and never weigh more than this.
 const TRANSACTION_WEIGHT: usize = 64;
 /// The size of schema text that adds 1 to a registration's weight.
 const BYTES_PER_WEIGHT: usize = 16 << 10;

@@ -4,6 +4,10 @@
 //! state, and submits it to the writer. If the subject has changed meanwhile, the writer reports
 //! the registration as stale and the handler starts again. Other writes need no parsing, and go
 //! straight to the writer.
+//!
+//! The *state* is this instance's in-memory copy of the `_schemas` topic, and the *writer* is the
+//! task that appends to that topic. To *catch up* is to wait until the state has reached the
+//! topic's current end. A *scope* is a subject, or [`GLOBAL`] for the whole registry.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -72,7 +76,10 @@ impl Call {
         written.unwrap_or_else(|_| Err(ApiError::Timeout(self.registry.store.failure())))
     }
 
-    /// Resolves a schema's references, all of which the caller must be allowed to read.
+    /// Returns the submitted schema with its references resolved and a copy of the subject's state.
+    /// The caller must be allowed to read every referenced subject.
+    ///
+    /// `is_new` is false for a lookup, whose schema may reference soft-deleted versions.
     async fn candidate(
         &self,
         subject: &str,
@@ -114,7 +121,8 @@ impl Call {
         Ok(candidate)
     }
 
-    /// Runs work that parses schemas on a blocking thread.
+    /// Runs `work` on a blocking thread. The [`Analyzer`] that `work` receives parses schemas in
+    /// the caller's worker processes.
     pub(super) async fn analyze<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Analyzer<'_>) -> Result<T, ApiError> + Send + 'static,
@@ -355,7 +363,8 @@ impl Call {
         self.require(Operation::AlterConfigs, scope).await?;
         let mode = parse_mode(&self.headers, &self.body)?;
         if mode == Mode::Import {
-            // All subjects share the ids. An import could use them up, or give a deleted one a new
+            // Import mode lets requests choose ids, which all subjects share, so it needs
+            // permission on the cluster. An import could use up the ids, or give a deleted id a new
             // meaning.
             self.require(Operation::AlterConfigs, GLOBAL).await?;
         }

@@ -1,8 +1,13 @@
-//! The task that reads the topic and applies its committed records to the state.
+//! The task that consumes the `_schemas` topic and applies its committed records to the registry's
+//! in-memory *state*. Despite its name, it is an ordinary consumer and not a follower replica.
 //!
 //! Once the topic exists, [`Follower::run`] runs two loops: [`fetch`] applies records, and
 //! [`probe`] looks up the topic's id and end offset. A failure of either restarts both. If the
 //! topic was deleted or truncated, the state is discarded and loaded again.
+//!
+//! A request that needs an up-to-date state calls [`Store::catch_up`], which takes a numbered
+//! *ticket* from a counter. A *probe* reads that counter, looks up the end offset, and publishes
+//! both. The request thereby knows whether the offset was looked up after the request arrived.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -63,7 +68,8 @@ impl Follower {
                 logged.clone_from(&message);
             }
 
-            // A loaded state is still served while the topic is unavailable.
+            // Reject requests only if the topic is unusable or has not been loaded yet. A loaded
+            // state is still served while the topic is unavailable.
             if matches!(error, StorageError::Unusable(_)) || store.check_ready().is_err() {
                 store.set_unready(Some(message.clone()));
             }
@@ -236,6 +242,7 @@ async fn probe(
         let end = offset(store, &mut client, OffsetQuery::Latest).await?;
         publish_end(store, tickets, end);
 
+        // While the registry is loading, become ready once the state has reached this end offset.
         if store.check_ready().is_err() {
             store
                 .wait_for(|progress| progress.position >= end, |_| ())

@@ -1,7 +1,8 @@
-//! The registry's topic: the follower applies it to the state, and the writer appends to it.
+//! Keeps the registry's *state*, its in-memory copy of the `_schemas` topic, in step with the topic.
 //!
-//! Both share a [`Store`] with the request handlers, and publish their [`Progress`] through a watch
-//! channel.
+//! Two tasks do the work. The *follower* consumes the topic and applies its records to the state;
+//! it is unrelated to a follower replica. The *writer* appends to the topic. Both share a [`Store`]
+//! with the request handlers, and publish their [`Progress`] through a watch channel.
 //!
 //! A *probe* is the follower's request for the topic's end offset. [`Store::catch_up`] needs a
 //! probe that starts after the call, so it takes a *ticket* from a counter. The follower reads the
@@ -73,13 +74,13 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(context: Arc<ServiceContext>, mut kafka: Config, topic: &str) -> Arc<Self> {
+        // Read only committed records, so that an aborted write never reaches the state.
         kafka.reads_uncommitted = false;
         kafka.timeout = CLIENT_TIMEOUT;
         kafka.request_timeout = CLIENT_TIMEOUT;
 
-        // Share the callers' list of brokers only on the same listener. Another listener has other
-        // addresses, which callers must not use.
-        // Another listener has other addresses, which callers must not use.
+        // Share the list of known brokers with the HTTP callers' connections only if both use the
+        // same listener. Another listener has other addresses, which callers must not use.
         let known_brokers = if kafka.bootstrap == context.kafka().bootstrap {
             context.known_brokers().clone()
         } else {

@@ -1,4 +1,9 @@
-//! Validation of the registry's topic.
+//! Checks that the `_schemas` topic is safe to use, and defines the errors of reading and writing
+//! it.
+//!
+//! The task that consumes the topic runs the checks before it loads any record. The topic must have
+//! one partition and `cleanup.policy=compact`. Otherwise the registry rejects requests until an
+//! operator has corrected the topic.
 
 use tailwater_client::{Client, Error, ErrorCode, Tokio, Topic};
 
@@ -15,7 +20,8 @@ pub(super) enum StorageError {
     Transient(String),
 }
 
-/// Returns the prefix for an error that a caller could mistake for a problem with their own
+/// Returns a message prefix if Kafka rejected the registry's own user, and otherwise an empty
+/// string. Without the prefix, an HTTP caller could mistake the error for a problem with their own
 /// credentials.
 fn identity_prefix(error: &Error) -> &'static str {
     use ErrorCode::{SaslAuthenticationFailed, UnsupportedSaslMechanism};

@@ -1,4 +1,9 @@
-//! The task that appends to the topic, in transactions.
+//! The task that appends the registry's writes to the `_schemas` topic, in transactions.
+//!
+//! The *follower* is the task that consumes the topic into the in-memory *state*, and the state's
+//! *position* is the next offset to apply. To *plan* a write is to check it against the state and
+//! compute its records. A registration is *stale* if its subject changed after its compatibility
+//! check. The *generation* counts the reloads of the state, such as after the topic was deleted.
 //!
 //! [`Writer::run`] repeats three steps: it plans a batch of queued writes against the state,
 //! commits the batch's records, and waits until the follower has read them back. Only then does it
@@ -115,8 +120,8 @@ pub(crate) struct Writer {
     producer: Option<TransactionalProducer>,
     /// Where the topic ends if nobody else has written since this instance did.
     expected_end: TopicEnd,
-    /// The number of coming writes that get a transaction each, in order to find the write that a
-    /// broker rejects as too large.
+    /// The number of upcoming transactions that take only one write each. It is set after a broker
+    /// has rejected a batch as too large, in order to find the write that caused the rejection.
     isolated: usize,
 }
 
@@ -163,7 +168,8 @@ impl Writer {
                 Err(error) => {
                     self.producer = None;
                     self.handle_failure(&error);
-                    // The instance that took over gets time to commit, and the jitter breaks ties.
+                    // Back off, so that another instance that has fenced this one has time to
+                    // commit. The jitter keeps two instances from fencing each other in lockstep.
                     sleep(backoff.next_delay_with_jitter(0.5..1.5, random_byte())).await;
                 }
             }
@@ -174,7 +180,8 @@ impl Writer {
     async fn step(&mut self) -> Result<(), StorageError> {
         // Resolve a transaction that is in doubt first.
         if let Some(offset) = self.in_doubt {
-            // Taking over completes the transaction, one way or the other.
+            // Initializing a new producer makes the coordinator complete the old transaction, by
+            // committing or aborting it. Reading back then shows which happened.
             self.take_over().await?;
             self.read_back(offset).await?;
         }
@@ -223,6 +230,7 @@ impl Writer {
                     .and_then(|()| batch.plan(&state, &write.command))
             };
             match decision {
+                // The write changes nothing, so it needs no transaction.
                 Ok(Decision::Accepted(body)) if batch.records.is_empty() => {
                     write.finish(Ok(Some(body)));
                 }
