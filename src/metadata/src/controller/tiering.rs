@@ -55,9 +55,7 @@ impl Controller {
         scope: BrokerScope,
         values: &Overrides,
     ) -> Result<(), MetadataError> {
-        // The key `remote.storage.conflict` says what to do after another copy of this cluster has
-        // written to the bucket. Check that the operator's choice is possible now.
-        self.check_conflict_resolution(scope, values)?;
+        self.check_bucket_conflict_key(scope, values)?;
 
         let image = self.state.image();
         if !image.settings().has_remote_storage() {

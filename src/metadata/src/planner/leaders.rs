@@ -41,7 +41,7 @@ pub(super) fn even_out(placement: &mut Placement<'_>) {
         };
         leaders.counts.add(partition.topic, leader, 1);
         if placement.may_reorder(index) {
-            leaders.list(index, placement, true);
+            leaders.add_handovers(index, placement);
         }
     }
 
@@ -53,17 +53,24 @@ pub(super) fn even_out(placement: &mut Placement<'_>) {
 }
 
 impl Leaders {
-    /// Adds partition `index` to `handovers` if `is_listed`, and otherwise removes it.
-    fn list(&mut self, index: usize, placement: &Placement<'_>, is_listed: bool) {
+    /// Adds partition `index` to `handovers`, for each follower that may lead it.
+    fn add_handovers(&mut self, index: usize, placement: &Placement<'_>) {
         let partition = &placement.partitions[index];
         for follower in &partition.replicas[1..] {
             let pair = (partition.replicas[0], *follower);
             let partitions = self.handovers.entry(pair).or_default();
-            if is_listed && placement.may_lead(index, *follower) {
+            if placement.may_lead(index, *follower) {
                 partitions.insert(index);
-            } else {
-                partitions.remove(&index);
             }
+        }
+    }
+
+    /// Removes partition `index` from `handovers`.
+    fn remove_handovers(&mut self, index: usize, placement: &Placement<'_>) {
+        let partition = &placement.partitions[index];
+        for follower in &partition.replicas[1..] {
+            let pair = (partition.replicas[0], *follower);
+            self.handovers.entry(pair).or_default().remove(&index);
         }
     }
 
@@ -123,13 +130,12 @@ impl Leaders {
         });
         let index = best.expect("a chain has only pairs with a partition");
 
-        // Take the partition out of `handovers`, move `to` to the front of its replicas, and list
-        // it again under its new leader.
-        self.list(index, placement, false);
+        // Move `to` to the front of the replicas. The handovers depend on the leader.
+        self.remove_handovers(index, placement);
         let partition = &mut placement.partitions[index];
         partition.replicas.sort_by_key(|id| *id != to);
         self.counts.add(partition.topic, from, -1);
         self.counts.add(partition.topic, to, 1);
-        self.list(index, placement, true);
+        self.add_handovers(index, placement);
     }
 }

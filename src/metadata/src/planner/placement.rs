@@ -128,33 +128,41 @@ impl<'a> Placement<'a> {
 
         for partition in 0..placement.partitions.len() {
             for broker in placement.partitions[partition].original {
-                placement.count(partition, *broker, true);
+                placement.add_hosted(partition, *broker);
             }
         }
         placement
     }
 
-    /// Records that `broker` gains a replica of the partition if `is_hosted`, and otherwise that it
-    /// loses one.
-    fn count(&mut self, partition: usize, broker: i32, is_hosted: bool) {
+    /// Records that `broker` gains a replica of the partition.
+    fn add_hosted(&mut self, partition: usize, broker: i32) {
         let placed = &self.partitions[partition];
         let is_original = placed.original.contains(&broker);
         let replica = HostedReplica {
             is_original,
             partition,
         };
-        let hosted = self.hosted.entry(broker).or_default();
-        if is_hosted {
-            hosted.insert(replica);
-        } else {
-            hosted.remove(&replica);
-        }
+        self.hosted.entry(broker).or_default().insert(replica);
 
-        let change = if is_hosted { 1 } else { -1 };
-        self.counts.add(placed.topic, broker, change);
+        self.counts.add(placed.topic, broker, 1);
         if !is_original {
-            *self.incoming_bytes.entry(broker).or_default() +=
-                change as f64 * placed.input.load.size_bytes;
+            *self.incoming_bytes.entry(broker).or_default() += placed.input.load.size_bytes;
+        }
+    }
+
+    /// Records that `broker` loses a replica of the partition.
+    fn remove_hosted(&mut self, partition: usize, broker: i32) {
+        let placed = &self.partitions[partition];
+        let is_original = placed.original.contains(&broker);
+        let replica = HostedReplica {
+            is_original,
+            partition,
+        };
+        self.hosted.entry(broker).or_default().remove(&replica);
+
+        self.counts.add(placed.topic, broker, -1);
+        if !is_original {
+            *self.incoming_bytes.entry(broker).or_default() -= placed.input.load.size_bytes;
         }
     }
 
@@ -165,8 +173,8 @@ impl<'a> Placement<'a> {
                 *id = to;
             }
         }
-        self.count(partition, from, false);
-        self.count(partition, to, true);
+        self.remove_hosted(partition, from);
+        self.add_hosted(partition, to);
     }
 
     fn rack(&self, broker: i32) -> Option<&str> {
@@ -288,7 +296,7 @@ impl<'a> Placement<'a> {
             let added = self.best_broker(partition, None, REQUIRED_FILL);
             let added = added.ok_or_else(|| self.unplaced(partition, needed, available))?;
             self.partitions[partition].replicas.push(added);
-            self.count(partition, added, true);
+            self.add_hosted(partition, added);
         }
 
         while self.partitions[partition].replicas.len() > needed
@@ -296,7 +304,7 @@ impl<'a> Placement<'a> {
         {
             let replicas = &mut self.partitions[partition].replicas;
             replicas.retain(|id| *id != removed);
-            self.count(partition, removed, false);
+            self.remove_hosted(partition, removed);
         }
         Ok(())
     }

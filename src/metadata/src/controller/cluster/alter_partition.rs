@@ -52,18 +52,17 @@ impl Controller {
 
         let is_eligible = self.are_members_eligible(proposal, topic, state, brokers);
 
-        // `change.target` is the draft of the next state. It keeps the old ISR if a member is
-        // rejected.
+        // The draft keeps the old ISR if a member is rejected.
         let mut change = PartitionChange::new(state, &topic.config, brokers);
         if is_eligible {
-            change.target.isr = isr;
+            change.draft.isr = isr;
         }
 
         // Raise the partition epoch even when rejecting the members, so that a delayed copy of this
         // request is never accepted. After any response, the leader stops waiting for the proposed
         // members, and commits records without them. A late copy would then put a replica into the
         // ISR that lacks committed records.
-        change.must_raise_epoch = !is_eligible || change.target.isr != state.isr;
+        change.must_raise_epoch = !is_eligible || change.draft.isr != state.isr;
         let Some(new) = change.build() else {
             return Ok(state.clone());
         };

@@ -71,10 +71,9 @@ impl Controller {
             return None;
         }
 
-        // `new.target` is the draft of the partition's next state.
         let mut new = PartitionChange::new(old, &topic.config, brokers);
         match &change.action {
-            Action::Abandon(added) => abandon(&mut new.target, added),
+            Action::Abandon(added) => abandon(&mut new.draft, added),
             Action::Reassign(target) => {
                 let added = without(target, &old.replicas);
                 let is_healthy = |id: &i32| brokers.health(*id) == Some(Health::Healthy);
@@ -85,8 +84,8 @@ impl Controller {
 
                 // Start an ordinary reassignment that may not change the replication factor, and
                 // mark it as the balancer's own.
-                reassignment::start(&mut new.target, target, false).ok()?;
-                new.target.is_balancing = true;
+                reassignment::start(&mut new.draft, target, false).ok()?;
+                new.draft.is_balancing = true;
                 if target.first() != old.replicas.first() {
                     new.election = Election::Preferred;
                 }

@@ -126,7 +126,7 @@ impl Controller {
     }
 
     /// Checks the value of [`BUCKET_CONFLICT_CONFIG`] among the new dynamic `values` of `scope`.
-    pub(in crate::controller) fn check_conflict_resolution(
+    pub(in crate::controller) fn check_bucket_conflict_key(
         &self,
         scope: BrokerScope,
         values: &Overrides,

@@ -55,8 +55,8 @@ pub(super) struct PartitionChange<'a> {
     old: &'a PartitionState,
     config: &'a TopicConfig,
     brokers: &'a ActiveBrokers,
-    /// The draft of the new state, which starts as a copy of the old state.
-    pub(super) target: PartitionState,
+    /// The new state, which starts as a copy of the old state.
+    pub(super) draft: PartitionState,
     pub(super) election: Election,
     /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR
     /// changes in flight.
@@ -96,7 +96,7 @@ impl<'a> PartitionChange<'a> {
             old,
             config,
             brokers,
-            target: old.clone(),
+            draft: old.clone(),
             election: Election::IfNeeded,
             must_raise_epoch: false,
             must_raise_leader_epoch: false,
@@ -106,7 +106,7 @@ impl<'a> PartitionChange<'a> {
 
     /// Removes a broker whose log is intact from the ISR. It may become an eligible leader replica.
     pub(super) fn remove_from_isr(&mut self, broker_id: i32) {
-        self.target.isr.retain(|id| *id != broker_id);
+        self.draft.isr.retain(|id| *id != broker_id);
     }
 
     /// Removes a broker that may have lost the end of its log from the ISR and the ELR.
@@ -120,15 +120,15 @@ impl<'a> PartitionChange<'a> {
     /// would truncate their logs to match.
     pub(super) fn remove_lost(&mut self, broker_id: i32) {
         self.remove_incomplete(broker_id);
-        if self.target.replicas.len() > 1 && !self.target.lost_replicas.contains(&broker_id) {
-            self.target.lost_replicas.push(broker_id);
+        if self.draft.replicas.len() > 1 && !self.draft.lost_replicas.contains(&broker_id) {
+            self.draft.lost_replicas.push(broker_id);
         }
     }
 
     /// Makes a replica in `leader.rack` the preferred leader, if there is one that is not being
     /// removed.
     pub(super) fn prefer_leader_rack(&mut self) {
-        let state = &mut self.target;
+        let state = &mut self.draft;
         let rack = self.config.leader_rack.as_deref();
         let is_wanted =
             |id: &i32| self.brokers.is_in_rack(*id, rack) && !state.removing_replicas.contains(id);
@@ -146,14 +146,14 @@ impl<'a> PartitionChange<'a> {
         // A diskless partition has its records in object storage, so any broker can lead it and the
         // rules above do not apply.
         let leader = if self.config.is_diskless {
-            brokers.diskless.place(&mut self.target, brokers, rack)
+            brokers.diskless.place(&mut self.draft, brokers, rack)
         } else {
             self.elect()
         };
 
         // Set the leader, and clear the fields that no longer apply.
         let old = self.old;
-        let mut new = self.target;
+        let mut new = self.draft;
         new.leader = leader.unwrap_or(NO_LEADER);
         if leader.is_some() {
             new.last_known_leader = NO_LEADER;
@@ -191,7 +191,7 @@ impl<'a> PartitionChange<'a> {
 
         let leader = self.clean_leader().or_else(|| self.unclean_leader());
         if let Some(leader) = leader
-            && !self.target.isr.contains(&leader)
+            && !self.draft.isr.contains(&leader)
         {
             self.restart_isr(leader);
         }
@@ -199,7 +199,7 @@ impl<'a> PartitionChange<'a> {
     }
 
     fn min_isr(&self) -> usize {
-        self.target
+        self.draft
             .effective_min_isr(self.config.min_insync_replicas)
             .max(1)
     }
@@ -207,7 +207,7 @@ impl<'a> PartitionChange<'a> {
     /// Completes a reassignment once the added replicas are in sync, and enough complete replicas
     /// remain.
     fn complete_reassignment(&mut self) {
-        let state = &mut self.target;
+        let state = &mut self.draft;
 
         // After a recovery, each restored replica is complete as soon as it is in the ISR, without
         // waiting for the others.
@@ -242,29 +242,29 @@ impl<'a> PartitionChange<'a> {
     /// is at its minimum size, and removes nobody if all members are degraded.
     fn remove_degraded(&mut self) {
         let is_degraded = |id: &i32| self.brokers.health(*id) == Some(Health::Degraded);
-        while self.target.isr.len() > self.min_isr()
-            && let Some(index) = self.target.isr.iter().position(is_degraded)
-            && !self.target.isr.iter().all(is_degraded)
+        while self.draft.isr.len() > self.min_isr()
+            && let Some(index) = self.draft.isr.iter().position(is_degraded)
+            && !self.draft.isr.iter().all(is_degraded)
         {
-            self.target.isr.remove(index);
+            self.draft.isr.remove(index);
         }
     }
 
     /// Keeps former ISR members eligible while the ISR is too small for the high watermark to
     /// advance (KIP-966).
     fn update_elr(&mut self) {
-        if self.target.isr.len() >= self.min_isr() {
-            self.target.elr.clear();
+        if self.draft.isr.len() >= self.min_isr() {
+            self.draft.elr.clear();
             return;
         }
 
         let is_eligible = |id: &i32| {
             (self.old.isr.contains(id) || self.old.elr.contains(id))
-                && !self.target.isr.contains(id)
+                && !self.draft.isr.contains(id)
                 && self.incomplete != Some(*id)
         };
-        self.target.elr = self
-            .target
+        self.draft.elr = self
+            .draft
             .replicas
             .iter()
             .copied()
@@ -275,18 +275,18 @@ impl<'a> PartitionChange<'a> {
     /// Chooses the replica to fall back on if every ISR and ELR member restarts uncleanly. That
     /// replica once had all committed records, so it still has the ones that were durable.
     fn update_last_known_leader(&mut self) {
-        let state = &self.target;
+        let state = &self.draft;
         let last = [self.old.leader, self.old.last_known_leader];
         let mut candidates = last.iter().chain(&state.elr).copied();
         let found =
             candidates.find(|id| state.replicas.contains(id) && !state.lost_replicas.contains(id));
-        self.target.last_known_leader = found.unwrap_or(NO_LEADER);
+        self.draft.last_known_leader = found.unwrap_or(NO_LEADER);
     }
 
     /// Chooses the leader from the ISR, or else from the ELR, or else the last known leader.
     /// Returns `None` if the first of these sets that is not empty has no active broker.
     fn clean_leader(&self) -> Option<i32> {
-        let state = &self.target;
+        let state = &self.draft;
         let last_known = [state.last_known_leader];
         let candidates: &[i32] = if !state.isr.is_empty() {
             &state.isr
@@ -339,7 +339,7 @@ impl<'a> PartitionChange<'a> {
         // A replica that the balancer is still copying may have only a small part of the log.
         // Electing it automatically would turn a short outage into a loss, so only an operator can
         // elect it.
-        let state = &self.target;
+        let state = &self.draft;
         let is_candidate =
             |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);
         let intact = without(&state.replicas, &state.lost_replicas);
@@ -359,21 +359,21 @@ impl<'a> PartitionChange<'a> {
     /// Makes a leader from outside the ISR the only member of the ISR. Unless the leader comes from
     /// the ELR, this is recorded as a break in the partition's history.
     fn restart_isr(&mut self, leader: i32) {
-        let was_eligible = self.target.elr.contains(&leader);
-        self.target.isr = smallvec![leader];
+        let was_eligible = self.draft.elr.contains(&leader);
+        self.draft.isr = smallvec![leader];
         self.complete_reassignment();
 
         if was_eligible {
             self.update_elr();
         } else {
             // The new leader's log now defines what is committed.
-            self.target.elr.clear();
+            self.draft.elr.clear();
             // An earlier reset may have told the leader to *adopt the bucket*, that is, to replace
             // its log with the records in object storage. That work is unfinished while followers
             // are still marked as lost, so pass the instruction on to the new leader.
             let adopts_bucket = self.old.reset.is_some_and(|reset| reset.adopts_bucket)
                 && !self.old.lost_replicas.is_empty();
-            self.target.reset = Some(LogReset {
+            self.draft.reset = Some(LogReset {
                 leader_epoch: self.old.leader_epoch.saturating_add(1),
                 adopts_bucket,
             });

@@ -44,9 +44,6 @@ impl Controller {
                 };
             };
 
-            // Edit a draft of the partition's next state. That draft is `change.target`, a whole
-            // `PartitionState`, and is not to be confused with `target`, the requested replica
-            // list.
             let state = pending.get(topic, index)?;
             let mut change = PartitionChange::new(state, &topic.config, brokers);
             if let Some(target) = target {
@@ -60,12 +57,12 @@ impl Controller {
                 // ones.
                 self.check_not_cordoned(&without(target, &state.replicas))?;
                 start(
-                    &mut change.target,
+                    &mut change.draft,
                     target,
                     request.allow_replication_factor_change,
                 )?;
             } else {
-                cancel(&mut change.target, topic, index)?;
+                cancel(&mut change.draft, topic, index)?;
             }
 
             // Derive the leader and the epochs from the draft. `None` means that nothing has
@@ -135,14 +132,13 @@ fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), M
 
     // Check that the remaining replicas can elect a leader without an unclean election. An election
     // chooses from the ISR, and then from the ELR (eligible leader replicas, KIP-966), so one of
-    // the remaining replicas must be in either set. If both sets are empty, the election has only
-    // one fallback: the partition's last known leader. That broker must then not be among the
-    // dropped replicas.
+    // the remaining replicas must be in either set. If both sets are empty, the election falls back
+    // on the last known leader, which must then not be among the dropped replicas.
     let replicas = without(&state.replicas, &state.adding_replicas);
     let is_complete = |id: &i32| state.isr.contains(id) || state.elr.contains(id);
-    let has_only_fallback = state.isr.is_empty() && state.elr.is_empty();
+    let are_isr_and_elr_empty = state.isr.is_empty() && state.elr.is_empty();
     let is_clean = replicas.iter().any(is_complete)
-        || (has_only_fallback && !state.adding_replicas.contains(&state.last_known_leader));
+        || (are_isr_and_elr_empty && !state.adding_replicas.contains(&state.last_known_leader));
     if !is_clean && !topic.config.unclean_leader_election {
         return Err(MetadataError::InvalidReplicaAssignment(format!(
             "Unable to revert partition assignment for {}:{index} because it would require an \

@@ -109,7 +109,7 @@ impl Controller {
                     state.leader == NO_LEADER
                         && without(&state.replicas, &state.lost_replicas).is_empty()
                 },
-                |change| change.target.lost_replicas.retain(|lost| *lost != id),
+                |change| change.draft.lost_replicas.retain(|lost| *lost != id),
                 records,
             );
         }
