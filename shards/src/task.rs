@@ -187,8 +187,8 @@ pub(crate) fn mark_idle_poll() {
 /// Returns the current shard's poll mode. Simulated shards always park.
 pub(crate) fn poll_mode() -> crate::boot::PollMode {
     context::with(|context| match &context.engine {
-        EngineHandle::Glommio(shard) => shard.poll(),
-        EngineHandle::Native(shard) => shard.poll(),
+        EngineHandle::Glommio(shard) => shard.poll_mode(),
+        EngineHandle::Native(shard) => shard.poll_mode(),
         EngineHandle::Sim(_) => crate::boot::PollMode::Park,
     })
 }

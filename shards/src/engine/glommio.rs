@@ -165,7 +165,7 @@ impl Shard {
         self.inner.event_loop.wake_after_io(cx);
     }
 
-    pub(crate) fn poll(&self) -> crate::boot::PollMode {
+    pub(crate) fn poll_mode(&self) -> crate::boot::PollMode {
         self.inner.poll
     }
 

@@ -137,7 +137,7 @@ impl Shard {
         waiting.push(cx.waker().clone());
     }
 
-    pub(crate) fn poll(&self) -> crate::PollMode {
+    pub(crate) fn poll_mode(&self) -> crate::PollMode {
         self.inner.poll
     }
 

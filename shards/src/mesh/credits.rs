@@ -209,14 +209,15 @@ impl Future for Take<'_> {
             return Poll::Ready(Ok(()));
         }
 
-        // Keep waiting, and store the ticket for the next poll. `replace` returns the previous
-        // value, which tells whether this is the first poll.
-        match self.ticket.replace(ticket) {
+        // Keep waiting, and store the ticket for the next poll.
+        if self.ticket.is_none() {
             // This is the first poll, so count the wait. `enqueue` has already stored the waker.
-            None => credits.waits.set(credits.waits.get() + 1),
-            // This is a later poll, and its waker may differ from the stored waker.
-            Some(_) => credits.renew(ticket, cx.waker()),
+            credits.waits.set(credits.waits.get() + 1);
+        } else {
+            // The waker of a later poll may differ from the stored waker.
+            credits.renew(ticket, cx.waker());
         }
+        self.ticket = Some(ticket);
         Poll::Pending
     }
 }

@@ -208,7 +208,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     fn send_with_credit(&self, peer: &Peer<Q, A>, request: Q) -> PendingReply<A> {
         // Register that a reply is expected. The slot travels with the request and returns with the
         // reply.
-        let (slot, reply) = self.replies.expect(peer.link.peer);
+        let (slot, reply) = self.replies.register(peer.link.peer);
         self.push(peer, Message::Request(slot, request));
         reply
     }
@@ -219,7 +219,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         if self.is_closed() {
             return self.replies.closed();
         }
-        let (slot, reply) = self.replies.expect(self.me);
+        let (slot, reply) = self.replies.register(self.me);
         self.handle_request(self.me, slot, request);
         reply
     }

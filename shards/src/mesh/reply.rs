@@ -1,6 +1,6 @@
 //! The single-threaded table of replies that this shard awaits from other shards.
 //!
-//! A sender creates an entry with [`Replies::expect`], and sends its index (the *slot*) with the
+//! A sender creates an entry with [`Replies::register`], and sends its index (the *slot*) with the
 //! request. The reply carries the slot back, and [`Replies::arrive`] stores the reply there and
 //! wakes the [`PendingReply`] future (the *receiver*).
 //!
@@ -88,7 +88,7 @@ impl<A> Replies<A> {
     }
 
     /// Creates an entry for a reply from `from`. Returns its slot and the future that awaits it.
-    pub(super) fn expect(self: &Rc<Self>, from: ShardId) -> (ReplySlot, PendingReply<A>) {
+    pub(super) fn register(self: &Rc<Self>, from: ShardId) -> (ReplySlot, PendingReply<A>) {
         let slot = self
             .table
             .borrow_mut()
