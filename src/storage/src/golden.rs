@@ -98,7 +98,7 @@ fn wal_entry_header_format_is_stable() {
         timeline: Timeline(3),
         base: 4,
         end: 5,
-        segment: 6,
+        segment_base: 6,
         position: 7,
         max_timestamp: 8,
         appended_ms: 9,

@@ -51,7 +51,7 @@ use tailwater_shards::{YieldBudget, fatal, yield_now};
 
 pub(crate) use self::previous::PreviousGenerations;
 use self::previous::{remove_previous_generations, retire_previous_generations};
-use crate::checkpoint::checkpointer::{checkpoint, covers_metadata};
+use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint, covers_metadata};
 use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
@@ -271,10 +271,9 @@ async fn free_oldest_file(
         return Ok(false);
     }
 
-    // Recovery must start after the file before the file may be overwritten. `false`: this
-    // checkpoint does not retire previous generations.
+    // Recovery must start after the file before the file may be overwritten.
     let replay_lsn = shared.wal.replay_lsn_without_oldest();
-    Box::pin(checkpoint(shared, Some(replay_lsn), false)).await?;
+    Box::pin(checkpoint(shared, CheckpointKind::FreeWal { replay_lsn })).await?;
     shared.wal.free_oldest();
     Ok(true)
 }

@@ -22,7 +22,7 @@ use tailwater_shards::{Task, WriteDemand, configure_devices, dir, now, spawn, ti
 use uuid::Uuid;
 
 use crate::bypass::Bypass;
-use crate::checkpoint::checkpointer::Checkpointer;
+use crate::checkpoint::checkpointer::{CheckpointKind, Checkpointer, checkpoint};
 use crate::checkpoint::writer::CheckpointWriter;
 use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
@@ -538,7 +538,7 @@ impl Storage {
     /// # Errors
     /// Fails on an I/O error or if the shard shuts down.
     pub async fn checkpoint_now(&self) -> Result<bool, StorageError> {
-        crate::checkpoint::checkpointer::checkpoint(&self.shared, None, false).await
+        checkpoint(&self.shared, CheckpointKind::Ordinary).await
     }
 
     /// Makes all data durable, flushes segments as far as time allows, takes a checkpoint and
@@ -570,7 +570,7 @@ impl Storage {
 
         // Flush the segments and take a checkpoint, so that the next startup has little to replay.
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
-        let checkpoint = crate::checkpoint::checkpointer::checkpoint(shared, None, false);
+        let checkpoint = checkpoint(shared, CheckpointKind::Ordinary);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
             tracing::warn!(
                 %error,

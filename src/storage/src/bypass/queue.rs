@@ -197,7 +197,7 @@ impl BypassQueue {
             // A round stays within one segment and the size limit, but always takes its first
             // batch.
             let starts_next_round = |first: &QueuedBatch| {
-                first.span.segment != batch.span.segment || bytes > limits.bytes
+                first.span.segment_base != batch.span.segment_base || bytes > limits.bytes
             };
             if round.first().is_some_and(starts_next_round) {
                 break;
@@ -292,6 +292,6 @@ impl BypassQueue {
     pub(crate) fn uncommitted_position(&self, base: i64) -> Option<u64> {
         let uncommitted = self.uncommitted.borrow();
         let mut spans = uncommitted.iter().map(|entry| entry.span);
-        Some(spans.find(|span| span.segment == base)?.position)
+        Some(spans.find(|span| span.segment_base == base)?.position)
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
             continue;
         }
 
-        let written = writer.write_round(round[0].span.segment).await;
+        let written = writer.write_round(round[0].span.segment_base).await;
         queue.write_began.set(None);
         match written {
             // If the log has gone offline, the next iteration discards the queue.
@@ -309,7 +309,7 @@ impl Writer<'_> {
         let fits = |batch: &&QueuedBatch| batch.body.len() <= shared.bypass.charge_max;
         match round.iter().take_while(fits).count() {
             0 => {
-                let name = log.unflushed_segment(round[0].span.segment).name;
+                let name = log.unflushed_segment(round[0].span.segment_base).name;
                 let tp = log.topic_partition();
                 queue.set_blocked(log_path(&shared.config.data_dir, tp, name));
                 pause(shared, NO_SPACE_PAUSE).await

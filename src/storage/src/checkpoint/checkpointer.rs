@@ -114,22 +114,28 @@ pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
         || metadata.covered.is_some_and(|upto| upto >= end)
 }
 
+/// What a checkpoint declares obsolete, besides recording the changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CheckpointKind {
+    /// Nothing. The LSN at which recovery starts replay is unchanged.
+    Ordinary,
+    /// The WAL below `replay_lsn`. The caller must then free that part of the WAL, because the
+    /// checkpoint may use up the WAL's reserved files.
+    FreeWal { replay_lsn: u64 },
+    /// The files of previous generations, as far as this shard is concerned.
+    RetireGenerations,
+}
+
 /// Writes a checkpoint of the changes since the last one.
 ///
-/// With `replay_lsn`, the WAL below that LSN is no longer needed on return. The caller must then
-/// free that part of the WAL, because this call may use up the WAL's reserved files. Without
-/// `replay_lsn`, the LSN at which recovery starts replay is unchanged, and a result of `false`
-/// means that no checkpoint was taken because appends are waiting for a free WAL file.
-///
-/// With `retire`, the checkpoint declares that this shard no longer needs the files of previous
-/// generations.
+/// Returns `false` if no checkpoint was taken because appends are waiting for a free WAL file. That
+/// never happens with [`CheckpointKind::FreeWal`].
 pub(crate) async fn checkpoint(
     shared: &Rc<StorageShard>,
-    replay_lsn: Option<u64>,
-    retire: bool,
+    kind: CheckpointKind,
 ) -> Result<bool, StorageError> {
     let _permit = shared.checkpoints.lock.acquire(1).await;
-    checkpoint_locked(shared, replay_lsn, retire).await
+    checkpoint_locked(shared, kind).await
 }
 
 /// Waits until a checkpoint that includes all changes so far is durable. Concurrent callers share
@@ -145,7 +151,7 @@ pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(
             return Ok(());
         }
 
-        match Box::pin(checkpoint_locked(shared, None, false)).await {
+        match Box::pin(checkpoint_locked(shared, CheckpointKind::Ordinary)).await {
             Ok(true) => return Ok(()),
             Ok(false) | Err(StorageError::ShuttingDown) => {}
             Err(error) if error.is_no_space() => {}
@@ -162,8 +168,7 @@ pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(
 /// Takes a [`checkpoint`]. The caller holds the checkpoint lock.
 async fn checkpoint_locked(
     shared: &Rc<StorageShard>,
-    replay_lsn: Option<u64>,
-    retire: bool,
+    kind: CheckpointKind,
 ) -> Result<bool, StorageError> {
     let taken = shared.checkpoints.writer.borrow_mut().take();
     // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all
@@ -171,7 +176,7 @@ async fn checkpoint_locked(
     let Some(mut writer) = taken else {
         return Err(StorageError::ShuttingDown);
     };
-    let result = write_checkpoint(shared, &mut writer, replay_lsn, retire).await;
+    let result = write_checkpoint(shared, &mut writer, kind).await;
     *shared.checkpoints.writer.borrow_mut() = Some(writer);
     result
 }
@@ -179,9 +184,14 @@ async fn checkpoint_locked(
 async fn write_checkpoint(
     shared: &Rc<StorageShard>,
     writer: &mut CheckpointWriter,
-    replay_lsn: Option<u64>,
-    retire: bool,
+    kind: CheckpointKind,
 ) -> Result<bool, StorageError> {
+    let replay_lsn = match kind {
+        CheckpointKind::FreeWal { replay_lsn } => Some(replay_lsn),
+        CheckpointKind::Ordinary | CheckpointKind::RetireGenerations => None,
+    };
+    let retires = kind == CheckpointKind::RetireGenerations;
+
     // A checkpoint that frees no WAL file must not wait for WAL space. It holds the lock that the
     // checkpoint which would free a file needs, so give up instead.
     if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
@@ -210,7 +220,7 @@ async fn write_checkpoint(
     let wal_end = shared.wal.end_lsn();
     checkpoint_record.replay_lsn = replay_lsn.unwrap_or_else(|| shared.wal.replay_lsn());
     checkpoint_record.durable_lsn = shared.wal.durable_lsn();
-    checkpoint_record.retired_below = if retire {
+    checkpoint_record.retired_below = if retires {
         shared.generation
     } else {
         shared.checkpoints.retired_below.get()
@@ -218,7 +228,7 @@ async fn write_checkpoint(
 
     // The seals record where the previous generations' WALs end. Repeat them for as long as those
     // WALs are needed.
-    if shared.wal.shard == 0 && !retire {
+    if shared.wal.shard == 0 && !retires {
         checkpoint_record
             .seals
             .clone_from(&shared.checkpoints.seals.borrow());

@@ -41,6 +41,7 @@ use tailwater_shards::{Counter, Task, count, dir, fatal, wall_clock_ms, yield_no
 
 pub(crate) use self::prefix::copy_below;
 use crate::background::pause;
+use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint};
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::ids::{Timeline, TopicPartition};
 use crate::log::{Log, ObsoleteSegment};
@@ -364,13 +365,7 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
     }
 
     if !mutant::is_injected(Mutant::OldSegmentUnlinkedFirst) {
-        // An ordinary checkpoint: it frees no WAL file (`None`) and retires no earlier broker run
-        // (`false`).
-        match Box::pin(crate::checkpoint::checkpointer::checkpoint(
-            shared, None, false,
-        ))
-        .await
-        {
+        match Box::pin(checkpoint(shared, CheckpointKind::Ordinary)).await {
             Ok(true) => {}
             // Appends are waiting for a WAL file, or the disk has no space for the checkpoint.
             // Retry later.

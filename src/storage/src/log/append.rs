@@ -227,7 +227,7 @@ impl Log {
 
         // Position 0 means that the batch has started a new segment.
         if span.position == 0 && self.inner.is_replica.get() {
-            self.record_stable_end(span.segment);
+            self.record_stable_end(span.segment_base);
         }
         self.mark_changed();
         Ok(Appended {
@@ -258,14 +258,14 @@ impl Log {
             segments.roll(Segment::new(base, timeline, now_ms));
         }
 
-        let (segment, position) =
+        let (segment_base, position) =
             segments.append(stamp.base_offset, len, header.max_timestamp, now_ms);
         inner.offsets.advance_end(end);
         LogSpan {
             timeline,
             base,
             end,
-            segment,
+            segment_base,
             position,
             max_timestamp: header.max_timestamp,
             appended_ms: now_ms,

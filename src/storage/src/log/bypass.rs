@@ -307,7 +307,7 @@ impl Log {
         let tp = self.inner.tp;
         let position = extent.span.position;
         let in_segment = decoded.last_block_position.min(extent.end_position()) - position;
-        let name = self.unflushed_segment(extent.span.segment).name;
+        let name = self.unflushed_segment(extent.span.segment_base).name;
         let path = log_path(&shared.config.data_dir, tp, name);
         let read = async {
             let file = shared.cache.file(tp, name, &path).await?;
@@ -358,7 +358,7 @@ impl LogInner {
             .unflushed()
             .next_back()
             .filter(|last| last.is_external());
-        last.is_some_and(|last| tail.first_unflushed_segment() != Some(last.span.segment))
+        last.is_some_and(|last| tail.first_unflushed_segment() != Some(last.span.segment_base))
     }
 
     /// Releases the pending bytes and the memory of the external entry that ends at offset `end`,

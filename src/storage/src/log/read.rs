@@ -428,7 +428,7 @@ impl Log {
         // before a large append that is in the file already, but whose WAL entry is not durable
         // yet.
         let tail_position = match tail.front() {
-            Some(extent) if extent.span.segment == segment.base => extent.span.position,
+            Some(extent) if extent.span.segment_base == segment.base => extent.span.position,
             _ => segment.len,
         };
         let mut limit = tail_position.min(segment.durable_len);

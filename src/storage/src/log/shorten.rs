@@ -168,7 +168,7 @@ fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationP
     let (end, len) = whole_batches_below(bytes, offset).unwrap_or((extent.span.base, 0));
     TruncationPoint {
         end,
-        segment: extent.span.segment,
+        segment: extent.span.segment_base,
         position: extent.span.position + len as u64,
     }
 }

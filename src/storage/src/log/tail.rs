@@ -7,8 +7,8 @@
 //! records were written directly to the segment file, and the WAL holds only their headers and
 //! their last block. A log's *timeline* is a counter that increases with every truncation.
 //!
-//! An extent's `span` has its offsets (`base..end`), the base offset of its segment (`segment`),
-//! and its byte position in that segment (`position`).
+//! An extent's `span` has its offsets (`base..end`), its segment (`segment_base`), and its byte
+//! position in that segment (`position`).
 //!
 //! The tail holds the extents that are not yet flushed to a segment. They are preceded by flushed
 //! extents that are still cached in memory for caught-up consumers.
@@ -97,16 +97,19 @@ impl Tail {
     /// Returns the unflushed extent that contains this byte position of the segment.
     pub(crate) fn unflushed_at(&self, segment: i64, position: u64) -> Option<&WalExtent> {
         let is_before = |extent: &WalExtent| {
-            extent.in_segment || (extent.span.segment, extent.end_position()) <= (segment, position)
+            extent.in_segment
+                || (extent.span.segment_base, extent.end_position()) <= (segment, position)
         };
         let extent = self.extents.get(self.extents.partition_point(is_before))?;
-        let contains = extent.span.segment == segment && extent.span.position <= position;
+        let contains = extent.span.segment_base == segment && extent.span.position <= position;
         contains.then_some(extent)
     }
 
     /// Returns the base offset of the segment that the oldest unflushed extent belongs to.
     pub(crate) fn first_unflushed_segment(&self) -> Option<i64> {
-        self.unflushed().next().map(|extent| extent.span.segment)
+        self.unflushed()
+            .next()
+            .map(|extent| extent.span.segment_base)
     }
 
     /// Returns the byte position up to which the segment's data is durable in the WAL, if it has
@@ -114,10 +117,10 @@ impl Tail {
     pub(crate) fn durable_position(&self, segment: i64, durable: i64) -> Option<u64> {
         let mut upto = None;
         for extent in self.unflushed() {
-            if extent.span.end > durable || extent.span.segment > segment {
+            if extent.span.end > durable || extent.span.segment_base > segment {
                 break;
             }
-            if extent.span.segment == segment {
+            if extent.span.segment_base == segment {
                 upto = Some(extent.end_position());
             }
         }
@@ -179,7 +182,10 @@ impl Tail {
                 extent.end_position(),
                 |_| extent.span.position,
             );
-            if extent.span.segment != segment || end_position > upto || extent.span.end > durable {
+            if extent.span.segment_base != segment
+                || end_position > upto
+                || extent.span.end > durable
+            {
                 break;
             }
             extent.in_segment = true;
@@ -286,7 +292,7 @@ impl Tail {
         let mut bytes = 0;
         while let Some(extent) = self
             .extents
-            .pop_front_if(|extent| extent.span.segment < segment_base)
+            .pop_front_if(|extent| extent.span.segment_base < segment_base)
         {
             if !extent.in_segment {
                 bytes += extent.wal_bytes();
@@ -364,7 +370,7 @@ impl Tail {
                     "flushed extents must precede unflushed ones"
                 );
                 assert!(before.span.timeline <= extent.span.timeline);
-                if before.span.segment == extent.span.segment {
+                if before.span.segment_base == extent.span.segment_base {
                     assert_eq!(before.end_position(), extent.span.position);
                 }
             }
@@ -376,7 +382,7 @@ impl Tail {
 /// Returns whether `next` directly follows `previous`, so that one WAL entry can hold both extents.
 fn can_merge(previous: &WalExtent, next: &WalExtent) -> bool {
     previous.span.end == next.span.base
-        && previous.span.segment == next.span.segment
+        && previous.span.segment_base == next.span.segment_base
         && previous.span.timeline == next.span.timeline
         && !previous.is_external()
         && !next.is_external()

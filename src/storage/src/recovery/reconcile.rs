@@ -10,9 +10,9 @@
 //! 120..130, and belongs at byte 5000 of the segment whose first offset is 100:
 //!
 //! ```text
-//!   span.base     = 120    the extent's first offset
-//!   span.segment  = 100    names the segment: the one whose `base` is 100
-//!   span.position = 5000   the byte position in that segment
+//!   span.base         = 120    the extent's first offset
+//!   span.segment_base = 100    the segment's first offset
+//!   span.position     = 5000   the byte position in that segment
 //! ```
 //!
 //! A segment's `len` counts all bytes appended to it. Its `durable_len` counts only the bytes that
@@ -30,7 +30,7 @@ pub(super) fn length_fits(log: &RecoveredLog) -> bool {
         return true;
     };
     let data_end = match log.extents.last() {
-        Some(extent) if extent.span.segment == last.base => {
+        Some(extent) if extent.span.segment_base == last.base => {
             extent.span.position + u64::from(extent.len)
         }
         _ => last.durable_len,
@@ -43,21 +43,21 @@ pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> boo
     let Some(segment) = log
         .segments
         .iter()
-        .find(|segment| segment.base == extent.span.segment)
+        .find(|segment| segment.base == extent.span.segment_base)
     else {
         // The extent starts a new segment, which must follow all others and begin with the extent.
         let is_newest = log
             .segments
             .last()
-            .is_none_or(|last| last.base < extent.span.segment);
-        let at_start = extent.span.position == 0 && extent.span.base == extent.span.segment;
+            .is_none_or(|last| last.base < extent.span.segment_base);
+        let at_start = extent.span.position == 0 && extent.span.base == extent.span.segment_base;
         return is_newest && at_start;
     };
 
     // The segment is known. Check the extent's byte position in it.
     match log.extents.last() {
         // An extent must start exactly where the segment's previous extent ends.
-        Some(before) if before.span.segment == extent.span.segment => {
+        Some(before) if before.span.segment_base == extent.span.segment_base => {
             before.span.position + u64::from(before.len) == extent.span.position
         }
         // This is the segment's first extent in the WAL. It must leave no hole after the bytes in
@@ -81,7 +81,7 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
     let found = log
         .segments
         .iter_mut()
-        .find(|segment| segment.base == extent.span.segment);
+        .find(|segment| segment.base == extent.span.segment_base);
     if let Some(segment) = found {
         // Never lower a value, because the checkpoint may already include this extent and later
         // ones.
@@ -97,7 +97,7 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
         last.closed = true;
     }
     log.segments.push(SegmentMetadata {
-        base: extent.span.segment,
+        base: extent.span.segment_base,
         durable_len,
         len: end,
         max_timestamp: extent.span.max_timestamp,

@@ -239,8 +239,8 @@ impl ScanSink for Replay {
             }
             EntryKind::EpochStart => {
                 let partition = self.partitions.entry(header.tp).or_default();
-                // This kind of entry stores its epoch in the segment field.
-                if let Ok(epoch) = i32::try_from(header.segment) {
+                // This kind of entry stores its epoch in `segment_base`.
+                if let Ok(epoch) = i32::try_from(header.segment_base) {
                     partition.epoch_starts.push((epoch, header.base));
                 }
             }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tailwater_shards::dir;
 
 use super::{any_log_depends_on, clear};
-use crate::checkpoint::checkpointer::checkpoint;
+use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint};
 use crate::checkpoint::reader;
 use crate::error::StorageError;
 use crate::ids::Generation;
@@ -83,7 +83,7 @@ pub(super) async fn retire_previous_generations(
 
     // After this checkpoint, recovery needs none of the old files for this shard. The checkpoint is
     // skipped while appends wait for WAL space.
-    if !Box::pin(checkpoint(shared, None, false)).await? {
+    if !Box::pin(checkpoint(shared, CheckpointKind::Ordinary)).await? {
         return Ok(());
     }
     shared.previous.is_needed.set(false);
@@ -107,9 +107,9 @@ pub(super) async fn retire_previous_generations(
 pub(super) async fn remove_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
-    // `true` makes the checkpoint declare the old files obsolete. If it is skipped because appends
-    // wait for WAL space, the flush task calls again later.
-    if !Box::pin(checkpoint(shared, None, true)).await? {
+    // If the checkpoint is skipped because appends wait for WAL space, the flush task calls again
+    // later.
+    if !Box::pin(checkpoint(shared, CheckpointKind::RetireGenerations)).await? {
         return Ok(());
     }
     shared.previous.is_removable.set(false);

@@ -66,7 +66,7 @@ fn extent_header(kind: EntryKind, tp: TopicPartition, span: &LogSpan, len: usize
         timeline: span.timeline,
         base: span.base,
         end: span.end,
-        segment: span.segment,
+        segment_base: span.segment_base,
         position: span.position,
         max_timestamp: span.max_timestamp,
         appended_ms: span.appended_ms,
@@ -82,20 +82,20 @@ fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> boo
     header.kind == EntryKind::WalExtent
         && header.tp == tp
         && header.end == span.base
-        && header.segment == span.segment
+        && header.segment_base == span.segment_base
 }
 
-/// Returns the header of a mark. Marks belong to no segment, so that field is 0, except that an
-/// epoch start stores its epoch there.
+/// Returns the header of a mark. Marks belong to no segment, so `segment_base` is 0, except that
+/// an epoch start stores its epoch there.
 fn mark_header(log: &dyn WalListener, mark: Mark, offset: i64) -> EntryHeader {
-    let (kind, segment) = match mark {
+    let (kind, segment_base) = match mark {
         Mark::LogStart => (EntryKind::LogStart, 0),
         Mark::Truncated => (EntryKind::Truncated, 0),
         Mark::EpochStart(epoch) => (EntryKind::EpochStart, i64::from(epoch)),
     };
     EntryHeader {
         timeline: log.timeline(),
-        segment,
+        segment_base,
         ..EntryHeader::plain(kind, log.topic_partition(), offset, offset)
     }
 }

@@ -138,7 +138,7 @@ pub(crate) enum EntryKind {
     /// The partition was truncated to offset `base`, as recorded in a durable checkpoint. This is
     /// the partition's first WAL entry after the truncation.
     Truncated,
-    /// A leader epoch of the partition begins at offset `base`. The `segment` field holds the
+    /// A leader epoch of the partition begins at offset `base`. The `segment_base` field holds the
     /// epoch.
     EpochStart,
     /// An extent that was written directly to its segment file, or a relocated copy of such an
@@ -184,7 +184,7 @@ impl EntryKind {
 }
 
 /// Header of a WAL entry. An extent holds the offsets `base..end`, at byte `position` of the
-/// segment with base offset `segment`.
+/// segment that starts at offset `segment_base`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) kind: EntryKind,
@@ -192,7 +192,7 @@ pub(crate) struct EntryHeader {
     pub(crate) timeline: Timeline,
     pub(crate) base: i64,
     pub(crate) end: i64,
-    pub(crate) segment: i64,
+    pub(crate) segment_base: i64,
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
     /// Append time of the last record batch, in Unix milliseconds. 0 if unknown.
@@ -212,7 +212,7 @@ impl EntryHeader {
             timeline: Timeline::FIRST,
             base,
             end,
-            segment: 0,
+            segment_base: 0,
             position: 0,
             max_timestamp: -1,
             appended_ms: 0,
@@ -230,7 +230,7 @@ impl EntryHeader {
         w.put_slice(self.tp.topic.as_bytes());
         w.put_i64_le(self.base);
         w.put_i64_le(self.end);
-        w.put_i64_le(self.segment);
+        w.put_i64_le(self.segment_base);
         w.put_u64_le(self.position);
         w.put_i64_le(self.max_timestamp);
         w.put_u32_le(self.body_offset);
@@ -263,7 +263,7 @@ impl EntryHeader {
             tp: TopicPartition { topic, partition },
             base: r.i64()?,
             end: r.i64()?,
-            segment: r.i64()?,
+            segment_base: r.i64()?,
             position: r.u62()?,
             max_timestamp: r.i64()?,
             body_offset: r.u32()?,

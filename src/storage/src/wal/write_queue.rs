@@ -37,7 +37,7 @@ pub(crate) struct LogSpan {
     /// The offset after the last record.
     pub(crate) end: i64,
     /// Base offset of the segment.
-    pub(crate) segment: i64,
+    pub(crate) segment_base: i64,
     /// Byte position within the segment.
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
@@ -52,7 +52,7 @@ impl LogSpan {
             timeline: header.timeline,
             base: header.base,
             end: header.end,
-            segment: header.segment,
+            segment_base: header.segment_base,
             position: header.position,
             max_timestamp: header.max_timestamp,
             appended_ms: header.appended_ms,
@@ -277,7 +277,7 @@ impl WriteQueue {
     /// their positions.
     pub(crate) fn records_of(&self, wanted_log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
         let is_wanted = |log: &Rc<dyn WalListener>, span: &LogSpan| {
-            std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment == base
+            std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment_base == base
         };
         let records = |item: &PendingEntry| match item {
             PendingEntry::Batch {

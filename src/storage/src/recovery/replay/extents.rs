@@ -82,13 +82,13 @@ impl Partition {
         // that block. Only the segment's latest such block matters.
         let last_block_position = decoded.last_block_position;
         let end_position = header.position + len as u64;
-        let known = self.last_blocks.get(&header.segment);
+        let known = self.last_blocks.get(&header.segment_base);
         if last_block_position < end_position
             && known.is_none_or(|(known, _)| *known < last_block_position)
         {
             let bytes = Bytes::copy_from_slice(decoded.last_block);
             self.last_blocks
-                .insert(header.segment, (last_block_position, bytes));
+                .insert(header.segment_base, (last_block_position, bytes));
         }
 
         let external = RecoveredExternal {
@@ -131,10 +131,9 @@ impl Partition {
                 .extend(BatchSummary::with_marker(&batch, marker));
         }
 
-        // The batches must end where the header says, and must not start before their segment,
-        // whose base offset is `header.segment`.
+        // The batches must end where the header says, and must not start before their segment.
         let is_valid =
-            next_offset == header.end && header.base >= 0 && header.segment <= header.base;
+            next_offset == header.end && header.base >= 0 && header.segment_base <= header.base;
         is_valid.then_some(len)
     }
 }
