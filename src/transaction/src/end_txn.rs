@@ -23,15 +23,16 @@
 //! transaction completed with the same result.
 
 use tailwater_coordinator::StepContext;
+use tailwater_record::NO_PRODUCER_ID;
 
 use crate::coordinator::{CoordinatorResult, TransactionCoordinatorShard, check_producer};
 use crate::error::TransactionError;
-use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NONE, State, TransactionMetadata};
+use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NO_EPOCH, State, TransactionMetadata};
 use crate::request::EndRequest;
 
 /// The producer ID and epoch returned to clients below `transaction.version` 2. Both are -1, and
 /// the client keeps its current ones.
-const UNCHANGED_PRODUCER: (i64, i16) = (-1, NONE);
+const UNCHANGED_PRODUCER: (i64, i16) = (NO_PRODUCER_ID, NO_EPOCH);
 
 impl TransactionCoordinatorShard {
     /// Commits or aborts a transaction, and returns the producer ID and epoch that the client uses
@@ -68,12 +69,11 @@ impl TransactionCoordinatorShard {
         }
 
         // Choose the producer ID for the next transaction. A producer that has run out of epochs
-        // continues with a new ID. Otherwise `next_id` is -1 (`NONE`), which means that the
-        // producer keeps its ID.
+        // continues with a new ID. Any other producer keeps its ID.
         let next_id = if bumps_epoch && TransactionMetadata::is_exhausted(metadata.epoch) {
             end.new_producer_id
         } else {
-            NONE.into()
+            NO_PRODUCER_ID
         };
         let epoch = metadata.epoch;
         let producer_id = metadata.producer_id;

@@ -7,12 +7,15 @@
 //! new producer ID instead.
 
 use tailwater_coordinator::StepContext;
+use tailwater_record::NO_PRODUCER_ID;
 
 use crate::coordinator::{
     CoordinatorResult, TransactionCoordinatorShard, TxnEntry, estimated_bytes,
 };
 use crate::error::TransactionError;
-use crate::metadata::{COORDINATOR_TXN_VERSION, NONE, NextProducer, State, TransactionMetadata};
+use crate::metadata::{
+    COORDINATOR_TXN_VERSION, NO_EPOCH, NextProducer, State, TransactionMetadata,
+};
 use crate::request::Init;
 
 impl TransactionCoordinatorShard {
@@ -42,12 +45,12 @@ impl TransactionCoordinatorShard {
         // Abort the open transaction first. The abort bumps the epoch, which fences the previous
         // producer.
         if metadata.state == State::Ongoing {
-            // If the abort uses up the last epoch, a new producer ID follows. Otherwise `next_id`
-            // is -1 (`NONE`), which keeps the current ID.
+            // If the abort uses up the last epoch, a new producer ID follows. Otherwise the
+            // producer keeps its ID.
             let next_id = if TransactionMetadata::is_exhausted(metadata.epoch) {
                 init.new_producer_id
             } else {
-                NONE.into()
+                NO_PRODUCER_ID
             };
 
             // `false` selects an abort instead of a commit.
@@ -86,7 +89,7 @@ impl TransactionCoordinatorShard {
         let producer = NextProducer {
             producer_id: init.new_producer_id,
             epoch: 0,
-            last_epoch: NONE,
+            last_epoch: NO_EPOCH,
         };
         self.insert(&init.id, TxnEntry::new(metadata));
         self.change(outcome, &init.id, |metadata| {
@@ -122,7 +125,7 @@ fn next_producer(
         return Ok(NextProducer {
             producer_id: init.new_producer_id,
             epoch: 0,
-            last_epoch: if expected.is_some() { epoch } else { NONE },
+            last_epoch: if expected.is_some() { epoch } else { NO_EPOCH },
         });
     }
 
@@ -131,7 +134,7 @@ fn next_producer(
         None => Ok(NextProducer {
             producer_id,
             epoch: epoch + 1,
-            last_epoch: NONE,
+            last_epoch: NO_EPOCH,
         }),
         // The current producer bumps its epoch.
         Some(expected) if expected == epoch => Ok(NextProducer {

@@ -5,10 +5,12 @@
 //! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
 //! the markers are written. After each, it writes the whole metadata to its log.
 
+use tailwater_record::NO_PRODUCER_ID;
+
 use crate::request::{AddPartitions, Partitions};
 
-/// Kafka's value for an absent epoch. `NONE.into()` is the same -1 as an absent producer ID.
-pub(crate) const NONE: i16 = -1;
+/// Kafka's value for an absent epoch.
+pub(crate) const NO_EPOCH: i16 = -1;
 
 /// The first `transaction.version` in which every commit or abort bumps the producer epoch
 /// (KIP-890).
@@ -81,7 +83,7 @@ impl State {
 pub(crate) struct NextProducer {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
-    /// The epoch that a retry of the request would carry, or [`NONE`].
+    /// The epoch that a retry of the request would carry, or [`NO_EPOCH`].
     pub(crate) last_epoch: i16,
 }
 
@@ -111,10 +113,10 @@ impl TransactionMetadata {
     pub(crate) fn new(producer_id: i64, timeout_ms: i32) -> Self {
         Self {
             producer_id,
-            previous_id: NONE.into(),
-            next_id: NONE.into(),
-            epoch: NONE,
-            last_epoch: NONE,
+            previous_id: NO_PRODUCER_ID,
+            next_id: NO_PRODUCER_ID,
+            epoch: NO_EPOCH,
+            last_epoch: NO_EPOCH,
             timeout_ms,
             state: State::Empty,
             partitions: Partitions::new(),
@@ -218,7 +220,7 @@ impl TransactionMetadata {
         self.previous_id = self.producer_id;
         self.producer_id = producer_id;
         self.epoch = epoch;
-        self.next_id = NONE.into();
+        self.next_id = NO_PRODUCER_ID;
 
         self.state = match self.state {
             State::PrepareCommit => State::CompleteCommit,

@@ -13,8 +13,9 @@ use tailwater_codec::kafka::LengthEncoding::{self, Compact, Fixed};
 use tailwater_codec::kafka::{Reader, Write};
 use tailwater_codec::{DecodeError, MalformedReason};
 use tailwater_coordinator::{Record, RecordError, record_buffer};
+use tailwater_record::NO_PRODUCER_ID;
 
-use crate::metadata::{NONE, State, TransactionMetadata};
+use crate::metadata::{State, TransactionMetadata};
 use crate::request::Partitions;
 
 const KEY_VERSION: i16 = 0;
@@ -66,10 +67,10 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     let next = metadata.next_id.to_be_bytes();
     let version = metadata.version.to_be_bytes();
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
-    if metadata.previous_id != i64::from(NONE) {
+    if metadata.previous_id != NO_PRODUCER_ID {
         tags.push((PREVIOUS_ID, &previous));
     }
-    if metadata.next_id != i64::from(NONE) {
+    if metadata.next_id != NO_PRODUCER_ID {
         tags.push((NEXT_ID, &next));
     }
     if metadata.version != 0 {
