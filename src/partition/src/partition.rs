@@ -172,11 +172,11 @@ impl Partition {
         // derives the high watermark from the local log.
         let high_watermark = match role {
             Role::Replica(_) => log.recovered_high_watermark(),
-            Role::SoleLeader | Role::Mirror => log.log_start(),
+            Role::SoleLeader | Role::BucketCopy => log.log_start(),
         };
         let partition = Rc::new(Self {
             tp: log.topic_partition(),
-            diskless: (topic.config.is_diskless && !matches!(role, Role::Mirror))
+            diskless: (topic.config.is_diskless && !matches!(role, Role::BucketCopy))
                 .then(|| Diskless::new(log.recovered_high_watermark())),
             // A read-only broker must load a partition's list of segments from the bucket before it
             // serves the partition.
@@ -505,7 +505,7 @@ impl Partition {
     pub(crate) fn replica(&self) -> Option<RefMut<'_, Replica>> {
         let role = RefMut::filter_map(self.role.borrow_mut(), |role| match role {
             RoleState::Replica(replica) => Some(&mut **replica),
-            RoleState::SoleLeader | RoleState::Mirror => None,
+            RoleState::SoleLeader | RoleState::BucketCopy => None,
         });
         role.ok()
     }

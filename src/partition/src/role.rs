@@ -23,7 +23,7 @@ pub enum Role {
     /// A copy of a partition in a bucket, on a read-only broker or during a restore. Its records
     /// are already committed, so the local log alone decides what is visible. It accepts no produce
     /// requests.
-    Mirror,
+    BucketCopy,
     /// A replica in a cluster, even if it is the only one, because a reassignment can add others at
     /// any time. It leads or follows as [`Partition::apply_state`] directs, and does neither
     /// before.
@@ -34,7 +34,7 @@ impl Role {
     /// Returns the role of the partitions of `topic` on a standalone broker.
     pub fn unreplicated(topic: &Topic) -> Self {
         if topic.is_bucket_view() {
-            Self::Mirror
+            Self::BucketCopy
         } else {
             Self::SoleLeader
         }
@@ -44,7 +44,7 @@ impl Role {
 /// A [`Role`] with the state that it needs.
 pub(crate) enum RoleState {
     SoleLeader,
-    Mirror,
+    BucketCopy,
     /// Boxed to keep the partitions of a standalone broker small.
     Replica(Box<Replica>),
 }
@@ -53,7 +53,7 @@ impl RoleState {
     pub(crate) fn new(role: Role) -> Self {
         match role {
             Role::SoleLeader => Self::SoleLeader,
-            Role::Mirror => Self::Mirror,
+            Role::BucketCopy => Self::BucketCopy,
             Role::Replica(context) => Self::Replica(Box::new(Replica::new(context))),
         }
     }
@@ -62,7 +62,7 @@ impl RoleState {
     pub(crate) fn is_leader(&self) -> bool {
         match self {
             Self::SoleLeader => true,
-            Self::Mirror => false,
+            Self::BucketCopy => false,
             Self::Replica(replica) => replica.isr.is_some(),
         }
     }

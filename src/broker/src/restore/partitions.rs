@@ -394,7 +394,7 @@ impl PartitionRestorer {
         Ok(Partition::open(
             log,
             Arc::clone(topic),
-            Role::Mirror,
+            Role::BucketCopy,
             wall_clock_ms(),
         )?)
     }

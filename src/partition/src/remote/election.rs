@@ -125,7 +125,7 @@ impl Partition {
         // If the bucket is ahead, replace the log with its records.
         let mut aborts = Vec::new();
         if let Some((manifest, upto)) = manifest
-            && self.must_take_over(&manifest, upto)?
+            && self.must_adopt_bucket(&manifest, upto)?
         {
             if manifest.kind == ManifestKind::Tiered {
                 let log_start = manifest.log_start.max(self.log_start());
@@ -230,7 +230,7 @@ impl Partition {
     /// Returns whether the manifest's records must replace the log. `upto` is the [unforked
     /// end](Self::unforked_end). Fails if the records conflict with the log and the controller has
     /// yet to record that conflict.
-    fn must_take_over(&self, manifest: &Manifest, upto: i64) -> Result<bool, TieringError> {
+    fn must_adopt_bucket(&self, manifest: &Manifest, upto: i64) -> Result<bool, TieringError> {
         let Some(replica) = self.replica() else {
             return Ok(false);
         };
