@@ -7,9 +7,8 @@
 //! missing.
 //!
 //! A cluster that was restored, or started from disk snapshots, has the same ID and bucket as its
-//! original. If such another cluster wrote the newest backup, there is a *conflict* and this node
-//! is *fenced*: it stops all its uploads and deletions. This is unrelated to the controller's
-//! fencing of brokers.
+//! original. If such another cluster wrote the newest backup, there is a *conflict*, and this node
+//! stops all its uploads and deletions.
 //!
 //! # Terms
 //!
@@ -117,7 +116,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         latest: None,
         checked_version: None,
         next_refresh: now(),
-        is_fenced: false,
+        has_conflict: false,
         claimed_in: None,
     };
     spawn("metadata backup", Box::pin(task.run())).detach();
@@ -138,7 +137,7 @@ struct BackupTask {
     next_refresh: Instant,
     /// Whether a restored or copied cluster wrote the newest backup or holds the claim. The flag
     /// stays set for the generation.
-    is_fenced: bool,
+    has_conflict: bool,
     /// The generation in which this node has claimed the bucket.
     claimed_in: Option<u64>,
 }
@@ -156,14 +155,14 @@ impl BackupTask {
             // over.
             if generation != self.broker.bucket_generation() {
                 generation = self.broker.bucket_generation();
-                self.is_fenced = false;
+                self.has_conflict = false;
                 self.next_refresh = now();
             }
 
             // Keep the backup up to date. After a conflict, only raise an alarm periodically,
             // unless the operator has left the bucket to the other cluster (`Detached`).
             let conflict = self.broker.settings().bucket_conflict;
-            if !self.is_fenced && conflict == BucketConflict::None {
+            if !self.has_conflict && conflict == BucketConflict::None {
                 if let Err(error) = self.update().await {
                     count(Counter::RemoteMetadataBackupErrors);
                     if now() >= next_warning {
@@ -183,7 +182,7 @@ impl BackupTask {
 
                 // The update has found another cluster, so stop the uploads and deletions on all
                 // shards.
-                if self.is_fenced && generation == self.broker.bucket_generation() {
+                if self.has_conflict && generation == self.broker.bucket_generation() {
                     self.broker
                         .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
                         .await;
@@ -199,7 +198,7 @@ impl BackupTask {
             }
 
             // Tell the controller about the conflict, until the metadata shows it.
-            if self.is_fenced
+            if self.has_conflict
                 && self.broker.is_remote_halted()
                 && self.broker.settings().bucket_conflict == BucketConflict::None
             {
@@ -274,7 +273,7 @@ impl BackupTask {
         if now() >= self.next_refresh {
             self.refresh(&bucket).await?;
         }
-        if self.is_fenced
+        if self.has_conflict
             || self.broker.is_remote_halted()
             || self.checked_version == Some(provenance.version)
         {
@@ -395,7 +394,7 @@ impl BackupTask {
         contents: &Arc<BackupContents>,
     ) -> Result<bool, BackupError> {
         let Some(latest) = &self.latest else {
-            return Ok(!self.is_fenced);
+            return Ok(!self.has_conflict);
         };
 
         // Compare off the shard's thread, because the contents can be large.
@@ -470,7 +469,7 @@ impl BackupTask {
             // Check who wrote the backup. A cluster node checks a known backup again, because the
             // node may only now have reached the metadata version at which it can tell.
             if !is_known || self.broker.is_cluster_node {
-                self.is_fenced = self.is_foreign(latest).await?;
+                self.has_conflict = self.is_foreign(latest).await?;
             }
 
             // Do not adopt a first backup that is ahead of this node's metadata. The node may have
@@ -480,7 +479,7 @@ impl BackupTask {
                 version,
                 ..
             } = latest.provenance;
-            if !self.is_fenced
+            if !self.has_conflict
                 && self.latest.is_none()
                 && generation == self.broker.bucket_generation()
                 && version > self.broker.image().version()
@@ -491,16 +490,17 @@ impl BackupTask {
 
         // Claim the bucket once per generation.
         let generation = self.broker.bucket_generation();
-        if !self.is_fenced && self.claimed_in != Some(generation) {
+        if !self.has_conflict && self.claimed_in != Some(generation) {
             let last_writer = latest
                 .as_ref()
                 .and_then(|backup| self.unknown_writer(backup));
-            self.is_fenced = !Box::pin(claim::acquire(&self.broker, bucket, last_writer)).await?;
+            self.has_conflict =
+                !Box::pin(claim::acquire(&self.broker, bucket, last_writer)).await?;
             self.claimed_in = Some(generation);
         }
 
-        // A fenced node publishes no backup, which blocks all its writes.
-        if self.is_fenced {
+        // A node with a conflict publishes no backup, which blocks all its writes.
+        if self.has_conflict {
             self.set_latest(None).await;
         } else if !is_known {
             self.set_latest(latest).await;
