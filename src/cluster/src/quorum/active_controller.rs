@@ -48,12 +48,12 @@ struct Batch {
 /// The active controller of one Raft term.
 pub(super) struct ActiveController {
     controller: RefCell<Controller>,
-    /// A lock that allows one decision at a time. It is asynchronous, because a decision may run on
-    /// a worker thread.
-    turn: Semaphore,
-    /// A lock that large requests take before `turn`, so that a heartbeat waits behind at most one
-    /// of them.
-    large_turn: Semaphore,
+    /// Allows one decision at a time. It is asynchronous, because a decision may run on a worker
+    /// thread.
+    decision_lock: Semaphore,
+    /// Large requests take this before `decision_lock`, so that a heartbeat waits behind at most
+    /// one of them.
+    large_decision_lock: Semaphore,
     /// The decisions that have not been proposed yet. The queue needs no limit of its own: a
     /// request's decision keeps its connection waiting, and the other decisions, which fence
     /// brokers or move leaders, are limited by the size of the metadata.
@@ -90,8 +90,8 @@ impl ActiveController {
         let defaults = controller.set_voter_count(voters);
         let this = Self {
             controller: RefCell::new(controller),
-            turn: Semaphore::new(1),
-            large_turn: Semaphore::new(1),
+            decision_lock: Semaphore::new(1),
+            large_decision_lock: Semaphore::new(1),
             queue: RefCell::default(),
             queued: Notify::new(),
             committed_version,
@@ -139,12 +139,12 @@ impl ActiveController {
     async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
         let is_large =
             request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
-        let _large_turn = if is_large {
-            Some(self.large_turn.acquire(1).await)
+        let _large_permit = if is_large {
+            Some(self.large_decision_lock.acquire(1).await)
         } else {
             None
         };
-        let _turn = self.turn.acquire(1).await;
+        let _permit = self.decision_lock.acquire(1).await;
 
         self.controller.borrow_mut().set_time(since_origin(now()));
         let decision = if is_large {
@@ -187,7 +187,7 @@ impl ActiveController {
 
     /// Runs a change that no request is waiting for.
     pub(super) async fn update(&self, change: impl FnOnce(&mut Controller) -> Vec<MetadataRecord>) {
-        let _turn = self.turn.acquire(1).await;
+        let _permit = self.decision_lock.acquire(1).await;
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
         let records = change(&mut controller);

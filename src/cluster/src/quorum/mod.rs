@@ -103,8 +103,8 @@ pub(crate) struct Quorum {
     active: RefCell<Option<Rc<ActiveController>>>,
     /// The members whose ports have refused a connection, which the controller fences at once.
     refused: Rc<RefusedConnections>,
-    /// A lock that allows one membership change at a time.
-    membership_turn: Semaphore,
+    /// Allows one membership change at a time.
+    membership_lock: Semaphore,
     failure: Rc<Failure>,
 }
 
@@ -196,7 +196,7 @@ impl Quorum {
             peer_status: RefCell::default(),
             active: RefCell::default(),
             refused: transport.refused,
-            membership_turn: Semaphore::new(1),
+            membership_lock: Semaphore::new(1),
             failure: params.failure,
         })
     }
@@ -416,12 +416,12 @@ impl Quorum {
                 membership::describe(&self.raft.status(), self.raft.id()),
             ),
             ControllerRequest::AddVoter(request) => {
-                let _turn = self.membership_turn.acquire(1).await;
+                let _permit = self.membership_lock.acquire(1).await;
                 let id = member(request.node_id, request.directory);
                 ControllerResponse::AddVoter(membership::add_voter(&self.raft, id).await)
             }
             ControllerRequest::RemoveVoter(request) => {
-                let _turn = self.membership_turn.acquire(1).await;
+                let _permit = self.membership_lock.acquire(1).await;
                 let id = member(request.node_id, request.directory);
                 ControllerResponse::RemoveVoter(membership::remove_voter(&self.raft, id).await)
             }
@@ -559,7 +559,7 @@ impl Quorum {
     /// changes. Never returns.
     async fn maintain_membership(&self, active: &ActiveController, mut voter_count: usize) {
         loop {
-            let turn = self.membership_turn.acquire(1).await;
+            let permit = self.membership_lock.acquire(1).await;
             let status = self.raft.status();
             let voters = membership::voters(&status);
 
@@ -583,7 +583,7 @@ impl Quorum {
                 }
             }
 
-            drop(turn);
+            drop(permit);
             let _ = timeout(MEMBERSHIP_INTERVAL, self.metadata.changed()).await;
         }
     }

@@ -87,8 +87,7 @@ impl Quorum {
 
     /// Returns whether the voters have been added: now, before a restart, or by the operator.
     async fn try_add_configured_voters(&self) -> bool {
-        // Hold the lock that allows one membership change at a time.
-        let _turn = self.membership_turn.acquire(1).await;
+        let _permit = self.membership_lock.acquire(1).await;
         let status = self.raft.status();
         if membership::voters(&status).len() > 1 {
             return true;

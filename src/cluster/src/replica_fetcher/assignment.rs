@@ -119,6 +119,11 @@ impl Assignment {
 
     /// Leaves a replica out of requests until it is resumed. Returns false if it was removed.
     pub(super) fn pause(&self, replica: &Replica, state: ReplicaState) -> bool {
+        self.set_state(replica, state)
+    }
+
+    /// Sets the state of a replica, unless it was removed. Returns false if it was removed.
+    fn set_state(&self, replica: &Replica, state: ReplicaState) -> bool {
         let is_assigned = replica.state.get() != ReplicaState::Removed;
         if is_assigned {
             replica.state.set(state);
@@ -129,8 +134,7 @@ impl Assignment {
 
     /// Fetches a paused replica again, unless it was removed.
     pub(super) fn resume(&self, replica: &Replica) {
-        // `pause` only sets the state, so it also serves to make the replica active.
-        if self.pause(replica, ReplicaState::Active) {
+        if self.set_state(replica, ReplicaState::Active) {
             self.has_new_replicas.set(true);
             self.updated.notify_all();
         }

@@ -46,7 +46,7 @@ pub(super) enum Action {
 /// Fails if the response is an error or is invalid. None of it may then be applied.
 pub(super) fn action_for(
     position: Position,
-    is_compacted: bool,
+    may_have_gaps: bool,
     data: PartitionData,
 ) -> Result<Action, FetchError> {
     let log_start = data.log_start_offset;
@@ -96,7 +96,7 @@ pub(super) fn action_for(
     };
     let records = data.records.unwrap_or_default();
     Ok(Action::Append {
-        batches: valid_batches(&records, position, leader, is_compacted)?,
+        batches: valid_batches(&records, position, leader, may_have_gaps)?,
         leader,
         records,
     })
@@ -131,7 +131,7 @@ fn valid_batches(
     records: &[u8],
     position: Position,
     leader: LeaderOffsets,
-    is_compacted: bool,
+    may_have_gaps: bool,
 ) -> Result<Vec<BatchRange>, FetchError> {
     let mut end = position.offset;
     let mut last_epoch = position.last_epoch;
@@ -149,7 +149,7 @@ fn valid_batches(
             // accept a gap above the high watermark too, because a new leader's high watermark can
             // be stale.
             std::cmp::Ordering::Greater => {
-                is_compacted || header.next_offset() <= leader.high_watermark
+                may_have_gaps || header.next_offset() <= leader.high_watermark
             }
             // Only the first batch of an empty log may start earlier, because DeleteRecords can put
             // the log start offset inside a batch.

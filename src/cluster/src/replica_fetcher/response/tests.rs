@@ -35,8 +35,8 @@ fn data(records: Bytes) -> PartitionData {
         .with_records(Some(records))
 }
 
-fn accepts(position: Position, is_compacted: bool, batches: &[(i64, i32)]) -> bool {
-    action_for(position, is_compacted, data(records(batches))).is_ok()
+fn accepts(position: Position, may_have_gaps: bool, batches: &[(i64, i32)]) -> bool {
+    action_for(position, may_have_gaps, data(records(batches))).is_ok()
 }
 
 #[test]
