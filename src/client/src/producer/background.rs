@@ -176,7 +176,7 @@ impl BackgroundProducer {
                 accumulator: Accumulator::new(config, session.is_some()),
                 senders: BTreeSet::new(),
                 topic_ids: BTreeMap::new(),
-                failure: None,
+                transaction_failure: None,
                 failed_batches: FailedBatches::default(),
                 session,
                 is_transaction_started: false,

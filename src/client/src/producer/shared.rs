@@ -78,7 +78,7 @@ pub(super) struct State {
     /// See [`State::is_removed`].
     pub(super) topic_ids: BTreeMap<Arc<str>, Vec<Uuid>>,
     /// The first failure of the current transaction. Unused without a `session`.
-    pub(super) failure: Option<Error>,
+    pub(super) transaction_failure: Option<Error>,
     pub(super) failed_batches: FailedBatches,
     /// The transactional ID with its producer ID and epoch, or `None` without transactions.
     pub(super) session: Option<TransactionSession>,
@@ -96,7 +96,7 @@ impl State {
             return Err(Error::Closed);
         }
         if self.session.is_some()
-            && let Some(failure) = &self.failure
+            && let Some(failure) = &self.transaction_failure
         {
             return Err(failure.clone());
         }
@@ -130,7 +130,8 @@ impl State {
         let has_any = !self.accumulator.completions.is_empty();
         for completion in self.accumulator.completions.drain(..) {
             if let Err(error) = &completion.result {
-                self.failure.get_or_insert_with(|| error.clone());
+                self.transaction_failure
+                    .get_or_insert_with(|| error.clone());
                 self.failed_batches.count += 1;
                 self.failed_batches.last_error = Some(error.clone());
             }

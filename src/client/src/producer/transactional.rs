@@ -220,9 +220,9 @@ impl TransactionalProducer {
                 session.commit_offsets(client, member, offsets).await
             });
 
-            // Store the error as the transaction's failure, so that a commit fails too.
+            // Store the error, so that a commit fails too.
             if let Err(error) = sent.await {
-                shared.state().failure.get_or_insert(error);
+                shared.state().transaction_failure.get_or_insert(error);
             }
             self.check_failure()
         })
@@ -310,7 +310,7 @@ impl TransactionalProducer {
 
     /// Returns the transaction's first failure, classified as fatal or abortable.
     fn check_failure(&mut self) -> Result<(), Error> {
-        let Some(cause) = self.producer.shared().state().failure.clone() else {
+        let Some(cause) = self.producer.shared().state().transaction_failure.clone() else {
             return Ok(());
         };
 
@@ -371,7 +371,7 @@ impl TransactionalProducer {
             Ok(()) => {
                 self.phase = Phase::Ready;
                 self.producer.shared().update(|state| {
-                    state.failure = None;
+                    state.transaction_failure = None;
                     state.accumulator.end_transaction();
                 });
                 Ok(())
