@@ -42,7 +42,9 @@ pub struct BatchFilter<'a> {
 
 impl std::fmt::Debug for BatchFilter<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Retain").field("kept", &self.kept).finish()
+        f.debug_struct("BatchFilter")
+            .field("kept", &self.kept)
+            .finish()
     }
 }
 
