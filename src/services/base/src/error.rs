@@ -9,6 +9,11 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tailwater_client::{Error, ErrorCode};
 
+/// The error code for an operation that the ACLs deny.
+pub(crate) const DENIED: i32 = 40301;
+/// The error code for a service or cluster that is unavailable.
+pub(crate) const UNAVAILABLE: i32 = 50302;
+
 /// The reason why a request failed, or a service cannot start.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ServiceError {
@@ -112,7 +117,7 @@ impl ServiceError {
             Self::BodyTooLarge(_) => 41301,
             Self::Config(_) | Self::Internal => 50000,
             Self::Busy(_) => 50301,
-            Self::Unverified(_) => 50302,
+            Self::Unverified(_) => UNAVAILABLE,
             Self::TimedOut => 50401,
             Self::Kafka(error) => kafka_error_code(error),
         }
@@ -123,18 +128,18 @@ impl ServiceError {
 fn kafka_error_code(error: &Error) -> i32 {
     use ErrorCode as E;
     match (error.error_code(), error) {
-        _ if error.is_unauthorized() => 40301,
+        _ if error.is_unauthorized() => DENIED,
         (Some(E::UnknownTopicOrPartition | E::UnknownTopicId), _) => 40401,
         (Some(E::GroupIdNotFound), _) => 40403,
         (Some(E::MessageTooLarge | E::RecordListTooLarge), _) => 41301,
         (Some(E::NonEmptyGroup | E::TopicAlreadyExists), _) => 40901,
         _ if error.is_fenced() || error.requires_rejoin() => 40901,
         (Some(E::UnknownServerError), _) => 50002,
-        (Some(code), _) if code.is_retriable() || error.is_retriable() => 50302,
+        (Some(code), _) if code.is_retriable() || error.is_retriable() => UNAVAILABLE,
         (Some(_), _) | (None, Error::Usage(_)) => 40002,
         (None, Error::Unsupported { .. }) => 50101,
         (None, Error::Records { .. } | Error::Malformed { .. }) => 50201,
-        (None, _) => 50302,
+        (None, _) => UNAVAILABLE,
     }
 }
 

@@ -26,6 +26,7 @@ use tailwater_security::Operation;
 use tokio::time::{Instant, timeout};
 
 use crate::context::Timeouts;
+use crate::error::{DENIED, UNAVAILABLE};
 use crate::logins::ConnectionAuth;
 use crate::metrics::{Route, label_route};
 use crate::{
@@ -63,7 +64,7 @@ impl Pipeline {
             router: TowerToHyperService::new(router),
             options,
             timeouts,
-            requests: Quota::new(usize::MAX, usize::MAX),
+            requests: Quota::unlimited(),
         }
     }
 
@@ -160,8 +161,9 @@ impl Pipeline {
             "/health" if is_get => return labelled(status("ok")),
             "/ready" if is_get => {
                 return labelled(match Box::pin(context.unready()).await {
-                    // 50302 is the error code for a service or cluster that is unavailable.
-                    Some(reason) => error_response(StatusCode::SERVICE_UNAVAILABLE, 50302, &reason),
+                    Some(reason) => {
+                        error_response(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE, &reason)
+                    }
                     None => status("ready"),
                 });
             }
@@ -216,9 +218,7 @@ impl Pipeline {
         {
             caller.audit_denial("Describe", "Cluster", "kafka-cluster");
             let message = "listing clients requires the Describe permission on the cluster";
-
-            // 40301 is the error code for an operation that the ACLs deny.
-            return Ok(error_response(StatusCode::FORBIDDEN, 40301, message));
+            return Ok(error_response(StatusCode::FORBIDDEN, DENIED, message));
         }
 
         let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());

@@ -47,6 +47,12 @@ impl<K: Eq + Hash + Clone> Quota<K> {
         }
     }
 
+    /// Creates a quota that only counts its permits.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX, usize::MAX)
+    }
+
     /// Returns a permit, or `None` at either limit.
     pub fn try_acquire(&self, key: K) -> Option<QuotaPermit<K>> {
         self.try_acquire_many(key, 1)
