@@ -417,14 +417,20 @@ pub(crate) fn publish_ack(packet_id: NonZeroU16, error: Option<&MqttError>) -> v
     }
 }
 
-/// Returns the body of a PUBREL or PUBCOMP. Unless `is_known`, its reason code is Packet Identifier
-/// Not Found.
-pub(crate) fn release_ack(packet_id: NonZeroU16, is_known: bool) -> v5::PublishAck2 {
-    use v5::PublishAck2Reason::{PacketIdNotFound, Success};
+/// Returns the body of a PUBREL or PUBCOMP that reports success.
+pub(crate) fn release_ack(packet_id: NonZeroU16) -> v5::PublishAck2 {
     v5::PublishAck2 {
         packet_id,
-        reason_code: if is_known { Success } else { PacketIdNotFound },
+        reason_code: v5::PublishAck2Reason::Success,
         ..Default::default()
+    }
+}
+
+/// Returns the body of a PUBREL or PUBCOMP with the reason code Packet Identifier Not Found.
+pub(crate) fn release_not_found(packet_id: NonZeroU16) -> v5::PublishAck2 {
+    v5::PublishAck2 {
+        reason_code: v5::PublishAck2Reason::PacketIdNotFound,
+        ..release_ack(packet_id)
     }
 }
 

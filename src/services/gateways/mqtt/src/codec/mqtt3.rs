@@ -24,11 +24,9 @@ pub(super) fn upgrade(packet: v3::Packet) -> Option<Packet> {
         v3::Packet::PublishReceived { packet_id } => {
             Packet::PublishReceived(publish_ack(packet_id, None))
         }
-        v3::Packet::PublishRelease { packet_id } => {
-            Packet::PublishRelease(release_ack(packet_id, true))
-        }
+        v3::Packet::PublishRelease { packet_id } => Packet::PublishRelease(release_ack(packet_id)),
         v3::Packet::PublishComplete { packet_id } => {
-            Packet::PublishComplete(release_ack(packet_id, true))
+            Packet::PublishComplete(release_ack(packet_id))
         }
         v3::Packet::Subscribe {
             packet_id,

@@ -17,7 +17,7 @@ use std::num::NonZeroU16;
 use rmqtt_codec::v5::Packet;
 
 use super::outbox::Outbox;
-use crate::codec::{Version, publish_ack, release_ack};
+use crate::codec::{Version, publish_ack, release_ack, release_not_found};
 use crate::error::{MqttError, Result};
 use crate::message::Message;
 
@@ -212,7 +212,12 @@ impl Inbound {
             let responded = match request {
                 Request::Ping => outbox.respond(Packet::PingResponse),
                 Request::Release(id) => {
-                    outbox.respond(Packet::PublishComplete(release_ack(id, was_received)))
+                    let ack = if was_received {
+                        release_ack(id)
+                    } else {
+                        release_not_found(id)
+                    };
+                    outbox.respond(Packet::PublishComplete(ack))
                 }
                 Request::Publish { qos, id, message } => {
                     let outcome = match message {

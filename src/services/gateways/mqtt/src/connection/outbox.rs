@@ -16,6 +16,15 @@ use crate::error::{MqttError, Result};
 /// The size of the outbox at which no further messages are added.
 const MESSAGES_BYTES: usize = 64 << 10;
 
+/// When a PUBLISH or PUBREL may be sent.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SendTime {
+    /// As soon as the earlier PUBLISH and PUBREL packets have been sent.
+    InOrder,
+    /// Only once the session, as it is now, has been stored.
+    AfterStore,
+}
+
 /// Encoded packets. Those that depend on a change to a persistent session are held until it is
 /// stored.
 #[derive(Default)]
@@ -51,10 +60,10 @@ impl Outbox {
         }
     }
 
-    /// Adds a PUBLISH or PUBREL behind the earlier ones, and holds the packet if it `needs_store`.
-    /// Returns `false` if it is too large for the client.
-    pub(super) fn push(&mut self, packet: Packet, needs_store: bool) -> bool {
-        let buffer = if needs_store || self.is_holding() {
+    /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the
+    /// client.
+    pub(super) fn push(&mut self, packet: Packet, time: SendTime) -> bool {
+        let buffer = if time == SendTime::AfterStore || self.is_holding() {
             &mut self.held
         } else {
             &mut self.ready

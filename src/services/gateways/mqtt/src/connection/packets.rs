@@ -20,8 +20,9 @@ use tailwater_service::now_ms;
 
 use super::Connection;
 use super::inbound::Request;
+use super::outbox::SendTime;
 use super::subscriptions::track_shared_topics;
-use crate::codec::release_ack;
+use crate::codec::{release_ack, release_not_found};
 use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
 use crate::message::Message;
@@ -115,14 +116,20 @@ impl Connection {
     fn release(&mut self, id: NonZeroU16) {
         let is_first = self.session.find_exchange(id, Awaited::Pubrec).is_some();
         let is_known = self.session.release(id);
+        let ack = if is_known {
+            release_ack(id)
+        } else {
+            release_not_found(id)
+        };
 
         // Store the step before the first PUBREL. After the PUBREL, the client would take a
         // repeated PUBLISH for a new message.
-        let needs_store = is_first && self.session.is_persistent();
-        self.outbox.push(
-            Packet::PublishRelease(release_ack(id, is_known)),
-            needs_store,
-        );
+        let time = if is_first && self.session.is_persistent() {
+            SendTime::AfterStore
+        } else {
+            SendTime::InOrder
+        };
+        self.outbox.push(Packet::PublishRelease(ack), time);
     }
 
     /// Ends an exchange. An acknowledgement that no exchange waits for is ignored.

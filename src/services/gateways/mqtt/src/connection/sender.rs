@@ -26,7 +26,7 @@ use rmqtt_codec::v5::Packet;
 use tailwater_feed::matches;
 use tailwater_service::lock;
 
-use super::outbox::Outbox;
+use super::outbox::{Outbox, SendTime};
 use super::subscriptions::Subscriptions;
 use super::{LoadedPage, Peer};
 use crate::codec::release_ack;
@@ -258,15 +258,13 @@ impl Sender<'_> {
 
     /// Repeats the unfinished exchanges of the previous connection (section 4.4).
     fn resend(&mut self) -> Result<(), Pause> {
-        // Repeat the PUBRELs first, which need neither a record nor room in the window. Each
-        // reports its packet ID as known (`true`), and need not wait for the session to be stored
-        // (`false`).
+        // Repeat the PUBRELs first, which need neither a record nor room in the window.
         for exchange in &mut self.session.in_flight {
             if !exchange.is_sent && exchange.delivery.is_none() {
                 exchange.is_sent = true;
                 self.outbox.push(
-                    Packet::PublishRelease(release_ack(exchange.id, true)),
-                    false,
+                    Packet::PublishRelease(release_ack(exchange.id)),
+                    SendTime::InOrder,
                 );
             }
         }
@@ -301,12 +299,12 @@ impl Sender<'_> {
         let was_qos_1 = self.session.complete(id, Awaited::Puback);
         if !was_qos_1 {
             // End the QoS 2 exchange with a PUBREL. The client may have the message, and would
-            // otherwise discard the next message with this ID as a duplicate. The PUBREL reports
-            // the ID as known (the first `true`), and is held until the session is stored (the
-            // second).
+            // otherwise discard the next message with this ID as a duplicate.
             self.session.release(id);
-            self.outbox
-                .push(Packet::PublishRelease(release_ack(id, true)), true);
+            self.outbox.push(
+                Packet::PublishRelease(release_ack(id)),
+                SendTime::AfterStore,
+            );
         }
     }
 
@@ -590,8 +588,11 @@ impl Sender<'_> {
 
         // Expiry does not stop a delivery that has begun (section 3.3.2.3.3).
         let has_expired = !is_repeat && message.has_expired(self.now_ms);
-        let needs_store = transmission == Transmission::AfterStore;
-        let is_added = !has_expired && self.outbox.push(Packet::Publish(packet), needs_store);
+        let time = match transmission {
+            Transmission::AfterStore => SendTime::AfterStore,
+            Transmission::Immediate | Transmission::Repeat => SendTime::InOrder,
+        };
+        let is_added = !has_expired && self.outbox.push(Packet::Publish(packet), time);
         if is_added {
             self.peer.registration.count_out(1);
         } else {

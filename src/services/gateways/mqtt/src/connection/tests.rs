@@ -7,7 +7,7 @@ use rmqtt_codec::v5::{self, Connect, DisconnectReasonCode, Packet};
 use super::aliases::TopicAliases;
 use super::handshake::{check_authentication_method, client_id_of, window_size};
 use super::inbound::{Inbound, Request};
-use super::outbox::Outbox;
+use super::outbox::{Outbox, SendTime};
 use super::packets::{apply_disconnect, parse_subscribe};
 use super::subscriptions::reconcile_progress;
 use crate::codec::Version::{self, V3, V5};
@@ -245,12 +245,13 @@ fn holds_packets_until_their_session_is_stored() {
     for (steps, ready) in rows {
         let mut outbox = Publisher::new(V5, false).outbox;
         for (number, step) in (1..).zip(steps.split(' ')) {
-            let release = Packet::PublishRelease(release_ack(id(number), true));
+            let release = Packet::PublishRelease(release_ack(id(number)));
             match step {
                 "begin" => outbox.begin_store(),
                 "finish" => outbox.finish_store(),
                 "respond" => outbox.respond(Packet::PingResponse).unwrap(),
-                _ => assert!(outbox.push(release, step == "hold")),
+                "hold" => assert!(outbox.push(release, SendTime::AfterStore)),
+                _ => assert!(outbox.push(release, SendTime::InOrder)),
             }
         }
         assert_eq!(describe(&outbox.ready), ready, "{steps}");
