@@ -68,7 +68,7 @@ pub use job_type::{
     CommitReport, Interruption, JobContext, JobType, JobWriter, OpenedWriter, Rejection, Warnings,
     WriteReport,
 };
-pub use partitioners::Partitioners;
+pub use partitioners::{Admission, Partitioners};
 pub use peers::Peers;
 pub use processing::{
     InputPartition, Inputs, Outputs, Prepared, Processed, Processor, ProcessorContext,

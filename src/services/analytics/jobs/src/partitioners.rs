@@ -53,6 +53,18 @@ fn fnv1a(bytes: &[u8]) -> u32 {
     })
 }
 
+/// The result of [`Partitioners::admit`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub enum Admission {
+    /// The record is admitted, and the state is as before.
+    Unchanged,
+    /// The record is admitted, and the state has changed, so it must be stored again.
+    Changed,
+    /// No partitioner explains the record, so its key may have moved. The state is as before.
+    Rejected,
+}
+
 /// The partitioners that explain all records of a topic so far. A job stores them atomically with
 /// its offsets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -95,12 +107,11 @@ impl Partitioners {
         }
     }
 
-    /// Keeps the partitioners that explain a record, and returns whether the state has changed. If
-    /// no partitioner explains the record, returns `None` and changes nothing.
+    /// Keeps the partitioners that explain a record, unless there are none.
     ///
     /// `framing` is the part of `key` that is hashed but does not identify a row, such as a schema
     /// ID. With a different framing, the same row has a different hash.
-    pub fn admit(&mut self, partition: i32, key: &[u8], framing: &[u8]) -> Option<bool> {
+    pub fn admit(&mut self, partition: i32, key: &[u8], framing: &[u8]) -> Admission {
         let framing = crc32(framing);
         let first = self.framing.unwrap_or(framing);
         let explains = |candidate: &Partitioner| match *candidate {
@@ -110,14 +121,14 @@ impl Partitioners {
 
         let explaining = self.candidates.iter().copied().filter(explains).count();
         if explaining == 0 {
-            return None;
+            return Admission::Rejected;
         }
         if explaining == self.candidates.len() && self.framing.is_some() {
-            return Some(false);
+            return Admission::Unchanged;
         }
 
         self.candidates.retain(explains);
         self.framing = Some(first);
-        Some(true)
+        Admission::Changed
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tailwater_client::Record;
-use tailwater_jobs::{InputPartition, Outputs, Partitioners};
+use tailwater_jobs::{Admission, InputPartition, Outputs, Partitioners};
 use tailwater_source::RegistryClient;
 use tailwater_table::ChangeDecoder;
 
@@ -77,14 +77,13 @@ impl MovedKeys {
             .entry(Arc::clone(topic))
             .or_insert_with(|| Partitioners::new(self.initial_partitions));
 
-        // `None` means that no partitioner explains the record.
-        let has_changed = state.admit(*partition, key, &framing);
-        if has_changed == Some(true) {
+        let admission = state.admit(*partition, key, &framing);
+        if admission == Admission::Changed {
             outputs.push_state(
                 format!("{STATE_KEY_PREFIX}{topic}").into(),
                 Some(json!(state).to_string().into()),
             );
         }
-        Ok(has_changed.is_some())
+        Ok(admission != Admission::Rejected)
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
-use tailwater_jobs::{JobContext, JobError, Partitioners};
+use tailwater_jobs::{Admission, JobContext, JobError, Partitioners};
 use tailwater_service::lock;
 use tailwater_source::{Offsets, Record, SourceError, TopicReader};
 use tailwater_table::Change;
@@ -59,7 +59,7 @@ pub(super) fn moved(subject: &str) -> JobError {
 pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Result<()> {
     if let (Some(partitioners), Some(key)) = (&mut merger.keys.partitioners, &record.key) {
         let framing = merger.decoder.key_framing(record)?;
-        if partitioners.admit(partition, key, &framing).is_none() {
+        if partitioners.admit(partition, key, &framing) == Admission::Rejected {
             let topic = &merger.options.topic;
             let offset = record.offset;
             return Err(moved(&format!("{topic}-{partition} at offset {offset}")));
