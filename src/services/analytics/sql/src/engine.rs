@@ -292,8 +292,8 @@ impl QueryEngine {
                 .min(THREADS_PER_QUERY_MAX),
             slots: QuerySlots::new(),
             followed: Quota::new(FOLLOWED_MAX, FOLLOWED_PER_USER_MAX),
-            // This quota only counts. `admit_request` limits it while memory is short.
-            open: Quota::new(usize::MAX, usize::MAX),
+            // `admit_request` limits the open requests while memory is short.
+            open: Quota::unlimited(),
             workers: ProcessPool::new(config.worker.service),
             types: TypeCache::default(),
             finished: Family::default(),

@@ -36,6 +36,8 @@ use super::conversions::{
 };
 use super::explicit_json::{correct_subscript, is_explicit_json, mark_operand};
 use super::function::{Function, find, invoke};
+use super::json::NORMALIZED;
+use super::times::SPAN;
 use super::value::Type;
 use super::{interval_keys, sliding};
 
@@ -325,8 +327,8 @@ impl Scope {
     /// Gives equal JSON values, and equal intervals, the same representation.
     fn normalize(&self, expr: &mut Expr) {
         let name = match self.type_of(expr) {
-            JSON => "#normalized",
-            DataType::Interval(_) => "#span",
+            JSON => NORMALIZED,
+            DataType::Interval(_) => SPAN,
             _ => return,
         };
         *expr = invoke(name, vec![std::mem::take(expr)]);
@@ -337,7 +339,7 @@ impl Scope {
     fn group(&self, key: &mut Expr) {
         let name = NamePreserver::new_for_projection().save(key);
         if self.type_of(key) == JSON {
-            *key = name.restore(invoke("#normalized", vec![std::mem::take(key).unalias()]));
+            *key = name.restore(invoke(NORMALIZED, vec![std::mem::take(key).unalias()]));
         }
     }
 
@@ -365,7 +367,7 @@ impl Scope {
         }
 
         for operand in operands {
-            *operand = invoke("#normalized", vec![std::mem::take(operand)]);
+            *operand = invoke(NORMALIZED, vec![std::mem::take(operand)]);
         }
         Ok(())
     }
@@ -377,7 +379,7 @@ impl Scope {
             Some(common) if holds_json(&common) => return unordered_json(),
             Some(DataType::Interval(_)) => {
                 for operand in operands {
-                    *operand = invoke("#span", vec![std::mem::take(operand)]);
+                    *operand = invoke(SPAN, vec![std::mem::take(operand)]);
                 }
             }
             _ => {}

@@ -15,6 +15,7 @@ use tailwater_table::JSON;
 
 use super::conversions::CAST;
 use super::function::invoke;
+use super::json::{FIELD, FROM_ONE, NORMALIZED, PRESENT};
 
 /// Returns whether a query has asked for JSON in this expression.
 pub(super) fn is_explicit_json(expr: &Expr) -> bool {
@@ -47,14 +48,13 @@ fn is_explicit(expr: &Expr, inputs: &[&LogicalPlan]) -> bool {
         Expr::WindowFunction(call) => any_is_explicit(&call.params.args),
         Expr::ScalarFunction(call) => match call.name() {
             // These functions pass their arguments on.
-            "coalesce" | "#normalized" | "arrow_cast" | "array_element" | "make_array" => {
+            "coalesce" | NORMALIZED | "arrow_cast" | "array_element" | "make_array" => {
                 any_is_explicit(&call.args)
             }
             // These functions return explicit JSON. `#present` wraps `->` on a struct, and
             // `#elements` implements `json_array_elements`.
             name => {
-                matches!(name, "->" | "#>" | "#present" | "#elements" | CAST)
-                    || name.contains("json")
+                matches!(name, "->" | "#>" | PRESENT | "#elements" | CAST) || name.contains("json")
             }
         },
         _ => false,
@@ -115,11 +115,11 @@ pub(super) fn mark_operand(operand: Expr, inputs: &[&LogicalPlan]) -> Result<Exp
 /// subscript then counts from 0, as it does for JSON in PostgreSQL.
 pub(super) fn correct_subscript(expr: &mut Expr) {
     if let Expr::ScalarFunction(call) = expr
-        && let ("#field", [parent, key]) = (call.name(), &call.args[..])
+        && let (FIELD, [parent, key]) = (call.name(), &call.args[..])
         && is_explicit_json(parent)
     {
         let key = match key {
-            Expr::ScalarFunction(shifted) if shifted.name() == "#from_one" => &shifted.args[0],
+            Expr::ScalarFunction(shifted) if shifted.name() == FROM_ONE => &shifted.args[0],
             other => other,
         };
         *expr = invoke("->", vec![parent.clone(), key.clone()]);

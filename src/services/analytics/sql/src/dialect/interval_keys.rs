@@ -22,6 +22,7 @@ use datafusion::logical_expr::{
 };
 
 use super::function::invoke;
+use super::times::SPAN;
 
 /// Makes a node group by the lengths of its interval keys, so that `1 day` and `24 hours` form one
 /// group. Each group shows one of its intervals as it was written.
@@ -63,7 +64,7 @@ pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
             let name = format!("#interval{index}");
             aggregates.push(first_value(interval.clone(), Vec::new()).alias(&name));
             outputs[index] = ident(name).alias_qualified(column.relation, column.name);
-            *key = invoke("#span", vec![interval]).alias(format!("#length{index}"));
+            *key = invoke(SPAN, vec![interval]).alias(format!("#length{index}"));
         }
     }
 

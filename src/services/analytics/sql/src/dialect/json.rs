@@ -25,6 +25,16 @@ use super::cast::parse_numeric;
 use super::function::Functions;
 use super::value::{Json, Text, Value};
 
+/// Like `->`, but fails if the user has forgotten to quote a name with capitals.
+pub(super) const FIELD: &str = "#field";
+/// Converts a subscript that counts from 1, as for an SQL array, to an index that counts from 0.
+pub(super) const FROM_ONE: &str = "#from_one";
+/// Wraps the JSON operands of `=`, `GROUP BY` and joins, so that DataFusion can compare them as
+/// text.
+pub(super) const NORMALIZED: &str = "#normalized";
+/// Turns JSON's `null` into SQL's null.
+pub(super) const PRESENT: &str = "#present";
+
 pub(crate) fn is_valid(text: &str) -> bool {
     serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
 }
@@ -183,16 +193,15 @@ fn type_name(json: Json) -> Option<String> {
 /// Registers all operators and functions of this module. A name that is added several times has an
 /// overload for each list of argument types. A result of `None` is SQL's null.
 pub(super) fn define(functions: &mut Functions) {
-    // On a mixed field, `x.name` is planned as `#field(x, 'name')`, and `x[1]` as `#field(x,
-    // #from_one(1))`. Such a subscript counts from 1, as for an SQL array, and `#from_one` converts
-    // it to an index that counts from 0.
-    functions.add("#from_one", |index: i64| (index > 0).then(|| index - 1));
+    // On a mixed field, `x.name` is planned as `#field(x, 'name')`, and `x[1]` as
+    // `#field(x, #from_one(1))`.
+    functions.add(FROM_ONE, |index: i64| (index > 0).then(|| index - 1));
 
     functions.add("->", |json: Json, name: Text| {
         as_json(member(&json.0, &name))
     });
-    functions.add("#field", field);
-    for name in ["->", "#field"] {
+    functions.add(FIELD, field);
+    for name in ["->", FIELD] {
         functions.add(name, |json: Json, index: i64| as_json(item(&json.0, index)));
     }
     functions.add("->>", |json: Json, name: Text| {
@@ -333,9 +342,7 @@ fn define_comparisons(functions: &mut Functions) {
         })
     };
 
-    // The planner wraps JSON operands of `=`, `GROUP BY` and joins in `#normalized`, so that
-    // DataFusion can compare them as text.
-    functions.add("#normalized", normalize);
+    functions.add(NORMALIZED, normalize);
 
     // `a @> b` and `b <@ a` are planned as `#contains(a, b)`, unless an operand is an SQL array.
     functions.add("#contains", move |whole: Json, part: Json| -> Result<_> {
@@ -387,12 +394,9 @@ fn reject_string(json: Json) -> Result<Json> {
 
 /// Registers the functions that convert between JSON and other types.
 fn define_conversions(functions: &mut Functions) {
-    // `s->'a'` on a struct is planned as `#present(s->'a')`, which turns JSON's `null` into SQL's
-    // null. A struct has a null for each field that its record lacks, and `->` must return SQL's
-    // null for a missing member.
-    functions.add("#present", |json: Json| {
-        (&*json.0 != "null").then_some(json)
-    });
+    // `s->'a'` on a struct is planned as `#present(s->'a')`. A struct has a null for each field
+    // that its record lacks, and `->` must return SQL's null for a missing member.
+    functions.add(PRESENT, |json: Json| (&*json.0 != "null").then_some(json));
     functions.add("#no_string", reject_string);
 
     // `json_array_elements`, `json_array_elements_text` and `json_object_keys` return several rows.

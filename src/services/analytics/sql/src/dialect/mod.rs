@@ -59,6 +59,7 @@ pub(crate) use self::json::{from_value as to_json, is_valid as is_valid_json};
 pub(crate) use self::names::output_name;
 pub(crate) use self::parameters::infer_parameter_types;
 pub(crate) use self::syntax::{call, normalized, operands, template};
+pub(crate) use self::times::WINDOW_LENGTH;
 pub(crate) use self::value::{Json, NUMERIC, Text, Type, Value};
 
 /// Returns `state` with this dialect's functions, operators and types.

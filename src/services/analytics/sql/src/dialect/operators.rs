@@ -27,6 +27,7 @@ use tailwater_table::JSON;
 
 use super::explicit_json::is_explicit_json;
 use super::function::{find, invoke};
+use super::json::{FIELD, FROM_ONE, PRESENT};
 use super::value::{NUMERIC, Type};
 
 /// Plans each operator for which this dialect has a function as a call of it.
@@ -66,7 +67,7 @@ impl ExprPlanner for OperatorPlanner {
             // A struct has a null for each field that its record lacks. `#present` turns that JSON
             // null into SQL's null, which is what `->` returns for a missing member.
             ("->" | "#>", [DataType::Struct(_), _]) => {
-                return planned("#present", vec![invoke(&name, vec![expr.left, expr.right])]);
+                return planned(PRESENT, vec![invoke(&name, vec![expr.left, expr.right])]);
             }
             _ => {}
         }
@@ -100,13 +101,11 @@ impl ExprPlanner for OperatorPlanner {
         let parent = access.expr.clone();
         Ok(PlannerResult::Planned(
             match (parent.get_type(schema), &access.field_access) {
-                // `#field` is like `->`, but fails if the user has forgotten to quote a name with
-                // capitals.
                 (Ok(JSON), GetFieldAccess::NamedStructField { name }) => {
                     let function = if is_explicit_json(&parent) {
                         "->"
                     } else {
-                        "#field"
+                        FIELD
                     };
                     invoke(function, vec![parent, lit(name.clone())])
                 }
@@ -115,11 +114,9 @@ impl ExprPlanner for OperatorPlanner {
                 }
                 // Count from 1 in JSON that is not explicit. The same field is a list or JSON
                 // depending on the topic's records, and `x[1]` must mean the same in both cases.
-                // `#from_one` subtracts 1.
-                (Ok(JSON), GetFieldAccess::ListIndex { key }) => invoke(
-                    "#field",
-                    vec![parent, invoke("#from_one", vec![*key.clone()])],
-                ),
+                (Ok(JSON), GetFieldAccess::ListIndex { key }) => {
+                    invoke(FIELD, vec![parent, invoke(FROM_ONE, vec![*key.clone()])])
+                }
                 (Ok(DataType::List(_)), GetFieldAccess::ListIndex { key }) => {
                     array_element(parent, at_least(key, 0))
                 }
@@ -177,7 +174,7 @@ impl ExprPlanner for OperatorPlanner {
         let mut expr = Expr::Column(Column::from((qualifier, field)));
         for name in names {
             expr = match expr.get_type(&schema) {
-                Ok(JSON) => invoke("#field", vec![expr, lit(name)]),
+                Ok(JSON) => invoke(FIELD, vec![expr, lit(name)]),
                 _ => get_field(expr, name.as_str()),
             };
         }

@@ -23,6 +23,11 @@ use super::numbers::divisor;
 use super::time_patterns;
 use super::value::{Text, Type, Value, micros_of_day, out_of_range};
 
+/// Checks the length of a window of `tumble`, `hop` or `session`, and returns it in microseconds.
+pub(crate) const WINDOW_LENGTH: &str = "#length";
+/// Returns an interval's length in seconds. Intervals are compared and grouped by it.
+pub(super) const SPAN: &str = "#span";
+
 const MICROS_PER_SECOND: i64 = 1_000_000;
 const MICROS_PER_MINUTE: i64 = 60 * MICROS_PER_SECOND;
 const MICROS_PER_HOUR: i64 = 60 * MICROS_PER_MINUTE;
@@ -288,10 +293,7 @@ pub(super) fn define(functions: &mut Functions) {
     define_fields(functions);
     define_conversions(functions);
 
-    // `#length` and `#span` are internal functions: only the planner generates their calls.
-    // `#length` checks the length of a window of `tumble`, `hop` or `session`, and returns it in
-    // microseconds.
-    functions.add("#length", |length: Interval| {
+    functions.add(WINDOW_LENGTH, |length: Interval| {
         match i64::try_from(length.span_micros()) {
             Ok(micros @ 1..) if length.months == 0 => Ok(micros),
             _ => exec_err!(
@@ -300,8 +302,7 @@ pub(super) fn define(functions: &mut Functions) {
         }
     });
 
-    // `#span` returns an interval's length in seconds. Intervals are compared and grouped by it.
-    functions.add("#span", |interval: Interval| {
+    functions.add(SPAN, |interval: Interval| {
         from_micros(interval.span_micros(), 6)
     });
 }

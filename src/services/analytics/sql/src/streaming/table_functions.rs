@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
 use crate::catalog::TopicCatalog;
-use crate::dialect::{normalized, operands};
+use crate::dialect::{WINDOW_LENGTH, normalized, operands};
 use crate::error::{ErrorKind, QueryResult};
 use crate::parser::parse_generated;
 
@@ -123,7 +123,10 @@ impl WindowCall {
 
     /// Returns the SQL for an interval's length in microseconds.
     fn length(&self, index: usize) -> String {
-        format!(r##""#length"(({})::interval)"##, self.intervals[index])
+        format!(
+            r#""{WINDOW_LENGTH}"(({})::interval)"#,
+            self.intervals[index]
+        )
     }
 
     /// Returns the query that replaces the call. `columns` is the select list for the source's

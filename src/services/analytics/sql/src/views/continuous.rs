@@ -33,6 +33,7 @@ use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 use super::{FOREIGN_RECORD, ViewPlan, is_written_by};
 use crate::catalog::TopicCatalog;
 use crate::corrections;
+use crate::dialect::WINDOW_LENGTH;
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::planner::QueryPlanner;
 use crate::query::QueryContext;
@@ -127,9 +128,9 @@ fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
         Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) if is_optimized => {
             plan_err!("a continuous query cannot have this subquery; use a join")
         }
-        // `#length` is the internal function that converts a window's interval to microseconds. The
-        // optimizer has replaced every valid call with a constant, so a remaining call is invalid.
-        Expr::ScalarFunction(call) if is_optimized && call.name() == "#length" => {
+        // The optimizer has replaced every valid call with a constant, so a remaining call is
+        // invalid.
+        Expr::ScalarFunction(call) if is_optimized && call.name() == WINDOW_LENGTH => {
             plan_err!("the length of a window must be a positive constant interval without months")
         }
         _ => check_constant_operands(expr).map(|()| TreeNodeRecursion::Continue),
