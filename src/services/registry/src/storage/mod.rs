@@ -1,4 +1,5 @@
-//! Keeps the registry's *state*, its in-memory copy of the `_schemas` topic, in step with the topic.
+//! Keeps the registry's *state*, its in-memory copy of the `_schemas` topic, in step with the
+//! topic.
 //!
 //! Two tasks do the work. The *follower* consumes the topic and applies its records to the state;
 //! it is unrelated to a follower replica. The *writer* appends to the topic. Both share a [`Store`]
