@@ -67,7 +67,7 @@ impl ControlClient {
         const KEY: &str = "build.optimized";
 
         // An empty list of topics requests only the brokers.
-        let brokers = block_on(self.client.describe(Some(&[])))?.brokers;
+        let brokers = block_on(self.client.describe_brokers())?.brokers;
         Ok(brokers.into_keys().any(|id| {
             let values = block_on(self.client.broker_configs(id, &[KEY])).unwrap_or_default();
             values.get(KEY).is_some_and(|value| value == "false")

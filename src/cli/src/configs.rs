@@ -258,7 +258,7 @@ impl Scope {
 
 /// Returns the ID of a running broker: `broker` if it is given, and otherwise the lowest ID.
 fn running_broker(client: &mut BlockingClient, broker: Option<i32>) -> anyhow::Result<i32> {
-    let mut running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
+    let mut running = block_on(client.describe_brokers())?.brokers.into_keys();
     running
         .find(|id| broker.is_none_or(|broker| broker == *id))
         .ok_or_else(|| {

@@ -316,7 +316,7 @@ impl Enroll {
         // Build the client properties with which the site will connect to this cluster.
         let mut client = target.connect()?;
         let uses_tls = target.config()?.tls.is_some();
-        let cluster = block_on(client.describe(Some(&[])))?;
+        let cluster = block_on(client.describe_brokers())?;
 
         // `ca` is `None` without a truststore, and `Some(None)` if the truststore has no PEM
         // certificates.

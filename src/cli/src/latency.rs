@@ -370,7 +370,7 @@ impl Latency {
             let began = Instant::now();
 
             // With an empty list of topics, the Metadata response has only the brokers.
-            block_on(client.describe(Some(&[])))?;
+            block_on(client.describe_brokers())?;
             round_trips.push(began.elapsed());
         }
 

@@ -242,7 +242,7 @@ impl Nodes {
         known: &[Node],
     ) -> anyhow::Result<Self> {
         let mut client = connect_with_short_timeouts(target)?;
-        let mut brokers = block_on(client.describe(Some(&[])))?.brokers;
+        let mut brokers = block_on(client.describe_brokers())?.brokers;
         let fenced = block_on(client.fenced_brokers())?;
         brokers.extend(fenced.clone());
         brokers.retain(|id, _| only.is_none_or(|only| only == *id));
@@ -314,7 +314,7 @@ pub(crate) fn connect_with_short_timeouts(target: &Target) -> anyhow::Result<Blo
 
 /// Returns the IDs of the brokers that are not fenced.
 pub(crate) fn running_brokers(client: &mut BlockingClient) -> anyhow::Result<Vec<i32>> {
-    Ok(block_on(client.describe(Some(&[])))?
+    Ok(block_on(client.describe_brokers())?
         .brokers
         .into_keys()
         .collect())

@@ -61,7 +61,7 @@ pub(crate) fn warn_of_client_and_brokers(config: Config) {
 fn unoptimized_brokers(mut config: Config) -> Result<Vec<i32>, Error> {
     config.timeout = RETRY_TIMEOUT;
     let mut client = block_on(Client::connect(Thread::default(), config))?;
-    let brokers = block_on(client.describe(Some(&[])))?.brokers;
+    let brokers = block_on(client.describe_brokers())?.brokers;
     let is_unoptimized = |id: &i32| {
         let values = block_on(client.broker_configs(*id, &[OPTIMIZED_CONFIG])).unwrap_or_default();
         values

@@ -149,7 +149,7 @@ impl<R: Runtime> Client<R> {
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         // An empty topic list fetches only the brokers and the controller's ID.
-        match self.describe(Some(&[])).await?.controller {
+        match self.describe_brokers().await?.controller {
             Some(controller) => self.request_node(controller, highest, request).await,
             None => self.request_any(highest, request).await,
         }
@@ -157,7 +157,7 @@ impl<R: Runtime> Client<R> {
 
     /// Returns the IDs of all brokers.
     pub(crate) async fn brokers(&mut self) -> Result<Vec<i32>, Error> {
-        let cluster = self.describe(Some(&[])).await?;
+        let cluster = self.describe_brokers().await?;
         Ok(cluster.brokers.into_keys().collect())
     }
 

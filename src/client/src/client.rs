@@ -444,6 +444,15 @@ impl<R: Runtime> Client<R> {
         Ok(cluster)
     }
 
+    /// Fetches the cluster's ID, controller and brokers, without any topics. Fenced brokers are
+    /// left out.
+    ///
+    /// # Errors
+    /// Fails if no broker responds.
+    pub async fn describe_brokers(&mut self) -> Result<Cluster, Error> {
+        self.describe(Some(&[])).await
+    }
+
     /// Fetches topic metadata from one specific broker, whose view may be stale. Does not retry.
     ///
     /// # Errors

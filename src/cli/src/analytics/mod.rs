@@ -99,7 +99,7 @@ impl AnalyticsArgs {
             Err(AnalyticsError::Rejected { status: 404, .. }) => None,
             id => id?,
         };
-        let expected = block_on(target.connect()?.describe(Some(&[])))?.id;
+        let expected = block_on(target.connect()?.describe_brokers())?.id;
         if actual.is_none() || actual != expected {
             let verb = if actual.is_some() {
                 "belongs"

@@ -84,7 +84,7 @@ impl ClusterState {
         }
 
         if spec.is_none_or(|spec| spec.brokers.is_some()) {
-            let running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
+            let running = block_on(client.describe_brokers())?.brokers.into_keys();
             for resource in running
                 .map(ConfigResource::Broker)
                 .chain([ConfigResource::ClusterDefault])

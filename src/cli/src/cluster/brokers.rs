@@ -180,7 +180,7 @@ impl Maintenance {
     /// Rejects an unknown broker, and a cluster whose brokers would ignore the configuration key.
     fn check(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         let id = self.broker;
-        let running = block_on(client.describe(Some(&[])))?.brokers;
+        let running = block_on(client.describe_brokers())?.brokers;
         ensure!(
             running.contains_key(&id) || block_on(client.fenced_brokers())?.contains_key(&id),
             "the cluster has no broker {id}"

@@ -100,7 +100,7 @@ impl<'a> Reversal<'a> {
 
     /// Takes the remaining steps for `topics`, and returns their new status on the destination.
     pub(super) fn run(&mut self, topics: &[TopicStatus]) -> anyhow::Result<Vec<TopicStatus>> {
-        let cluster = block_on(self.destination.client.describe(Some(&[])))?;
+        let cluster = block_on(self.destination.client.describe_brokers())?;
         let cluster_id = cluster.id.clone().context("the cluster has no ID")?;
         self.check_not_diverged(topics)?;
 
@@ -158,7 +158,7 @@ impl<'a> Reversal<'a> {
         if self.source.exists()? {
             // The link may belong to a switchover to a third cluster, which this command cannot
             // fence.
-            let cluster = block_on(self.destination.client.describe(Some(&[])))?;
+            let cluster = block_on(self.destination.client.describe_brokers())?;
             let status = self.source.status()?;
             let own = self.own_bootstrap(&cluster);
             let is_reverse = match status.source_cluster_id {

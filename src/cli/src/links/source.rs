@@ -73,7 +73,7 @@ pub(super) fn connect(source: &Target) -> anyhow::Result<BlockingClient> {
     };
     let mut client =
         block_on(Client::connect(Thread::default(), config)).context(SourceUnreachable)?;
-    block_on(client.describe(Some(&[]))).context(SourceUnreachable)?;
+    block_on(client.describe_brokers()).context(SourceUnreachable)?;
     Ok(client)
 }
 

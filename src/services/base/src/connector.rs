@@ -176,7 +176,7 @@ impl Connector {
         if self.known.is_stale() {
             // An empty topic list requests only the brokers. After a failure the client is still
             // usable, and the next connection tries again.
-            let described = timeout(DISCOVERY_TIMEOUT, Box::pin(client.describe(Some(&[]))));
+            let described = timeout(DISCOVERY_TIMEOUT, Box::pin(client.describe_brokers()));
             if let Ok(Ok(cluster)) = described.await {
                 self.known
                     .update(cluster.brokers.into_values().map(|broker| broker.addr));

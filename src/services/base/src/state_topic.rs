@@ -20,7 +20,7 @@ pub async fn create_state_topic(
     name: &str,
     configs: &[(&str, &str)],
 ) -> Result<(), Error> {
-    let brokers = client.describe(Some(&[])).await?.brokers.len();
+    let brokers = client.describe_brokers().await?.brokers.len();
     let mut topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(1),

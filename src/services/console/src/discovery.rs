@@ -94,7 +94,7 @@ async fn discover(
 
     let mut found = BTreeMap::new();
     let mut client = console.connect(session).await?;
-    for (id, broker) in client.describe(Some(&[])).await?.brokers {
+    for (id, broker) in client.describe_brokers().await?.brokers {
         match client.admin_listener(id).await {
             Ok(Some(listener)) if instances.insert(listener.instance.to_string()) => {
                 if let Some(api) = connect(listener, &broker.addr, settings).await {

@@ -82,7 +82,7 @@ impl Session {
         let mut reader = LogReader::new(connect(&client).await?);
         let positions_topic = upstream.site.positions_topic().into();
         let checkpoint = read_checkpoint(&mut reader, &positions_topic, timeout).await?;
-        let cluster = reader.client().describe(Some(&[])).await?;
+        let cluster = reader.client().describe_brokers().await?;
 
         Ok(Self {
             checkpoint: Arc::new(checkpoint),

@@ -37,7 +37,7 @@ pub(crate) async fn check_isolation<R: Runtime>(client: &mut Client<R>) -> Resul
     }
 
     // Every broker must enforce ACLs, and deny what no ACL allows.
-    for broker in client.describe(Some(&[])).await?.brokers.into_keys() {
+    for broker in client.describe_brokers().await?.brokers.into_keys() {
         let configs = client
             .broker_configs(broker, &[ALLOW_EVERYONE, AUTHORIZER])
             .await?;

@@ -84,7 +84,7 @@ fn wrong_method() -> ConnectError {
 }
 
 async fn server_info(Extension(caller): Extension<Caller>) -> Result<Reply> {
-    let cluster = Box::pin(caller.client().await?.describe(Some(&[])))
+    let cluster = Box::pin(caller.client().await?.describe_brokers())
         .await
         .map_err(ServiceError::from)?;
     Ok(Reply::ok(

@@ -174,7 +174,7 @@ impl JobLog {
 
         // Remember the current brokers as further bootstrap addresses. The empty list requests no
         // topics.
-        let brokers = client.describe(Some(&[])).await?.brokers;
+        let brokers = client.describe_brokers().await?.brokers;
         self.known_brokers
             .update(brokers.into_values().map(|broker| broker.addr));
 

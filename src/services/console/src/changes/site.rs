@@ -79,7 +79,7 @@ impl SiteChange {
 
         Ok(match form {
             "enroll-site" => {
-                let cluster = cx.client.describe(Some(&[])).await?;
+                let cluster = cx.client.describe_brokers().await?;
 
                 // The field `read` lists the topics that the site may download.
                 let readable = fields

@@ -233,7 +233,7 @@ async fn quorum(cx: &mut Context) -> Result<Markup> {
 
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let id: i32 = cx.location.required_number("id")?;
-    let broker = cx.client.describe(Some(&[])).await?.brokers.remove(&id);
+    let broker = cx.client.describe_brokers().await?.brokers.remove(&id);
     let broker =
         broker.ok_or_else(|| ConsoleError::NotFound(format!("Broker {id} is not running.")))?;
     let disk = kafka::disk(&mut cx.client, id).await.ok();

@@ -204,7 +204,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let topic = kafka::topic(&mut cx.client, &name).await?;
-    let cluster = cx.client.describe(Some(&[])).await?;
+    let cluster = cx.client.describe_brokers().await?;
     let logs = Logs::load(&mut cx.client, &cluster, &kafka::online(&topic)).await;
 
     let tab = cx.location.get("tab").unwrap_or("partitions").to_owned();

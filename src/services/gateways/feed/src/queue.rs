@@ -77,7 +77,7 @@ async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
     }
 
     let mut limits = Vec::new();
-    for broker in client.describe(Some(&[])).await.ok()?.brokers.into_keys() {
+    for broker in client.describe_brokers().await.ok()?.brokers.into_keys() {
         let resource = ConfigResource::Broker(broker);
         let configs = client.resource_configs(&resource).await.ok()?;
         let limit = configs.get("group.share.delivery.count.limit")?;

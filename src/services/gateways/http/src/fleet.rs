@@ -191,7 +191,7 @@ pub(crate) async fn enroll_site(
     // Build the site's client properties first, so that nothing can fail between the enrollment and
     // the response. The credentials cannot be requested again.
     let (mut admin, mut client) = connect(&caller).await?;
-    let cluster = client.describe(Some(&[])).await?;
+    let cluster = client.describe_brokers().await?;
     let properties = enrollment.properties(
         &cluster,
         upstream.as_deref(),

@@ -2,7 +2,7 @@
 //! the other routes find out whether a topic or a partition exists.
 //!
 //! All of them ask the brokers with the caller's credentials. `describe(None)` requests the
-//! metadata of all topics, and `describe(Some(&[]))` only the brokers.
+//! metadata of all topics, and `describe_brokers()` only the brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,7 +90,7 @@ fn partition_json(partition: &Partition) -> Value {
 }
 
 pub(super) async fn brokers(Extension(caller): Extension<Caller>) -> Result<Response, ProxyError> {
-    let cluster = caller.client().await?.describe(Some(&[])).await?;
+    let cluster = caller.client().await?.describe_brokers().await?;
     let ids = Vec::from_iter(cluster.brokers.into_keys());
     Ok(json_response(&json!({ "brokers": ids })))
 }
