@@ -169,7 +169,11 @@ pub fn wake_after_io(cx: &mut Context<'_>) {
 /// shard's file I/O needs the shard's CPU. That thread gets the CPU only when the shard sleeps.
 pub(crate) fn may_busy_poll() -> bool {
     context::with(|context| match &context.engine {
-        EngineHandle::Glommio(shard) => shard.may_busy_poll(),
+        // This engine lets its I/O workers run at once, so the task never has to stop.
+        EngineHandle::Glommio(shard) => {
+            shard.yield_to_io_workers();
+            true
+        }
         EngineHandle::Native(shard) => shard.may_busy_poll(),
         EngineHandle::Sim(_) => true,
     })

@@ -78,7 +78,7 @@ struct Inner {
     /// The buffers that other threads have dropped, and that only this thread may free.
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
-    poll: crate::boot::PollMode,
+    poll_mode: crate::boot::PollMode,
     /// Number of file operations whose future was dropped before they completed. The executor owns
     /// their buffers until then.
     abandoned: Cell<u64>,
@@ -94,7 +94,7 @@ impl Shard {
         event_loop: Rc<EventLoop>,
         tasks: Tasks,
         blocking: Blocking,
-        poll: crate::boot::PollMode,
+        poll_mode: crate::boot::PollMode,
     ) -> Shard {
         Shard {
             inner: Rc::new(Inner {
@@ -104,7 +104,7 @@ impl Shard {
                 devices: Devices::default(),
                 clients: Rc::default(),
                 free_list: RemoteFreeList::for_current_thread(),
-                poll,
+                poll_mode,
                 abandoned: Cell::new(0),
                 in_flight: Cell::new(0),
                 is_embedded: Embedded::current().is_some(),
@@ -151,40 +151,41 @@ impl Shard {
         self.inner.clients.scheduling_delay()
     }
 
+    /// Returns how long a client's task may run in one call of `Future::poll` before it should
+    /// yield.
     pub(crate) fn poll_max(&self) -> Duration {
         self.inner.clients.poll_max()
     }
 
+    /// Returns roughly when the running call of `Future::poll` began, in monotonic nanoseconds. To
+    /// save a clock reading, this is the time at which the previous call ended.
     pub(crate) fn poll_began_nanos(&self) -> u64 {
         self.inner.event_loop.stall_detector.last_poll_end_nanos()
     }
 
-    /// Wakes the task after the executor next polls for I/O.
+    /// Wakes the running task after the executor next checks for completed I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
+        // Tell the scheduler of client tasks that this task stops with work left, and not because
+        // it waits for an event.
         self.inner.clients.has_yielded.set(true);
         self.inner.event_loop.wake_after_io(cx);
     }
 
+    /// Returns whether the shard sleeps or spins (busy-polls) when it is idle.
     pub(crate) fn poll_mode(&self) -> crate::boot::PollMode {
-        self.inner.poll
-    }
-
-    /// Returns true, after giving the CPU to any I/O worker that needs it.
-    pub(crate) fn may_busy_poll(&self) -> bool {
-        self.yield_to_io_workers();
-        true
+        self.inner.poll_mode
     }
 
     /// Yields the CPU if a file operation is in flight. Fsyncs, and sometimes writes, run on an
     /// io_uring worker bound to this CPU. A spinning thread would block that worker for its whole
     /// time slice of several milliseconds.
-    fn yield_to_io_workers(&self) {
+    pub(crate) fn yield_to_io_workers(&self) {
         if self.inner.in_flight.get() > 0 {
             rustix::thread::sched_yield();
         }
     }
 
-    /// Marks the current task poll as idle, so that it does not count as busy time.
+    /// Marks the running call of `Future::poll` as idle, so that it does not count as busy time.
     pub(crate) fn mark_idle_poll(&self) {
         self.inner.event_loop.stall_detector.mark_idle_poll();
     }
@@ -203,6 +204,8 @@ impl Shard {
         let inner = Rc::clone(&self.inner);
         let driver = TaskHandle::spawn(async move {
             let on_iteration = || {
+                // Client tasks share a time budget (a slice) between two checks for I/O. Renew that
+                // budget, and wake the tasks that other threads have signalled.
                 inner.clients.begin_slice();
                 inner.tasks.forward_remote_wakes();
             };
@@ -273,8 +276,8 @@ impl Shard {
     async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
         let in_flight = self.in_flight();
 
-        // Report the operation's requests to the parker, which must not sleep before glommio has
-        // submitted them.
+        // The parker puts this thread to sleep when it is idle. Report the operation's requests to
+        // the parker, so that the thread stays awake until glommio has submitted them.
         let operation = parker::noting_requests(operation);
         if !self.inner.is_embedded {
             let output = operation.await;
