@@ -127,10 +127,11 @@ fn project(input: &Arc<LogicalPlan>, columns: Vec<Expr>) -> Result<Arc<LogicalPl
 }
 
 /// Returns the type to which operands must be converted, or `None` if DataFusion's choice is right.
-/// `has_text_column` is whether an operand is text that comes from records, and not from a literal.
-/// Such text can have any form, so the type must hold the widest form.
-fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
-    // Leave operands of a single type, and structs, maps and nested lists, to DataFusion.
+/// `has_text_from_data` is whether an operand is text or JSON that comes from records, and not from
+/// a literal. Such text can have any form, so the type must hold the widest form.
+fn target_type(types: &[DataType], has_text_from_data: bool) -> Option<DataType> {
+    // Leave operands of a single type, and structs, maps and nested lists, to DataFusion. The
+    // family `Type::Json` includes those nested types, but not simple lists, which are arrays.
     let mut known = types.iter().filter(|data_type| !data_type.is_null());
     let first = known.next()?;
     let is_uniform = known.all(|data_type| data_type == first);
@@ -164,9 +165,9 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
         Type::Int if families.len() == 1 && types.contains(&DataType::UInt64) => DataType::Int64,
         Type::Int | Type::Text if families.len() == 1 => return None,
         // The text may have a fraction.
-        Type::Int if has_text_column => Type::Numeric.data_type(),
+        Type::Int if has_text_from_data => Type::Numeric.data_type(),
         // The text may have a time and a UTC offset.
-        Type::Date | Type::Timestamp if has_text_column => Type::Timestamptz.data_type(),
+        Type::Date | Type::Timestamp if has_text_from_data => Type::Timestamptz.data_type(),
         // If all operands are integers or decimals, the largest scale holds them exactly.
         // `families` is sorted, and JSON and text come before `Int`.
         Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
@@ -273,11 +274,14 @@ impl Scope {
     fn unify(&self, operands: &mut [&mut Expr]) -> Result<Option<DataType>> {
         let types = Vec::from_iter(operands.iter().map(|operand| self.type_of(operand)));
         let typed = || operands.iter().zip(&types);
-        let has_text_column =
+
+        // `is_string` is also true for JSON, whose Arrow type is `LargeUtf8`.
+        let has_text_from_data =
             typed().any(|(operand, data_type)| data_type.is_string() && reads_data(operand));
 
         // Next to explicit JSON, parse a text literal as JSON too, as in `coalesce(x->'a', '{}')`.
-        let has_plain_text = typed().any(|(operand, data_type)| {
+        // A column of ordinary text rules that out, because its values need not be valid JSON.
+        let has_non_json_text_column = typed().any(|(operand, data_type)| {
             Type::of(data_type) == Type::Text && operand.any_column_refs()
         });
         let are_all_strings = types
@@ -285,7 +289,7 @@ impl Scope {
             .all(|data_type| data_type.is_string() || data_type.is_null());
         let has_explicit_json =
             typed().any(|(operand, data_type)| *data_type == JSON && is_explicit_json(operand));
-        if has_explicit_json && are_all_strings && !has_plain_text {
+        if has_explicit_json && are_all_strings && !has_non_json_text_column {
             for operand in operands {
                 **operand = invoke(
                     CAST,
@@ -295,7 +299,7 @@ impl Scope {
             return Ok(Some(JSON));
         }
 
-        let Some(target) = target_type(&types, has_text_column) else {
+        let Some(target) = target_type(&types, has_text_from_data) else {
             return Ok(types.into_iter().find(|data_type| !data_type.is_null()));
         };
         for operand in operands {
@@ -307,6 +311,9 @@ impl Scope {
     /// Wraps each JSON operand of `expr` in a cast to JSON if the operand refers to a column that
     /// an input of `node` has computed as explicit JSON. Later steps can then recognize explicit
     /// JSON from the expression alone.
+    ///
+    /// If `expr` is a subscript `x[i]` and `x` turns out to be explicit JSON, also rewrites it to
+    /// `x -> i`, because PostgreSQL counts JSON elements from 0 and array elements from 1.
     fn mark_explicit_json(&self, expr: Expr, node: &LogicalPlan) -> Result<Expr> {
         if matches!(expr, Expr::Alias(_)) {
             return Ok(expr);
@@ -362,7 +369,9 @@ impl Scope {
                 && self.type_of(operand).is_string()
                 && !operand.any_column_refs()
         };
-        if json.is_empty() || !others.iter().all(|operand| is_json_text(operand)) {
+        let compares_as_json =
+            !json.is_empty() && others.iter().all(|operand| is_json_text(operand));
+        if !compares_as_json {
             return self.compare(operands);
         }
 
@@ -372,7 +381,10 @@ impl Scope {
         Ok(())
     }
 
-    /// Makes operands comparable by order. Fails for JSON, which has no order.
+    /// Converts the operands of a comparison to their common type, and intervals to their lengths.
+    ///
+    /// Fails if the common type is or contains JSON, which has no order. [`Self::equate`] handles
+    /// the equality of JSON values itself, and calls this function for all other operands.
     fn compare<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
         let mut operands = Vec::from_iter(operands);
         match self.unify(&mut operands)? {
