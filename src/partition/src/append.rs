@@ -281,7 +281,7 @@ impl Partition {
     /// Rejects a guard that is older than the last marker that this replica copied as a follower.
     /// That marker may have ended the guard's transaction.
     fn check_copied_markers(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
-        if guard.taken_ns < self.guards_valid_from_ns.get()
+        if guard.taken_ns < self.verifications_valid_from_ns.get()
             && !mutant::is_injected(Mutant::VerificationGuardIgnored)
         {
             return Err(ProducerError::VerificationExpired);

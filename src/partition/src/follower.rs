@@ -75,7 +75,7 @@ impl Partition {
         // expire all verifications that began before now.
         if header.attributes.is_control() {
             let now_ns = tailwater_shards::now().as_nanos();
-            self.guards_valid_from_ns.set(now_ns + 1);
+            self.verifications_valid_from_ns.set(now_ns + 1);
         }
 
         // Append the batch. Transactional batches are fsynced even with `write.caching`.

@@ -181,7 +181,7 @@ impl Partition {
         // The marker's transaction has ended all the same. Expire the verifications that began
         // before now (KIP-890), so that a late batch cannot reopen the transaction.
         if skips {
-            self.guards_valid_from_ns.set(now().as_nanos() + 1);
+            self.verifications_valid_from_ns.set(now().as_nanos() + 1);
         }
         skips
     }

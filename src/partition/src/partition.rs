@@ -114,9 +114,10 @@ pub struct Partition {
     /// The batches above the high watermark, in offset order.
     uncommitted: RefCell<VecDeque<UncommittedBatch>>,
     producers: RefCell<ProducerStates>,
-    /// The monotonic time just after the last transaction marker that was copied from a leader. A
-    /// verification with the transaction coordinator (KIP-890) that began earlier must be repeated.
-    pub(crate) guards_valid_from_ns: Cell<u64>,
+    /// Before a producer's first append in a transaction, the broker verifies with the coordinator
+    /// that the transaction is open (KIP-890). A verification that began before this monotonic time
+    /// must be repeated, because a marker from another broker may have ended the transaction since.
+    pub(crate) verifications_valid_from_ns: Cell<u64>,
     /// The end offset of the last transactional batch or marker. A follower acknowledges
     /// transactional batches and markers only once they are durable, even with `write.caching`.
     pub(crate) transactional_end: Cell<i64>,
@@ -191,7 +192,7 @@ impl Partition {
             notified_log_start: Cell::new(log.log_start()),
             uncommitted: RefCell::default(),
             producers: RefCell::new(producers),
-            guards_valid_from_ns: Cell::new(0),
+            verifications_valid_from_ns: Cell::new(0),
             transactional_end: Cell::new(0),
             is_remote_conflicted: Cell::new(false),
             is_manifest_lost: Cell::new(false),
@@ -208,6 +209,8 @@ impl Partition {
         partition.advance();
         let observer = Observer(Rc::downgrade(&partition));
         partition.log.set_observer(Rc::new(observer));
+
+        // If the topic is a promoted mirror, abort the transactions that its source left open.
         partition.try_take_over_from_source();
         Ok(partition)
     }
@@ -223,6 +226,8 @@ impl Partition {
             self.log.observe_epoch(state.leader_epoch);
         }
         self.apply_state(state);
+
+        // If the change promotes a mirror, abort the transactions that its source left open.
         self.try_take_over_from_source();
         self.update_min_isr();
     }
@@ -326,8 +331,8 @@ impl Partition {
         }
     }
 
-    /// Begins a deferred leadership, if there is one, and makes fetches look at the partition
-    /// again.
+    /// Makes fetches look at the partition again. If this replica was elected while it could not
+    /// lead, as during a truncation, it starts to lead now, and the broker is notified.
     pub(crate) fn resume_serving(&self) {
         if self.begin_leading()
             && let Some(replica) = self.replica()
@@ -344,6 +349,8 @@ impl Partition {
         if self.replica().is_none()
             && let Some(origin) = self.topic().followed()
         {
+            // A topic that was turned into a mirror has had epochs of its own. `epoch_floor` keeps
+            // the epoch from falling below those.
             self.log
                 .observe_epoch(origin.epoch(self.tp.partition).max(origin.epoch_floor));
         }
@@ -397,12 +404,18 @@ impl Partition {
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
-        let is_in_wal = !self.log().is_bypassing_wal()
-            || mutant::is_injected(Mutant::WalOrderTrustedWithBypass);
-        let is_local = !self.is_diskless() && !later.is_diskless()
-            || mutant::is_injected(Mutant::WalOrderTrustedWithJournal);
-        is_sole_leader(self) && is_sole_leader(later) && is_in_wal && is_local
-            || mutant::is_injected(Mutant::WalOrderTrustedWithReplicas)
+        let is_standalone = is_sole_leader(self) && is_sole_leader(later);
+        let is_in_wal = !self.log().is_bypassing_wal();
+        let is_on_disk = !self.is_diskless() && !later.is_diskless();
+
+        // Each deliberate bug trusts the order in a case where it does not hold.
+        if mutant::is_injected(Mutant::WalOrderTrustedWithReplicas) {
+            return true;
+        }
+        let is_in_wal = is_in_wal || mutant::is_injected(Mutant::WalOrderTrustedWithBypass);
+        let is_on_disk = is_on_disk || mutant::is_injected(Mutant::WalOrderTrustedWithJournal);
+
+        is_standalone && is_in_wal && is_on_disk
     }
 
     /// Returns whether the log is being truncated.
@@ -558,24 +571,29 @@ impl Partition {
 
 /// The high watermark, and the fetches and produce requests that wait for it.
 impl Partition {
-    /// Signals `marker` when records become visible or the partition changes otherwise. `set`
-    /// identifies the fetch. A fetch session (`in_session`) watches a partition only once, so its
-    /// previous watcher is replaced.
-    pub fn watch(&self, set: u64, marker: ReadyMarker, in_session: bool) {
-        self.watchers.borrow_mut().add(set, marker, in_session);
+    /// Signals `marker` when records become visible or the partition changes otherwise. `fetch_id`
+    /// identifies the waiting fetch. A fetch session (`in_session`) watches a partition only once,
+    /// so its previous watcher is replaced.
+    pub fn watch(&self, fetch_id: u64, marker: ReadyMarker, in_session: bool) {
+        self.watchers.borrow_mut().add(fetch_id, marker, in_session);
     }
 
     /// Like [`Self::watch`], for a follower's fetch session: signals `marker` when records become
     /// readable.
-    pub fn watch_as_follower(&self, set: u64, marker: ReadyMarker, wakes_on_high_watermark: bool) {
+    pub fn watch_as_follower(
+        &self,
+        fetch_id: u64,
+        marker: ReadyMarker,
+        wakes_on_high_watermark: bool,
+    ) {
         let mut watchers = self.watchers.borrow_mut();
         let offsets = self.replicated_offsets();
-        watchers.add_follower(set, marker, offsets, wakes_on_high_watermark);
+        watchers.add_follower(fetch_id, marker, offsets, wakes_on_high_watermark);
     }
 
-    /// Removes the watchers of the fetch that `set` identifies.
-    pub fn unwatch(&self, set: u64) {
-        self.watchers.borrow_mut().remove(set);
+    /// Removes the watchers of the fetch that `fetch_id` identifies.
+    pub fn unwatch(&self, fetch_id: u64) {
+        self.watchers.borrow_mut().remove(fetch_id);
     }
 
     /// Returns the cell from which another shard can read the partition's offsets and newest
@@ -614,13 +632,15 @@ impl Partition {
         commits.then(|| self.ended_epochs.get())
     }
 
-    /// Makes the pending commit waits fail when they are next polled.
+    /// Makes the pending commit waits fail when they are next polled. Each wait remembers the
+    /// value of [`Self::leadership`] from its start, and fails once that value has changed.
     pub(crate) fn fail_commit_waits(&self) {
         self.ended_epochs.update(|count| count.wrapping_add(1));
     }
 
-    /// Returns the offset below which acks=all is satisfied.
-    fn committed_end(&self) -> i64 {
+    /// Returns the offset below which acks=all is satisfied. On the way, wakes the tasks that wait
+    /// for the journal or the replicas to reach that offset, and may propose an ISR change.
+    fn advance_committed_end(&self) -> i64 {
         let level = DurabilityLevel::of_acks_all(self.write_caching());
         let level = mutant::mutate(Mutant::HighWatermarkFollowsWritten, level, |_| {
             DurabilityLevel::Written
@@ -649,6 +669,7 @@ impl Partition {
         // Corruption has taken the log offline. Ask the broker to replace it, and fail all waits.
         if self.log.health().is_err() {
             if self.is_diskless() {
+                // The local log is only a cache, so have it loaded from the bucket again.
                 self.request_takeover();
             } else if let Some(replica) = self.replica() {
                 replica.context.offline.push(self.tp);
@@ -659,7 +680,7 @@ impl Partition {
         // Advance the high watermark, which never moves back here, and then the last stable offset.
         let log_start = self.log_start();
         let before = self.high_watermark().0;
-        let high_watermark = self.committed_end().max(log_start).max(before);
+        let high_watermark = self.advance_committed_end().max(log_start).max(before);
         self.high_watermark.set(HighWatermark(high_watermark));
         let stable_end = self.producers().stable_end(high_watermark);
         self.last_stable_offset

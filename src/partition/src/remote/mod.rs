@@ -69,8 +69,8 @@ pub enum TieringError {
         /// The number of the manifest that the log has recorded.
         expected: u64,
     },
-    /// The journals of a diskless partition end below its *mark*: the offset up to which the
-    /// controller has recorded that they have records.
+    /// Committed records of a diskless partition are missing from its journals. The controller
+    /// records how far the journals reach (the *mark*), and the bucket's records end before that.
     #[error(
         "the bucket lacks the records from offset {found_end} up to {committed_end}; put the \
          journal objects back, or give them up with unclean.leader.election.enable=true"
@@ -157,7 +157,8 @@ enum TieringMode {
     Retain,
     /// Remote records are deleted.
     Delete,
-    /// The topic is compacted, so its manifest belongs to the snapshot task.
+    /// The topic is compacted, so its manifest belongs to the snapshot task. It is not tiered, so
+    /// records that are only remote are dropped, as in `Delete`.
     Compacted,
 }
 
@@ -191,6 +192,9 @@ impl Partition {
     }
 
     /// Returns whether the partition is tiered or may still have remote records.
+    ///
+    /// A topic in the mode `Delete` counts even if this replica has recorded no manifest, because
+    /// its leader must still look in the bucket for segments to delete.
     pub fn uses_tiering(&self) -> bool {
         self.topic().config.remote_storage_enable
             || self.tiering_mode() == TieringMode::Delete
@@ -248,7 +252,7 @@ impl Partition {
     }
 
     /// Drops the records that are only remote, if this replica leads and the topic's configuration
-    /// deletes them. Does not use the bucket.
+    /// deletes them or has made the topic compacted. Does not use the bucket.
     ///
     /// # Errors
     /// Fails if the replica is unavailable.

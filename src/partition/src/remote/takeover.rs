@@ -356,7 +356,7 @@ impl<'a> Takeover<'a> {
 
         // Expire the transaction verifications (KIP-890) that began before now, because the
         // replayed markers may have ended their transactions.
-        partition.guards_valid_from_ns.set(now().as_nanos());
+        partition.verifications_valid_from_ns.set(now().as_nanos());
 
         diskless.set_manifest_log_start(manifest.log_start);
         diskless.is_damaged.set(false);
