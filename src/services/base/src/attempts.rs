@@ -28,9 +28,11 @@ const BURST_FAILURES: usize = 5;
 const GUESS_INTERVAL: Duration = Duration::from_millis(250);
 /// An attempt that has waited this long follows the previous one after only [`OVERDUE_INTERVAL`].
 /// Waiting attempts are never rejected, because the real user may be among them. Each needs a
-/// connection, which limits their number: the 512 connections of one address take 16 seconds.
+/// connection, so the service's limit on connections per address bounds the queue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
-const OVERDUE_INTERVAL: Duration = Duration::from_micros(31_250);
+/// The rate at which overdue attempts run. A queue of 512 attempts, for example, takes 16 seconds.
+const OVERDUE_ATTEMPTS_PER_SECOND: u64 = 32;
+const OVERDUE_INTERVAL: Duration = Duration::from_micros(1_000_000 / OVERDUE_ATTEMPTS_PER_SECOND);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum failures that are remembered for one address. At the limit, the oldest is forgotten.
 const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
@@ -137,9 +139,12 @@ impl SignInAttempts {
         (failures >= BURST_FAILURES).then_some(last.at)
     }
 
-    /// Waits until a password may be tested. Hold the returned guard until the password has proved
-    /// right, or the attempt has been [counted](Self::count). Returns `None` at once if the limit
-    /// does not apply to this user name.
+    /// Waits until a password may be tested. Returns `None` at once if the limit does not apply to
+    /// this user name.
+    ///
+    /// The returned guard blocks the next attempt. Drop it right after [counting](Self::count) this
+    /// attempt, without waiting for the password check: the next attempt's pause starts from the
+    /// counted time. A password that is already known to be right need not be counted.
     pub async fn wait_for_turn(
         &self,
         source: SignInSource,
@@ -159,9 +164,12 @@ impl SignInAttempts {
             .await;
         let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
 
-        // Pause after the previous guess, for a shorter time if this attempt is overdue.
+        // Pause for `GUESS_INTERVAL` after the previous guess. Stop early when this attempt becomes
+        // overdue, but always pause for at least `OVERDUE_INTERVAL`.
         if let Some(last) = self.last_guess(source, user) {
-            sleep_until(overdue.clamp(last + OVERDUE_INTERVAL, last + GUESS_INTERVAL)).await;
+            let earliest = last + OVERDUE_INTERVAL;
+            let latest = last + GUESS_INTERVAL;
+            sleep_until(overdue.clamp(earliest, latest)).await;
         }
         Some((of_client, of_address))
     }
