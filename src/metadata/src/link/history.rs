@@ -15,12 +15,12 @@ use uuid::Uuid;
 use crate::{Handover, Topic};
 
 /// The read-only topic key with the history, as `ID;ANCESTOR_ID=END,END,...;...`. Each ancestor,
-/// newest first, has the handover offsets of the failover that ended it. It is stored as a hidden
-/// override, so that backups keep it.
+/// newest first, has the handover offsets of the failover that ended it. The controller stores it
+/// among the topic's own settings ([`Topic::overrides`]), so that backups keep it.
 pub const HISTORY_CONFIG: &str = "link.history";
 
-/// The hidden override of a topic whose promotion is a failover, until the handover offsets are
-/// known.
+/// The key that the controller adds to [`Topic::overrides`] to note that a promotion is a failover.
+/// The key is removed once the handover offsets are known.
 pub(crate) const FAILOVER_CONFIG: &str = "link.failover";
 
 /// The most ancestors in a history. A consumer needs only the ancestor in which it last stored
@@ -46,10 +46,13 @@ pub fn has_failed_over(topic: &Topic) -> bool {
     id.is_some_and(|id| history_of(topic).starts_with(&id.to_string()))
 }
 
-/// Returns the ID of the history that begins after the leader epochs `epochs`.
+/// Returns the ID of the history that begins with a failover. `epochs` has one entry for each
+/// partition: its last leader epoch before the failover.
 fn failover_id(topic: &Topic, epochs: &[i32]) -> Uuid {
     // Derive the ID, so that `has_failed_over` can compute it again. It is unique, because topic
-    // IDs are random and each promotion of a topic has higher epochs.
+    // IDs are random and each promotion of a topic has higher epochs. Each partition adds at least
+    // 1, so that the ID differs from the topic ID even if all epochs are 0. `unsigned_abs` only
+    // makes the epoch unsigned.
     let promotion: u128 = epochs
         .iter()
         .map(|epoch| u128::from(epoch.unsigned_abs()) + 1)
@@ -57,7 +60,8 @@ fn failover_id(topic: &Topic, epochs: &[i32]) -> Uuid {
     Uuid::from_u128(topic.id.as_u128() ^ promotion)
 }
 
-/// Returns the history after a failover that ended the leader epochs `epochs`.
+/// Returns the history after a failover that ended the leader epochs `epochs`. Both slices have one
+/// entry for each partition.
 pub(crate) fn history_after_failover(
     topic: &Topic,
     epochs: &[i32],
