@@ -88,6 +88,7 @@ impl JournalRef {
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, FormatError> {
         Ok(Self {
             id: reader.uuid()?,
+            // `u62` reads the `u64` that `encode` wrote, and rejects values of 2^62 or more.
             session: reader.u62()?,
             end_offset: Some(reader.i64()?).filter(|end| *end != OPEN_END_OFFSET),
         })
@@ -120,9 +121,11 @@ impl JournalListing {
     }
 }
 
-/// Repeats a request for `object` while the store is unavailable or slow. Producers wait for these
-/// requests, so one lost response must not cost the usual timeout, and throttling must not restart
-/// a replay.
+/// Repeats a request for `object` while the store is unavailable or slow.
+///
+/// Producers wait for these requests, so a lost response is given up after [`FIRST_TIMEOUT`], and
+/// not after the bucket's `request_timeout_ms` (two minutes by default). Retrying here also spares
+/// a new leader from reading the journal from the start again because one request was throttled.
 async fn retry<T, F>(object: &str, request: impl Fn() -> F) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, RemoteError>>,
