@@ -52,7 +52,7 @@ impl Shard {
     /// empty. Every broker forwards such requests to the active controller, so any broker would do.
     /// The local broker is preferred, because the client is known to reach it.
     pub(crate) fn advertised_controller(&self, live: &[Node]) -> BrokerId {
-        let own_id = self.identity.controller().id;
+        let own_id = self.identity.first_broker().id;
         let chosen = live.iter().find(|node| node.id == own_id).or(live.first());
         BrokerId::from(chosen.map_or(-1, |node| node.id))
     }

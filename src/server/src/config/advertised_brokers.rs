@@ -70,7 +70,7 @@ impl Identity {
 
     /// Returns the first broker, which is the only broker or the broker of shard 0. A standalone
     /// server advertises this broker as the controller.
-    pub(crate) fn controller(&self) -> &Node {
+    pub(crate) fn first_broker(&self) -> &Node {
         self.nodes.first().expect("there is a broker")
     }
 }

@@ -37,8 +37,8 @@ use super::common::{current_leader, endpoints, isolation, milliseconds, topic_ke
 use crate::constants::FETCH_WAIT_MAX;
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
-use crate::request::RequestContext;
 use crate::request::router::{encode, encoded};
+use crate::request::{FetchAuthorization, RequestContext};
 use crate::shard::Shard;
 
 /// The first version that identifies topics by ID.
@@ -104,8 +104,11 @@ pub(crate) async fn handle(
         // version. Incremental fetches do not name the partitions again.
         context
             .session
-            .fetches_at
-            .set(Some((acl_version, outcome.session_id)));
+            .fetch_authorization
+            .set(Some(FetchAuthorization {
+                acl_version,
+                fetch_session_id: outcome.session_id,
+            }));
     }
     outcome.partitions.extend(denied);
     work.spend(outcome.partitions.len()).await;
@@ -185,8 +188,11 @@ fn remove_denied(
     // An incremental fetch also reads the session's other partitions, so their earlier
     // authorization must still hold.
     let is_incremental = request.session_id != 0 && request.session_epoch > 0;
-    let authorized_at = Some((authorizer.version(), request.session_id));
-    if is_incremental && context.session.fetches_at.get() != authorized_at {
+    let required = FetchAuthorization {
+        acl_version: authorizer.version(),
+        fetch_session_id: request.session_id,
+    };
+    if is_incremental && context.session.fetch_authorization.get() != Some(required) {
         return Err(BrokerError::FetchSessionIdNotFound {
             id: request.session_id,
         });

@@ -81,6 +81,7 @@ async fn list(
 
     // An empty `states` means "any state" to the coordinators. But `states` is also empty if the
     // request names only states that never occur, such as `Dead`. That request must match nothing.
+    // The coordinators are asked all the same, so that their errors still reach the client.
     let matches_nothing = states.is_empty() && !request.state_filters.is_empty();
     let filters = Filters {
         states,
@@ -105,10 +106,12 @@ async fn list(
             .await
             .map_err(|error| error.code())?;
 
-        // The router lets a request with a pattern skip the queue for building large responses,
-        // because matching can take seconds. Join that queue now. `pattern` keeps its slot in the
-        // queue of regular expressions meanwhile, which limits how many lists of matches are in
-        // memory.
+        // Building a large response needs a permit. Most requests get it before their handler runs.
+        // A request with a pattern gets it only now, because matching can take seconds and would
+        // block other responses. The permit is stored in `context`, so nothing is returned.
+        //
+        // During this wait, `pattern` still holds its slot in `regex_queue`. That limits how many
+        // lists of matches are in memory.
         let lags = context.lags.get();
         shard
             .large_responses

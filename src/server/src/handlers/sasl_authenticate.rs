@@ -163,7 +163,7 @@ async fn authenticate(
             // client's permissions, so the fetch session must be authorized again.
             let principal = session.access.principal();
             if principal != previous {
-                session.fetches_at.set(None);
+                session.fetch_authorization.set(None);
             }
 
             session.on_authenticated();

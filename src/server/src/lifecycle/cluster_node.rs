@@ -410,7 +410,7 @@ impl ShardMain {
 /// Returns the address that the node registers for a client listener.
 fn endpoint(listener: &ListenerConfig, identity: &Identity) -> Endpoint {
     // A cluster node advertises only one broker, which `controller` returns.
-    let node = identity.controller();
+    let node = identity.first_broker();
     Endpoint {
         listener: listener.name.clone(),
         host: node.host.to_string(),

@@ -15,7 +15,7 @@ use tailwater_shards::{
 };
 use tailwater_storage::StorageConfig;
 
-use crate::config::advertised_brokers::{Identity, Node};
+use crate::config::advertised_brokers::Identity;
 use crate::config::{Protocol, ServerConfig};
 use crate::error::{ServeError, StartError};
 use crate::lifecycle::cluster_node::NodeStatus;
@@ -264,38 +264,39 @@ impl StartInfo {
         staged: u16,
         recovery: String,
     ) -> Self {
-        let listener_info = |(index, (addr, identity)): (usize, (&SocketAddr, &Identity))| {
+        // `addrs`, `identities` and each shard's addresses are all in the order of the listeners.
+        let mut listeners = Vec::new();
+        for (index, (addr, identity)) in addrs.iter().zip(identities).enumerate() {
             let listener = config
                 .listeners
                 .get(index)
                 .expect("each address belongs to a listener");
+
             let shard_ports = shard_addrs.iter().filter_map(|shard| shard.get(index));
-            let shards = identity.nodes().iter().zip(shard_ports);
-            let shard = |(node, addr): (&Node, &SocketAddr)| ShardInfo {
-                id: node.id,
-                addr: *addr,
-                advertised: node.address(),
-            };
-            ListenerInfo {
+            let mut shards = Vec::new();
+            for (node, shard_addr) in identity.nodes().iter().zip(shard_ports) {
+                shards.push(ShardInfo {
+                    id: node.id,
+                    addr: *shard_addr,
+                    advertised: node.address(),
+                });
+            }
+
+            listeners.push(ListenerInfo {
                 name: listener.name.clone(),
                 protocol: listener.protocol(),
                 addr: *addr,
                 advertised: listener
                     .shard_direct
                     .is_none()
-                    .then(|| identity.controller().address()),
-                shards: shards.map(shard).collect(),
-            }
-        };
+                    .then(|| identity.first_broker().address()),
+                shards,
+            });
+        }
 
         let identity = identities.first().expect("there is a listener");
         Self {
-            listeners: addrs
-                .iter()
-                .zip(identities)
-                .enumerate()
-                .map(listener_info)
-                .collect(),
+            listeners,
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,
             poll: config.poll,

@@ -11,4 +11,4 @@ pub(crate) mod router;
 mod session;
 
 pub(crate) use context::RequestContext;
-pub(crate) use session::Session;
+pub(crate) use session::{FetchAuthorization, Session};

@@ -19,6 +19,14 @@ use crate::net::connection::ConnectionControl;
 use crate::observability::slow_request::EXPLAINED_CLIENT;
 use crate::security::{Access, QuotaTracker, SaslAuthenticator};
 
+/// A note that the client may read all partitions of a fetch session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FetchAuthorization {
+    /// The version of the ACLs against which the partitions were checked.
+    pub(crate) acl_version: u64,
+    pub(crate) fetch_session_id: i32,
+}
+
 /// State shared by all requests of a connection.
 pub(crate) struct Session {
     /// The state that the connection's task shares with the rest of the thread, such as its limits
@@ -30,10 +38,10 @@ pub(crate) struct Session {
     /// Whether the client ID starts with [`EXPLAINED_CLIENT`], which asks for the timings of every
     /// request to be recorded.
     explains: Cell<bool>,
-    /// The version of the ACLs under which the connection's fetch session was authorized, and that
-    /// session's ID. If ACLs or auditing are on, an incremental fetch is accepted only while both
-    /// match. Setting this to `None` then makes the client start a new fetch session.
-    pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
+    /// The last authorization of the connection's fetch session. If ACLs or auditing are on, an
+    /// incremental fetch is accepted only while it matches. Setting this to `None` then makes the
+    /// client start a new fetch session.
+    pub(crate) fetch_authorization: Cell<Option<FetchAuthorization>>,
     /// The fetch session of a follower, if this connection comes from another node.
     pub(crate) replica_fetch: ReplicaSession,
     pub(crate) share_sessions: ShareSessions,
@@ -58,7 +66,7 @@ impl Session {
             opened_at: now(),
             client_id: RefCell::default(),
             explains: Cell::new(false),
-            fetches_at: Cell::new(None),
+            fetch_authorization: Cell::new(None),
             replica_fetch: ReplicaSession::default(),
             share_sessions: ShareSessions::default(),
             telemetry: TelemetrySession::default(),

@@ -259,7 +259,7 @@ impl Authorizer<'_> {
         decisions.forward_for(client);
 
         // The permissions have changed, so the fetch session must be authorized again.
-        session.fetches_at.set(None);
+        session.fetch_authorization.set(None);
         self.rules().map_or_else(AclHosts::default, |rules| {
             decisions.acl_hosts(self.version(), (rules, &self.image.security().acls))
         })
