@@ -30,9 +30,10 @@ pub(crate) fn valid_prefix(
     mut expected: ValidationState,
 ) -> (Vec<BatchRange>, Option<LinkError>) {
     let mut passed = Vec::new();
-    // Whether the last accepted batch skipped offsets or changed the leader epoch. If so, and the
-    // next batch is out of sequence, either of the two batches may be the corrupt one.
-    let mut follows_gap = false;
+    // Whether the last accepted batch skipped offsets or changed the leader epoch. Corruption can
+    // look like such a jump: if offset 10 is garbled to 50, only the next batch, at 11, is out of
+    // sequence. In that case both batches are rejected.
+    let mut previous_jumped = false;
     for batch in batches(records) {
         let offset = expected.position.offset;
         let batch = match batch {
@@ -50,13 +51,13 @@ pub(crate) fn valid_prefix(
 
         let header = batch.header;
         if let Err(problem) = expected.check(&header) {
-            if follows_gap && matches!(problem, LinkError::OutOfSequence { .. }) {
+            if previous_jumped && matches!(problem, LinkError::OutOfSequence { .. }) {
                 passed.pop();
             }
             return (passed, Some(problem));
         }
 
-        follows_gap = header.base_offset != offset
+        previous_jumped = header.base_offset != offset
             || header.partition_leader_epoch != expected.position.last_epoch;
         expected.position.offset = header.next_offset();
         expected.position.last_epoch = header.partition_leader_epoch;
@@ -110,14 +111,16 @@ impl ValidationState {
             && offset >= 0
             && header.next_offset() > end;
 
+        // The leader's epoch is -1 if it is unknown.
+        let exceeds_leader_epoch = leader.epoch >= 0 && epoch > leader.epoch;
+
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
             format!("the previous batch ends at offset {end}")
         } else if offset > end && header.next_offset() > self.source.high_watermark {
             // The high watermark is checked only for a batch after an offset gap. Kafka samples the
             // high watermark before it reads the log, so valid batches may extend past it.
             "it extends past the high watermark".to_owned()
-        } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
-            // An epoch must not decrease, or exceed the leader's epoch if that is known (not -1).
+        } else if epoch < last_epoch || exceeds_leader_epoch {
             format!(
                 "batch epoch {epoch}, previous epoch {last_epoch}, leader epoch {}",
                 leader.epoch
