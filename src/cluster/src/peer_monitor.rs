@@ -33,6 +33,9 @@ const ROUND_TRIP_MIN: Duration = Duration::from_millis(25);
 /// The time without a response after which a node is unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
+/// The thread of the other node that is asked to answer the pings. Every node has a shard 0.
+const PINGED_SHARD: ShardId = ShardId(0);
+
 /// The observations of one node.
 struct Observations {
     /// The latest samples, newest first.
@@ -126,10 +129,10 @@ fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
     let mut exited = Vec::new();
     for (id, peer) in peers {
         let seen = peer.observations.borrow();
+        status.round_trip = status.round_trip.max(seen.round_trip());
 
         // A node has exited if its connection broke and its port now refuses connections. A node
         // that is merely silent is unreachable, but may still be running.
-        status.round_trip = status.round_trip.max(seen.round_trip());
         if let Some(disconnected_at) = seen.disconnected_at {
             status.disconnected.extend([(*id, disconnected_at)]);
             if seen.is_refusing {
@@ -204,7 +207,7 @@ impl PeerMonitor {
             let mut is_refusing = true;
             for address in &addresses {
                 // `ping` returns only with an error.
-                let Err(error) = match self.connector.connect(address, ShardId(0)).await {
+                let Err(error) = match self.connector.connect(address, PINGED_SHARD).await {
                     Ok(connection) => self.ping(id, connection, &seen).await,
                     Err(error) => Err(error),
                 };
