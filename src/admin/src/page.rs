@@ -9,6 +9,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use tailwater_shards::Counter;
 
 use crate::broker_state::BrokerState;
 use crate::history::EVENTS;
@@ -35,13 +36,11 @@ pub(crate) async fn index(State(state): State<Arc<BrokerState>>) -> String {
 pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
     let serving = state.serving()?;
 
-    // The first of the recorded events is the counter of stalls.
-    let [stalls, _] = EVENTS;
     let shards = serving.shards().map(|shard| {
         json!({
             "shard": shard.0,
             "busy_ratio": serving.utilization(shard),
-            "stalls": serving.metrics.counters.of_shard(shard, stalls),
+            "stalls": serving.metrics.counters.of_shard(shard, Counter::ReactorStalls),
         })
     });
 
