@@ -24,13 +24,13 @@ use crate::ids::TopicPartition;
 use crate::segment::SegmentName;
 
 /// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also
-/// lists `unknown`, the WAL corruption not attributed to any partition, because the corrupt range
-/// may have recorded the topic's deletion.
+/// lists `wal_corruption`, the corrupt WAL ranges that belong to no known partition, because such a
+/// range may have recorded the topic's deletion.
 pub(super) async fn check_replaced_segments(
     config: &StorageConfig,
     checkpoints: &Checkpoints,
     logs: &[(TopicPartition, RecoveredLog)],
-    unknown: &[Corrupt],
+    wal_corruption: &[Corrupt],
 ) -> Result<(), StorageError> {
     let invalid_locations = checkpoint_validation::invalid_locations(&config.data_dir, checkpoints);
     let Some((file, position)) = invalid_locations.first() else {
@@ -38,10 +38,10 @@ pub(super) async fn check_replaced_segments(
     };
 
     for (tp, log) in logs.iter().filter(|(_, log)| log.corruption.is_none()) {
-        if let Some(name) = missing(config, *tp, log).await? {
-            let paths = invalid_locations.iter().map(|(path, _)| path.as_path());
-            let lost = unknown.iter().map(|corruption| corruption.file.as_path());
-            let causes = possible_causes(paths.collect(), lost.collect());
+        if let Some(name) = find_missing_segment(config, *tp, log).await? {
+            let checkpoint_files = invalid_locations.iter().map(|(path, _)| path.as_path());
+            let wal_files = wal_corruption.iter().map(|range| range.file.as_path());
+            let causes = possible_causes(checkpoint_files.collect(), wal_files.collect());
             let what = format!("{causes}: segment {} of {tp} is missing", name.stem());
             return Err(StorageError::corrupt(file.clone(), *position, what));
         }
@@ -62,7 +62,7 @@ pub(super) async fn take_offline(
     };
 
     for (tp, log) in logs.iter_mut().filter(|(_, log)| log.corruption.is_none()) {
-        if let Some(name) = missing(config, *tp, log).await? {
+        if let Some(name) = find_missing_segment(config, *tp, log).await? {
             let corruption = Corrupt {
                 file: file.clone(),
                 position: *position,
@@ -80,25 +80,28 @@ pub(super) async fn take_offline(
 }
 
 /// Formats the possible reasons why a referenced segment file is missing.
-fn possible_causes(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
-    let checkpoints: Vec<_> = checkpoints
-        .iter()
-        .map(|path| path.display().to_string())
-        .collect();
+fn possible_causes(checkpoint_files: Vec<&Path>, wal_files: BTreeSet<&Path>) -> String {
     let mut causes = format!(
         "a previously durable checkpoint is corrupt ({})",
-        checkpoints.join(" or ")
+        join_with_or(checkpoint_files)
     );
-    if !wals.is_empty() {
-        let wals: Vec<_> = wals.iter().map(|path| path.display().to_string()).collect();
-        causes += &format!(", or a topic deletion was lost ({})", wals.join(" or "));
+    if !wal_files.is_empty() {
+        causes += &format!(
+            ", or a topic deletion was lost ({})",
+            join_with_or(wal_files)
+        );
     }
     causes
 }
 
+fn join_with_or<'a>(files: impl IntoIterator<Item = &'a Path>) -> String {
+    let names = Vec::from_iter(files.into_iter().map(|file| file.display().to_string()));
+    names.join(" or ")
+}
+
 /// Returns a segment that has records at or after the local log start offset but no file, if there
 /// is one.
-async fn missing(
+async fn find_missing_segment(
     config: &StorageConfig,
     tp: TopicPartition,
     log: &RecoveredLog,
