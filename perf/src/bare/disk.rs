@@ -2,7 +2,7 @@
 //! one thread of the broker's runtime. The shard sends its histogram back through a channel.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::channel;
 
 use anyhow::Context;
 use tailwater_shards::{self as shards, BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, PollMode};
@@ -24,7 +24,12 @@ pub(super) fn measure(
     let main = move |_| {
         let path = path.clone();
         let sender = sender.clone();
-        async move { write(&path, duration_ns, &sender).await }
+        async move {
+            let latencies = time_writes(&path, duration_ns).await;
+            sender
+                .send(latencies)
+                .expect("the receiver outlives the shards");
+        }
     };
     shards::run(super::config(vec![cpu], poll), main)?.join()?;
     let times: std::io::Result<LatencyHistogram> = receiver
@@ -33,14 +38,8 @@ pub(super) fn measure(
     Ok(times?)
 }
 
-async fn write(path: &Path, duration_ns: u64, sender: &Sender<std::io::Result<LatencyHistogram>>) {
-    let written = writes(path, duration_ns).await;
-    sender
-        .send(written)
-        .expect("the receiver outlives the shards");
-}
-
-async fn writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogram> {
+/// Overwrites the file block by block, wrapping around at its end, and returns the latencies.
+async fn time_writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogram> {
     let options = OpenOptions {
         write: true,
         ..OpenOptions::default()
