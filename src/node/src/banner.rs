@@ -24,7 +24,7 @@ pub(crate) fn startup_banner(
     running: &RunningServer,
     admin: Option<String>,
     service_urls: &[(String, String)],
-    without_effect: &[String],
+    ignored_kafka_keys: &[String],
 ) -> String {
     let info = running.info();
 
@@ -46,8 +46,8 @@ pub(crate) fn startup_banner(
         banner += &format!("  admin     {url}\n");
     }
     banner += &service_lines(service_urls);
-    if !without_effect.is_empty() {
-        banner += &format!("  no effect {}\n", without_effect.join(", "));
+    if !ignored_kafka_keys.is_empty() {
+        banner += &format!("  no effect {}\n", ignored_kafka_keys.join(", "));
     }
     banner += &format!("{}  recovered {}\n", build_line(), info.recovery);
     banner

@@ -67,7 +67,7 @@ pub struct RunningNode {
     service_urls: Vec<(String, String)>,
     /// The Kafka configuration keys that the user has set but that this broker ignores. The banner
     /// lists them.
-    without_effect: Vec<String>,
+    ignored_kafka_keys: Vec<String>,
     /// The example commands to print after the banner. Empty without `--secure`.
     next_steps: String,
     /// Keeps the data directory of `--in-memory` until the broker has stopped.
@@ -126,9 +126,7 @@ impl Node {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,
             otlp: boot::otlp_config(&settings, &config)?,
-            // `Secure::next` formats the "what to do next" text: commands that connect with the
-            // generated credentials.
-            next_steps: secure.map_or_else(String::new, |secure| secure.next()),
+            next_steps: secure.map_or_else(String::new, |secure| secure.next_steps()),
             service_urls: Vec::new(),
             stops_on_hangup: false,
             settings,
@@ -163,10 +161,9 @@ impl Node {
         let signals = signals().map_err(to_message)?;
 
         // Note what the banner needs, before the configuration is moved into the server.
-        // `without_effect` lists the Kafka keys that are set but ignored.
         let uses_tls = self.admin_auth.tls.is_some();
         let scheme = if uses_tls { "https" } else { "http" };
-        let without_effect = boot::without_effect(&self.config);
+        let ignored_kafka_keys = boot::ignored_kafka_keys(&self.config);
 
         // Start the admin API before the server, so that it answers health checks during recovery.
         let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
@@ -220,7 +217,7 @@ impl Node {
             monitoring,
             signals,
             service_urls: self.service_urls,
-            without_effect,
+            ignored_kafka_keys,
             next_steps: self.next_steps,
             _memory_dir: self.memory_dir,
         })
@@ -245,7 +242,7 @@ impl RunningNode {
             &self.server,
             self.admin_url.clone(),
             &self.service_urls,
-            &self.without_effect,
+            &self.ignored_kafka_keys,
         ));
         print_banner(&self.next_steps);
     }

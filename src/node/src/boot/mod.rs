@@ -103,7 +103,7 @@ pub(crate) fn normalize(mut settings: Settings) -> Result<Settings, SettingsErro
 }
 
 /// Returns the sorted names of the Kafka keys that are set but have no effect in Tailwater.
-pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
+pub(crate) fn ignored_kafka_keys(config: &ServerConfig) -> Vec<String> {
     let settings = BrokerSettings::from_pairs(&config.broker).unwrap_or_default();
     let mut names: Vec<String> = settings.without_effect().map(str::to_owned).collect();
 

@@ -48,7 +48,7 @@ fn kafka_sample_configuration_is_translated() {
         assert_eq!(value(&settings, name), Some(expected), "{name}");
     }
     let config = server_config(&settings).unwrap();
-    let ignored = without_effect(&config);
+    let ignored = ignored_kafka_keys(&config);
     for name in ["num.network.threads", "socket.send.buffer.bytes"] {
         assert!(ignored.iter().any(|ignored| ignored == name), "{ignored:?}");
     }

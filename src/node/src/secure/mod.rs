@@ -380,7 +380,7 @@ impl Secure {
 
     /// Returns the "what to do next" text that is printed after startup: example commands that
     /// connect with the generated files.
-    pub(crate) fn next(&self) -> String {
+    pub(crate) fn next_steps(&self) -> String {
         let dir = self.dir.display();
         let address = &self.address;
         format!(
@@ -432,7 +432,7 @@ mod tests {
                 .mode();
             assert_eq!(mode & 0o077, 0, "{name}");
         }
-        assert!(!secure.next().contains(first[1].trim()));
+        assert!(!secure.next_steps().contains(first[1].trim()));
         let file = |name: &str| Keystore::file(secure.dir.join(name));
         let tls = ServerTls {
             chain: file("server.pem"),
