@@ -6,11 +6,16 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `service`, `keys` | The registry as a service of the `tailwater` binary, and its configuration keys |
+//! | `model` | Schemas, versions, configurations and modes, as they are kept in memory |
 //! | `record`, `state` | The record format, and the state machine that records are applied to |
 //! | `catalog`, `worker` | Lookups and compatibility checks on blocking threads, and the processes that parse schemas for them |
+//! | `references`, `cache` | The schemas that a schema references, and the cache that saves parsing a schema again |
 //! | `planner` | The records that a write appends, and the batching of writes |
 //! | `storage` | The tasks that read and write the topic |
 //! | `api` | Routing, authorization and response bodies |
+//! | `subject` | The validation of subject names, and the topic whose ACLs apply to a subject |
+//! | `error`, `metrics` | Confluent's status and error codes, and the registry's metrics |
 //!
 //! # Examples
 //! ```no_run
@@ -51,7 +56,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 pub use crate::service::RegistryService;
-use crate::storage::{Follower, Store, Writer};
+use crate::storage::{Store, TopicReader, Writer};
 
 /// The settings of a registry instance.
 pub struct RegistryConfig {
@@ -77,11 +82,11 @@ pub async fn serve(
     let context = ServiceContext::new("registry", config.service, listener.local_addr()?);
     let context = context.map_err(io::Error::other)?;
 
-    // One task follows the topic into memory, and another appends the writes that handlers queue.
+    // One task reads the topic into memory, and another appends the writes that handlers queue.
     let store = Store::new(Arc::clone(&context), config.storage, &config.topic);
     let (writer, queue) = Writer::new(Arc::clone(&store));
     let mut tasks = JoinSet::new();
-    tasks.spawn(Follower::new(Arc::clone(&store)).run());
+    tasks.spawn(TopicReader::new(Arc::clone(&store)).run());
     tasks.spawn(writer.run());
 
     let options = ServerOptions {

@@ -5,10 +5,10 @@
 //! and `writes`.
 
 mod access;
+mod quota;
 mod reads;
 mod request;
 mod response;
-mod share;
 mod writes;
 
 use std::sync::Arc;
@@ -24,9 +24,9 @@ use serde_json::json;
 use tailwater_schema::SchemaType;
 use tailwater_service::{Caller, ProcessPool, error_response};
 
+use self::quota::WriteQuotas;
 use self::request::{Params, parse_id, parse_version, path_segments};
 use self::response::{Reply, content_type, reply};
-use self::share::WriteShares;
 use self::writes::SubjectLocks;
 use crate::error::ApiError;
 use crate::storage::{Store, WriteQueue};
@@ -56,7 +56,7 @@ struct Registry {
     queue: WriteQueue,
     subject_locks: SubjectLocks,
     /// The limit on each principal's queued writes.
-    write_shares: WriteShares,
+    write_quotas: WriteQuotas,
     /// The child processes that parse schemas.
     workers: Arc<ProcessPool>,
 }
@@ -75,7 +75,7 @@ pub(crate) fn router(store: Arc<Store>, queue: WriteQueue) -> Router {
         store,
         queue,
         subject_locks: SubjectLocks::default(),
-        write_shares: WriteShares::default(),
+        write_quotas: WriteQuotas::default(),
         workers: ProcessPool::new("registry"),
     };
 

@@ -271,7 +271,7 @@ impl Call {
         }
     }
 
-    /// Queues a command once the caller's share of the queue has room. Returns the response body,
+    /// Queues a command once the caller's quota of the queue has room. Returns the response body,
     /// or `None` for a stale registration.
     async fn submit(
         &self,
@@ -296,9 +296,9 @@ impl Call {
             caller.audit_change(&operation, resource_type, &resource, details);
         };
 
-        let shares = &self.registry.write_shares;
+        let quotas = &self.registry.write_quotas;
         let principal = self.caller.principal();
-        let _permit = shares.acquire(&principal, &command).await;
+        let _permit = quotas.acquire(&principal, &command).await;
         self.registry.queue.submit(command, Box::new(audit)).await
     }
 

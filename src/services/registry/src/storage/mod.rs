@@ -9,7 +9,7 @@
 //! probe that starts after the call, so it takes a *ticket* from a counter. The follower reads the
 //! counter before each probe, and publishes that number with the result.
 
-mod follower;
+mod reader;
 mod topic;
 mod writer;
 
@@ -21,25 +21,25 @@ use tailwater_client::{Client, Config, Error, Tokio};
 use tailwater_service::{KnownBrokers, ServiceContext};
 use tokio::sync::{Notify, watch};
 
-pub(crate) use follower::Follower;
+pub(crate) use reader::TopicReader;
 pub(crate) use writer::{WriteQueue, Writer};
 
 use crate::catalog::Catalog;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
 
-/// The time for which the Kafka client retries one call. The follower and the writer retry beyond
+/// The time for which the Kafka client retries one call. The reader and the writer retry beyond
 /// it.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a read waits for the end of the topic.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The follower's view of the topic.
+/// The reader's view of the topic.
 #[derive(Debug, Default)]
 struct Progress {
     /// The reason why requests are not served, if any.
     unready: Option<String>,
-    /// The last failure of the follower or the writer, until either succeeds.
+    /// The last failure of the reader or the writer, until either succeeds.
     failure: Option<String>,
     cluster_id: Option<String>,
     has_topic: bool,
@@ -58,7 +58,7 @@ struct Progress {
     is_awaited_applied: bool,
 }
 
-/// The state and its relation to the topic, shared by the follower, the writer and the request
+/// The state and its relation to the topic, shared by the reader, the writer and the request
 /// handlers.
 pub(crate) struct Store {
     pub(crate) catalog: Catalog,
@@ -133,7 +133,7 @@ impl Store {
         failure.unwrap_or_else(|| format!("topic {} did not respond in time", self.topic))
     }
 
-    /// Waits for a condition on the follower's progress, and returns what `read` extracts from it.
+    /// Waits for a condition on the reader's progress, and returns what `read` extracts from it.
     async fn wait_for<T>(
         &self,
         condition: impl FnMut(&Progress) -> bool,
@@ -157,7 +157,7 @@ impl Store {
                     .wait_for(is_probed, |progress| (progress.generation, progress.end))
                     .await;
 
-                // Wait for the follower to reach it. A reset makes the offset meaningless, so start
+                // Wait for the reader to reach it. A reset makes the offset meaningless, so start
                 // again after one.
                 let is_done = |progress: &Progress| {
                     progress.position >= end || progress.generation != generation

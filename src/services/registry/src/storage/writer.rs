@@ -323,7 +323,7 @@ impl Writer {
             return Err(error);
         }
 
-        // From here the outcome is in doubt until the follower has passed the last record.
+        // From here the outcome is in doubt until the reader has passed the last record.
         self.in_doubt = Some(last_offset);
         self.store.progress.send_modify(|progress| {
             progress.awaited_offset = Some(last_offset);
@@ -333,7 +333,7 @@ impl Writer {
         Ok(last_offset)
     }
 
-    /// Waits until the follower has passed the transaction. Responds to its writes if it was
+    /// Waits until the reader has passed the transaction. Responds to its writes if it was
     /// committed, and queues them again if not.
     async fn read_back(&mut self, last_offset: i64) -> Result<(), StorageError> {
         let store = Arc::clone(&self.store);

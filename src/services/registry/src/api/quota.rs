@@ -17,16 +17,17 @@ const TRANSACTION_WEIGHT: usize = 64;
 /// The size of schema text that adds 1 to a registration's weight.
 const BYTES_PER_WEIGHT: usize = 16 << 10;
 
-pub(super) struct WriteShares(Budget);
+/// The weight of each principal's queued writes, limited to [`WRITE_WEIGHT_MAX`].
+pub(super) struct WriteQuotas(Budget);
 
-impl Default for WriteShares {
+impl Default for WriteQuotas {
     fn default() -> Self {
         // The total is effectively unlimited, because the queue has a limit of its own.
         Self(Budget::with_share(1 << 24, WRITE_WEIGHT_MAX))
     }
 }
 
-impl WriteShares {
+impl WriteQuotas {
     /// Waits until `principal` may queue a command. The command's weight counts until the returned
     /// permit is dropped.
     pub(super) async fn acquire(&self, principal: &str, command: &Command) -> impl Send + use<> {
@@ -58,9 +59,9 @@ mod tests {
 
     #[test]
     fn limits_a_principals_transactions() {
-        let share = WriteShares::default();
+        let quotas = WriteQuotas::default();
         let scope = String::new();
         let command = Command::DeleteMode { scope };
-        assert_eq!(granted(|| share.acquire("a", &command)), 4);
+        assert_eq!(granted(|| quotas.acquire("a", &command)), 4);
     }
 }

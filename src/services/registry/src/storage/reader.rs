@@ -1,7 +1,7 @@
 //! The task that consumes the `_schemas` topic and applies its committed records to the registry's
 //! in-memory *state*. Despite its name, it is an ordinary consumer and not a follower replica.
 //!
-//! Once the topic exists, [`Follower::run`] runs two loops: [`fetch`] applies records, and
+//! Once the topic exists, [`TopicReader::run`] runs two loops: [`fetch`] applies records, and
 //! [`probe`] looks up the topic's id and end offset. A failure of either restarts both. If the
 //! topic was deleted or truncated, the state is discarded and loaded again.
 //!
@@ -37,7 +37,7 @@ const WARNINGS_MAX: u64 = 100;
 type TopicId = [u8; 16];
 
 /// The reader of the topic.
-pub(crate) struct Follower {
+pub(crate) struct TopicReader {
     store: Arc<Store>,
     /// The topic that the state was read from.
     topic_id: Option<TopicId>,
@@ -45,7 +45,7 @@ pub(crate) struct Follower {
     missing_since: Option<Instant>,
 }
 
-impl Follower {
+impl TopicReader {
     pub(crate) fn new(store: Arc<Store>) -> Self {
         Self {
             store,
