@@ -23,16 +23,16 @@
 //! transaction completed with the same result.
 
 use tailwater_coordinator::StepContext;
-use tailwater_record::NO_PRODUCER_ID;
+use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::coordinator::{CoordinatorResult, TransactionCoordinatorShard, check_producer};
 use crate::error::TransactionError;
-use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NO_EPOCH, State, TransactionMetadata};
+use crate::metadata::{EPOCH_BUMP_MIN_VERSION, State, TransactionMetadata};
 use crate::request::EndRequest;
 
 /// The producer ID and epoch returned to clients below `transaction.version` 2. Both are -1, and
 /// the client keeps its current ones.
-const UNCHANGED_PRODUCER: (i64, i16) = (NO_PRODUCER_ID, NO_EPOCH);
+const UNCHANGED_PRODUCER: (i64, i16) = (NO_PRODUCER_ID, NO_PRODUCER_EPOCH);
 
 impl TransactionCoordinatorShard {
     /// Commits or aborts a transaction, and returns the producer ID and epoch that the client uses

@@ -7,15 +7,13 @@
 //! new producer ID instead.
 
 use tailwater_coordinator::StepContext;
-use tailwater_record::NO_PRODUCER_ID;
+use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::coordinator::{
     CoordinatorResult, TransactionCoordinatorShard, TxnEntry, estimated_bytes,
 };
 use crate::error::TransactionError;
-use crate::metadata::{
-    COORDINATOR_TXN_VERSION, NO_EPOCH, NextProducer, State, TransactionMetadata,
-};
+use crate::metadata::{COORDINATOR_TXN_VERSION, NextProducer, State, TransactionMetadata};
 use crate::request::Init;
 
 impl TransactionCoordinatorShard {
@@ -89,7 +87,7 @@ impl TransactionCoordinatorShard {
         let producer = NextProducer {
             producer_id: init.new_producer_id,
             epoch: 0,
-            last_epoch: NO_EPOCH,
+            last_epoch: NO_PRODUCER_EPOCH,
         };
         self.insert(&init.id, TxnEntry::new(metadata));
         self.change(outcome, &init.id, |metadata| {
@@ -125,7 +123,11 @@ fn next_producer(
         return Ok(NextProducer {
             producer_id: init.new_producer_id,
             epoch: 0,
-            last_epoch: if expected.is_some() { epoch } else { NO_EPOCH },
+            last_epoch: if expected.is_some() {
+                epoch
+            } else {
+                NO_PRODUCER_EPOCH
+            },
         });
     }
 
@@ -134,7 +136,7 @@ fn next_producer(
         None => Ok(NextProducer {
             producer_id,
             epoch: epoch + 1,
-            last_epoch: NO_EPOCH,
+            last_epoch: NO_PRODUCER_EPOCH,
         }),
         // The current producer bumps its epoch.
         Some(expected) if expected == epoch => Ok(NextProducer {

@@ -5,12 +5,9 @@
 //! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
 //! the markers are written. After each, it writes the whole metadata to its log.
 
-use tailwater_record::NO_PRODUCER_ID;
+use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::request::{AddPartitions, Partitions};
-
-/// Kafka's value for an absent epoch.
-pub(crate) const NO_EPOCH: i16 = -1;
 
 /// The first `transaction.version` in which every commit or abort bumps the producer epoch
 /// (KIP-890).
@@ -83,7 +80,7 @@ impl State {
 pub(crate) struct NextProducer {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
-    /// The epoch that a retry of the request would carry, or [`NO_EPOCH`].
+    /// The epoch that a retry of the request would carry, or [`NO_PRODUCER_EPOCH`].
     pub(crate) last_epoch: i16,
 }
 
@@ -115,8 +112,8 @@ impl TransactionMetadata {
             producer_id,
             previous_id: NO_PRODUCER_ID,
             next_id: NO_PRODUCER_ID,
-            epoch: NO_EPOCH,
-            last_epoch: NO_EPOCH,
+            epoch: NO_PRODUCER_EPOCH,
+            last_epoch: NO_PRODUCER_EPOCH,
             timeout_ms,
             state: State::Empty,
             partitions: Partitions::new(),
