@@ -1,9 +1,11 @@
-//! Runs the benchmarks that the command line has selected.
+//! Runs the benchmarks that the command line has selected. [`run`] alternates between the products
+//! that it compares, so that a slow period of the machine affects them all. Each result is saved at
+//! once, and a repeated command takes only the missing measurements.
 //!
-//! A *scenario* is one benchmark, which is measured on one or more *systems*, such as Tailwater and
-//! Kafka. A *deployment* is the running servers of one system. In each *round*, [`run`] measures
-//! every scenario once on each of its systems, so that a slow period of the machine affects them
-//! all. Each result is saved at once, and a repeated command takes only the missing measurements.
+//! - A *system* is a product that is measured, such as Tailwater or Kafka.
+//! - A *deployment* is the running servers of one system.
+//! - A *scenario* is one benchmark, which is measured on one or more systems.
+//! - A *round* measures every scenario once on each of its systems.
 
 use std::collections::BTreeMap;
 use std::path::Path;
