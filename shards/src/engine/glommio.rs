@@ -1,13 +1,21 @@
-//! The glommio engine: one glommio executor pinned to each shard's CPU.
+//! Runs this crate's tasks and their file and socket I/O on glommio, with one executor pinned to
+//! each CPU in use. This module has its own timers, blocking calls, wakeups from other threads and
+//! sleeping, because glommio's versions cost several times as many system calls (measured in
+//! `docs/decisions/glommio-engine.md`). All use of glommio is in this module, except for its buffer
+//! types.
 //!
-//! All use of glommio is in this module, except for its buffer types. The crate's public functions
-//! (the *facade*) forward to [`Shard`], which [`boot`] creates on each thread.
+//! - A *shard* is one pinned thread with its executor. [`boot`] creates a [`Shard`] on each thread.
+//! - The *facade* is the crate's public functions, which forward to that [`Shard`].
+//! - The *driver* is a task that runs in every iteration of glommio's loop. It fires our timers and
+//!   passes on the wakeups from other threads.
+//! - A file operation is *abandoned* if its future was dropped before it completed. The kernel may
+//!   still use its buffer.
 //!
-//! glommio runs the tasks and performs the file and socket I/O. This module has its own timers,
-//! blocking calls, wakeups from other threads and sleeping, because glommio's versions cost several
-//! times as many system calls. One task, the *driver*, runs in every iteration of glommio's loop to
-//! fire those timers and pass on those wakeups. Start reading at [`event_loop`].
-//! `docs/decisions/glommio-engine.md` has the measurements.
+//! This file follows the life of a shard. [`Shard::begin`] starts the driver and two background
+//! tasks. [`Shard::spawn`] starts the application's tasks, and [`Shard::file_operation`] counts
+//! their file operations. [`Shard::end`] cancels the tasks, waits for the file operations in
+//! flight, and then stops the driver. An executor with an abandoned operation is leaked instead of
+//! dropped.
 //!
 //! Workarounds for glommio 0.9:
 //! - A panic ends the executor, so every spawn (in the facade) and the shard's thread catch panics.

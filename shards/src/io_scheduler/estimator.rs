@@ -2,9 +2,19 @@
 //! does no I/O: [`Estimator::observe`] takes the measurements of one [`Window`], and
 //! [`Estimator::rate`] returns the rate that the scheduler should allow.
 //!
-//! A device at its limit has a standing queue (it is *saturated*), so nearly every operation is
-//! slow, and the device completes operations at a constant rate. That rate is the estimate. Like a
-//! TCP sender, the estimator then keeps testing the estimate:
+//! A device at its limit has a standing queue, so nearly every operation is slow, and the device
+//! completes operations at a constant rate. That rate is the estimate.
+//!
+//! - A *window* is one period of measurement.
+//! - A window is *saturated* if the device had a standing queue.
+//! - A window is *throttled* if operations waited for our own limit.
+//! - A *run* is a sequence of consecutive saturated windows.
+//! - A *resource* is one of the two things that a device limits: operations and bytes per second.
+//! - A saturated window does not say which resource has run out, so the estimator *suspects* the
+//!   one that is closest to its known or typical limit.
+//! - The suspicion is *refuted* if limiting that resource does not empty the queue.
+//!
+//! Like a TCP sender, the estimator keeps testing its estimate:
 //!
 //! ```text
 //!              saturated at a steady rate            the queue is gone
@@ -22,12 +32,6 @@
 //!   cost tail latency.
 //! - A device that completes all that the limits allow is not at a limit of its own, however slow
 //!   it is.
-//!
-//! A device has two *resources*, operations and bytes per second, and a saturated window does not
-//! say which has run out. The estimator *suspects* the one that is closest to its known or typical
-//! limit. The suspicion is *refuted* if limiting that resource does not drain the queue. A window
-//! is *throttled* if operations waited for our own limit, and a *run* is a sequence of consecutive
-//! saturated windows.
 //!
 //! # Example
 //!

@@ -1,9 +1,16 @@
-//! One shard's endpoint of the *mesh*, which carries requests and replies between shards.
+//! Carries requests and replies between the per-core threads. This file has one thread's state for
+//! that: it sends requests, runs the handler for the requests that arrive, and matches each reply
+//! with its request.
 //!
-//! The state is single-threaded. It is shared by the shard's `Mesh` handles, which send, and its
-//! *drain task*, which reads the inbound *rings* (bounded queues, one from each peer). A *credit*
-//! is the right to have one request in flight to a peer. A *reply slot* is the table entry in which
-//! the sender awaits the reply.
+//! - A *shard* is one of those threads, and its *peers* are the others.
+//! - A *ring* is a bounded queue from one shard to another.
+//! - The *mesh* is the rings between all shards.
+//! - The *drain task* reads a shard's inbound rings, one from each peer.
+//! - A *credit* is the right to have one request in flight to a peer.
+//! - A *reply slot* is the table entry in which the sender awaits the reply.
+//!
+//! The state is single-threaded. It is shared by the drain task and by the shard's `Mesh` handles,
+//! which send.
 //!
 //! A request takes this path, where `Q` is the type of the request and `A` the type of the reply:
 //!
