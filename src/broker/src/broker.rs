@@ -1,13 +1,11 @@
-//! The per-shard broker: its state and its public entry points.
+//! The broker's state on each of its threads, and its public entry points. [`Broker::start`] builds
+//! one thread's state, a `BrokerShard`, and starts its background tasks. [`Broker`] is the public
+//! handle to that state, and the other modules of this crate add their own methods to both types.
 //!
-//! [`Broker::start`] builds one shard's state, a `BrokerShard`, and starts the shard's background
-//! tasks. [`Broker`] is the public handle to that state. The other modules of this crate add their
-//! own methods to both types.
-//!
-//! A *shard* is a thread that is pinned to one CPU and owns some of the partitions. Shards call
-//! each other through bounded queues, the *mesh*. A request occupies one slot of its queue, a
-//! *credit*, until its reply arrives. The *bucket* is the object store behind tiered storage and
-//! backups.
+//! - A *shard* is a thread that is pinned to one CPU and owns some of the partitions.
+//! - The *mesh* is the bounded queues through which shards call each other.
+//! - A *credit* is one slot of such a queue. A request occupies it until its reply arrives.
+//! - The *bucket* is the object store behind tiered storage and backups.
 
 use crate::clamp_warning::ClampWarning;
 use crate::control_plane::LocalControlPlane;

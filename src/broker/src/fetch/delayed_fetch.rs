@@ -1,15 +1,17 @@
-//! The long-poll loop of a fetch, [`read_until_complete`], like Kafka's `DelayedFetch`. Each
-//! *round* of the loop reserves response memory, reads, and decides whether to respond.
+//! The long-poll loop of a fetch, [`read_until_complete`], like Kafka's `DelayedFetch`. The fetch
+//! reads its partitions, and sleeps if it cannot respond yet. There is no polling: it wakes when
+//! enough bytes were signalled, on an urgent signal (an error or a deletion), at its deadline, or
+//! at shutdown.
 //!
-//! A fetch registers a *watch* (a request to be signalled about new records) on each partition,
-//! then reads, and only then waits, so it cannot miss an append that follows the read. There is no
-//! polling: a waiting fetch wakes when enough bytes were signalled, on an urgent signal (an error
-//! or a deletion), at its deadline, or at shutdown. The fetch keeps its state for each partition in
-//! a *slot*. A slot is *ready* if the next round must read it, and *idle* until the next signal
-//! otherwise.
-//!
-//! Response memory is the shard's budget for the records of unsent responses. One half of it is for
-//! *lagging* clients, which have not read their earlier responses yet.
+//! - *Response memory* is this thread's (*shard's*) budget for the records of unsent responses.
+//! - A *lagging* client has not read its earlier responses yet. One half of the response memory is
+//!   for such clients.
+//! - A *round* is one pass of the loop: it reserves response memory, reads, and decides whether to
+//!   respond.
+//! - A *watch* is a request to be signalled about a partition's new records. A fetch registers its
+//!   watches, then reads, and only then waits, so it cannot miss an append that follows the read.
+//! - A *slot* is the fetch's state for one partition. It is *ready* if the next round must read it,
+//!   and *idle* until the next signal otherwise.
 //!
 //! A round that would wait for a segment file gives up, and the data is *prefetched* into the read
 //! cache while the fetch holds no memory. The next round reads from the disk only what the cache

@@ -1,16 +1,20 @@
-//! The broker's side of links, which mirror topics from another cluster (the source). This module
-//! must not depend on how the source is fetched; a [`LinkService`] does that. See
-//! docs/decisions/links.md.
+//! The broker's side of copying topics from another cluster: it stores the fetched batches, reports
+//! the progress, and ends the copying on request. This module must not depend on how the batches
+//! are fetched; a [`LinkService`] does that. See docs/decisions/links.md.
+//!
+//! - A *link* copies topics from another cluster, its *source*.
+//! - A *mirror* is such a copy: a read-only local topic that keeps the source's offsets and leader
+//!   epochs.
+//! - A *switchover* makes a mirror writable (*promotes* it) after all records have arrived.
+//! - A *failover* promotes a mirror at once.
+//! - A *sync* reads the source's topic list and group offsets now, instead of at the next interval.
+//!
+//! The submodules are:
 //!
 //! - `partition` is the handle through which fetched batches are written to a mirror.
 //! - `query` collects a link's reports from all nodes, and `status` turns them into the link's
 //!   status.
 //! - `action` runs the steps of a switchover or failover.
-//!
-//! A *mirror* is a read-only local topic that keeps the source's offsets and leader epochs.
-//! *Promotion* ends the mirroring and makes the topic writable: after all records have arrived in a
-//! *switchover*, or at once in a *failover*. A *sync* reads the source's topic list and group
-//! offsets now, instead of at the next interval.
 
 mod action;
 mod partition;

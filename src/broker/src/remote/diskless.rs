@@ -1,16 +1,22 @@
-//! A shard's tasks for diskless topics. The tasks start with the shard's first diskless partition,
-//! in [`BrokerShard::register_diskless`].
+//! The background tasks for partitions whose records are in object storage, and whose local log is
+//! only a cache. The tasks upload new batches, delete obsolete objects, and load a partition for
+//! its new leader.
 //!
-//! The records of a diskless partition are in the *bucket*, an object store; its local log is only
-//! a cache. Each shard writes the newest batches of all its diskless partitions to one series of
-//! objects, its *journal*. [`run`] drives the journal, and two helpers: *marks* record in the
-//! metadata how far each partition is committed, and *sweeps* delete the journal objects that are
-//! no longer needed.
+//! - The *bucket* is the object store, and such a partition is *diskless*.
+//! - A *shard* is one of the broker's per-core threads.
+//! - A shard's *journal* is the series of objects to which it writes the newest batches of all its
+//!   diskless partitions.
+//! - A *mark* records in the metadata how far a partition is committed.
+//! - A *sweep* deletes the journal objects that are no longer needed.
+//! - A *takeover* is what a newly elected leader does before it can serve: it fences the previous
+//!   leader and loads the partition from the bucket.
+//! - A *metadata backup* is a copy of the cluster's metadata in the bucket.
 //!
-//! A newly elected leader must fence the previous leader and load the partition from the bucket
-//! before it can serve. That is a *takeover*. It may begin only once the bucket has a *metadata
-//! backup* that names the partition, so that every acknowledged record can be restored.
-//! [`Takeovers`] schedules that work:
+//! The tasks start with the shard's first diskless partition, in
+//! [`BrokerShard::register_diskless`]. [`run`] drives the journal, the marks and the sweeps.
+//!
+//! A takeover may begin only once a metadata backup names the partition, so that every acknowledged
+//! record can be restored. [`Takeovers`] schedules that work:
 //!
 //! ```text
 //!   queue --> needs a takeover? --no--> done

@@ -1,19 +1,23 @@
-//! Schedules the tiering of a shard's partitions, like Kafka's `RemoteLogManager`.
+//! Schedules the uploads of one thread's partitions to tiered storage, like Kafka's
+//! `RemoteLogManager`. In a cluster, it also has newly elected replicas compare their logs with
+//! what was uploaded.
 //!
-//! A tiered partition's segments are uploaded to the *bucket* (the object store), and listed there
-//! in the partition's *manifest*. [`RemoteLogManager::run`] periodically starts a task for each
-//! tiered partition that has none. The task repeats [`RemoteLogManager::step`], which maintains the
-//! manifest and uploads at most one segment, so a partition's steps are serial.
+//! - A *shard* is one of the broker's per-core threads.
+//! - The *bucket* is the object store.
+//! - A partition's *manifest* is the object that lists its uploaded segments.
+//! - A *bucket check* ([`RemoteLogManager::check_elected_leaders`]) compares a newly elected
+//!   replica's log with the manifest. It is *optional* if the replica may lead without it while the
+//!   bucket is unavailable, and *required* otherwise.
+//! - A *conflict* is a check's finding that another copy of the cluster, for example one started
+//!   from disk snapshots, has written to the bucket. Uploads and deletions are then *halted*.
+//!
+//! [`RemoteLogManager::run`] periodically starts a task for each tiered partition that has none.
+//! The task repeats [`RemoteLogManager::step`], which maintains the manifest and uploads at most
+//! one segment, so a partition's steps are serial.
 //!
 //! The tasks wait in order for permits, and release their permit after each segment, so a partition
 //! with a backlog does not starve the others. Tasks end by themselves instead of being cancelled,
 //! because a step may be writing a checkpoint. Shutdown does not wait for them.
-//!
-//! In a cluster, a newly elected replica first compares its log with the manifest, in a *bucket
-//! check* ([`RemoteLogManager::check_elected_leaders`]). The check can reveal a *conflict*: another
-//! copy of the cluster, for example one started from disk snapshots, has written to the bucket.
-//! Uploads and deletions are then *halted*. A check is *optional* if the replica may lead without
-//! it while the bucket is unavailable, and *required* otherwise.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -1,11 +1,16 @@
-//! A read-only broker (`serve --read-only`), which serves another cluster's bucket (object store)
-//! and never writes to it.
+//! A read-only broker (`serve --read-only`), which serves the records that another cluster has
+//! uploaded to object storage. It never writes to that storage.
 //!
-//! The bucket has numbered *backups* of that cluster's metadata. For each partition it has numbered
-//! *manifests*, which list the uploaded segments. [`Broker::follow_bucket`] starts a task on shard
-//! 0 that periodically copies the newest backup into the local metadata. Each topic with records in
-//! the bucket becomes a read-only local topic, called a *bucket view*. Every shard then *attaches*
-//! its partitions to their newest manifests, so that fetches read those segments.
+//! - The *bucket* is that object store.
+//! - A *backup* is a numbered copy of the other cluster's metadata in the bucket.
+//! - A *manifest* is a numbered object that lists a partition's uploaded segments.
+//! - A *bucket view* is a read-only local topic for a topic with records in the bucket.
+//! - To *attach* a partition to a manifest is to make fetches read the manifest's segments.
+//! - A *shard* is one of the broker's per-core threads.
+//!
+//! [`Broker::follow_bucket`] starts a task on shard 0 that periodically copies the newest backup
+//! into the local metadata. Each topic with records in the bucket becomes a bucket view. Every
+//! shard then attaches its partitions to their newest manifests.
 //!
 //! The internal topics are the broker's own, so consumer groups work as usual.
 

@@ -1,10 +1,17 @@
-//! Disaster recovery: builds a data directory from a bucket (an object store) alone. The entry
-//! point is [`restore`].
+//! Disaster recovery: builds a data directory from object storage alone. The old cluster may still
+//! be running, so the restore first makes that cluster's further writes to the storage fail.
 //!
-//! The bucket has *backups* of the cluster metadata, and for each partition a *manifest* that lists
-//! its data: tiered segments, or the *snapshot* (copy) of a compacted log. A diskless partition's
-//! newest batches are in further objects, its *journals*. The old cluster may still be running, so
-//! the restore *fences* it: it writes newer objects, after which the old cluster's writes fail.
+//! - The *bucket* is the object store.
+//! - A *backup* is a copy of the cluster metadata in the bucket.
+//! - A *snapshot* is a copy of a compacted log in the bucket.
+//! - A *manifest* lists a partition's data: its tiered segments, or its snapshot.
+//! - *Journals* are further objects with the newest batches of *diskless* partitions, which commit
+//!   their records in the bucket.
+//! - To *fence* the old cluster is to write newer objects, after which its writes fail.
+//! - A data directory's *generation* counts the broker's runs on it.
+//! - A backup's *epoch bound* is above all of the old cluster's epochs and generations.
+//!
+//! [`restore`] takes these steps:
 //!
 //! 1. The directory is created with a marker that keeps brokers from starting on it.
 //! 2. A new metadata backup fences the old cluster, and a new manifest fences the old leader of
@@ -16,10 +23,8 @@
 //!    logs.
 //! 5. A checkpoint is written, and the marker is removed.
 //!
-//! A data directory's *generation* counts the broker's runs on it. A standalone broker derives its
-//! leader epochs and its range of producer IDs from the generation. A backup has an *epoch bound*,
-//! above all of the old cluster's epochs and generations. The restored directory starts well above
-//! that bound, so it reuses neither.
+//! A standalone broker derives its leader epochs and its range of producer IDs from the generation.
+//! The restored directory starts well above the epoch bound, so it reuses neither.
 //!
 //! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes
 //! a new cluster ID.

@@ -5,16 +5,17 @@
 //! It reads from the group's first available offset, and [`lock_batches`] then locks the records of
 //! that read that are still available.
 //!
-//! The group's *window* tracks which offsets of the partition are available, locked or finished.
-//! That *state* is written to the group coordinator. In a cluster, each successful write renews the
-//! leader's *lease*, a short time during which no other leader can deliver records. A fetch that
-//! must wait for a write returns at once, and the partition later wakes the session through its
-//! *marker*.
+//! - The group's *window* tracks which offsets of the partition are available, locked or finished.
+//!   That *state* is written to the group coordinator.
+//! - The leader's *lease* is a short time during which no other leader can deliver records. In a
+//!   cluster, each successful write of the state renews it.
+//! - A *marker* is how the partition wakes a session. A fetch that must wait for a write returns at
+//!   once, and its session is woken later.
+//! - A *gap* is a range of offsets that the group has yet to consume, but whose records retention,
+//!   DeleteRecords or compaction has removed.
 //!
-//! A *gap* is a range of offsets that the group has yet to consume, but whose records retention,
-//! DeleteRecords or compaction has removed. The group normally skips a gap. A fetch with a
-//! [`GapCheck`] stops at the gap instead, and tells the member. The group moves on once the member
-//! has *reported* the gap back in a later request.
+//! The group normally skips a gap. A fetch with a [`GapCheck`] stops at the gap instead, and tells
+//! the member. The group moves on once the member has *reported* the gap back in a later request.
 //!
 //! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 

@@ -1,22 +1,25 @@
-//! One read pass over the ready partitions of a fetch, across their owning shards.
+//! Reads the partitions of a fetch once, each on the thread that owns it. The threads read in
+//! parallel, so each gets an equal part of the fetch's byte limit. Further reads make up for parts
+//! that were too small.
+//!
+//! - A *shard* is one of those threads.
+//! - A *slot* is the fetch's state for one partition. It is *ready* if the partition must be read.
+//! - A partition is *starved* if it has data but not even one batch fit.
+//! - A *watch* asks the owning shard to signal the fetch when the partition changes.
+//! - A *tail snapshot* is a copy of a partition's offsets and newest batches that any shard can
+//!   read.
+//! - *Slack* is the memory that records keep alive beyond their own size, because they are slices
+//!   of larger buffers.
+//! - A *prefetch* loads data from segment files into the read cache.
 //!
 //! [`read_partitions`] runs on the shard that received the fetch, and `local` on each owning shard.
-//! The shards read in parallel, so each gets an equal part of the fetch's byte limit. Two further
-//! steps make up for parts that were too small:
-//!
-//! - `refill` gives the bytes that some shards left unused to the shards that have more data.
-//! - A partition is *starved* if it has data but not even one batch fit. If the first partition
-//!   with data is starved, it is read again alone, so that the fetch makes progress.
+//! `refill` then gives the bytes that some shards left unused to the shards that have more data.
+//! Finally, if the first partition with data is starved, it is read again alone, so that the fetch
+//! makes progress.
 //!
 //! For example, a fetch of 1 MiB from four shards gives each 256 KiB. If only one shard has data,
 //! `refill` reads that shard again with the whole 1 MiB. If its first batch has 2 MiB, that
 //! partition is starved and is read once more, with a first batch that may exceed the limit.
-//!
-//! A *slot* is the fetch's state for one partition, and is *ready* if the partition must be read. A
-//! *watch* asks the owning shard to signal the fetch when the partition changes. A *tail snapshot*
-//! is a copy of a partition's offsets and newest batches that any shard can read. *Slack* is the
-//! memory that records keep alive beyond their own size, because they are slices of larger buffers.
-//! A *prefetch* loads data from segment files into the read cache.
 
 mod local;
 mod reader;
