@@ -1,10 +1,11 @@
-//! `dlq replay`: sends the records of a dead-letter topic again, each record once.
+//! `dlq replay`: sends the records of a dead-letter topic again, each record once. The command
+//! reads the topic piece by piece, and sends the selected records of each piece in one transaction.
 //!
-//! A *dead letter* is a record that a *job* has rejected and copied to that topic. A job is a share
-//! group, or an analytics task such as a sink. The headers of a dead letter name
-//! its *source*: the job, and the *origin* topic that the record came from. The replay reads the
-//! dead-letter topic in *chunks*, which are consecutive records of one partition, and sends the
-//! selected records of each chunk in one transaction.
+//! - A *job* is a share group, or an analytics task such as one that writes topics to a table.
+//! - A *dead letter* is a record that a job has rejected and copied to the dead-letter topic.
+//! - Its *origin* is the topic that the record came from.
+//! - Its *source* is the job together with the origin. The dead letter's headers name both.
+//! - A *chunk* is one piece of the replay: consecutive records of one partition.
 //!
 //! Each source has a consumer group that stores its progress, so that runs with different filters
 //! neither repeat nor skip each other's records. The progress is committed in the transaction that

@@ -1,9 +1,11 @@
-//! `topics describe`: shows a topic's partitions, configuration, load or hot keys.
+//! `topics describe`: shows a topic's partitions, configuration, traffic or most frequent keys. The
+//! flags select one of those four tables.
 //!
-//! The flags select one of four tables. A topic's *load* is the recent traffic of each partition,
-//! and a *hot key* is a key that has a large share of a partition's newest records. From the load,
-//! the client may derive *advice* for the user, which is printed below the table. A *mirror* is a
-//! read-only copy of another cluster's topic, and a *link* is what copies it.
+//! - A topic's *load* is the recent traffic of each partition.
+//! - A *hot key* is a key that has a large share of a partition's newest records.
+//! - *Advice* is a hint that the client may derive from the load. It is printed below the table.
+//! - A *mirror* is a read-only copy of another cluster's topic.
+//! - A *link* is what copies a mirror.
 
 use std::io::Write as _;
 use std::sync::Arc;

@@ -1,9 +1,12 @@
-//! The flags that all jobs share, the flags of sinks and indexes, and their conversion to a job's
-//! settings.
+//! The command-line flags that configure the long-running tasks of the analytics service, and their
+//! conversion to settings. This file has the flags that all tasks share, and those of the tasks
+//! that fill a table or a search index.
 //!
-//! A *job* is a long-running task of the analytics service. A *sink* writes topics to a table, and
-//! an *index* makes a topic searchable. A *transform* runs a jq or WebAssembly program on each
-//! record, and a *pipeline* has a source, steps and an output.
+//! - A *job* is such a task.
+//! - A *sink* is a job that writes topics to a table.
+//! - An *index* is a job that makes a topic searchable.
+//! - A *transform* is a job that runs a jq or WebAssembly program on each record.
+//! - A *pipeline* is a job with a source, steps and an output.
 //!
 //! Each struct of flags serializes to the keys of [`JobSettings`], with null for a flag that was
 //! not given. `create` and `alter` call [`merge`] to lay those keys over the job's settings.

@@ -1,10 +1,12 @@
-//! The subcommands that all kinds of job share: `create`, `list`, `status`, `alter`, `pause`,
-//! `resume` and `delete`.
+//! The subcommands that manage any long-running task of the analytics service: `create`, `list`,
+//! `status`, `alter`, `pause`, `resume` and `delete`.
 //!
-//! A *job* is a long-running task of the analytics service. For example, a *sink* writes topics to
-//! a table, a *view* keeps the result of a query up to date, a *capture* (CDC) copies a database's
-//! changes to topics, and a *pipeline* passes records from a source through steps to an output. A
-//! job *commits* when it stores its output together with its position in its input.
+//! - A *job* is such a task. It *commits* when it stores its output together with its position in
+//!   its input.
+//! - A *sink* is a job that writes topics to a table.
+//! - A *view* is a job that keeps the result of a query up to date.
+//! - A *capture* (CDC) is a job that copies a database's changes to topics.
+//! - A *pipeline* is a job that passes records from a source through steps to an output.
 //!
 //! [`Jobs`] is generic over a [`JobOptions`] type, which supplies the flags and the extra
 //! subcommands of one kind of job. Each subcommand calls the analytics service over HTTP. `--wait`

@@ -1,14 +1,16 @@
-//! `apply`: makes a cluster's topics, configurations, users, ACLs, quotas, links, schemas and jobs
-//! match a YAML file.
+//! `apply`: makes a cluster match a YAML file. The command compares the two, checks all of the
+//! changes that are needed, and only then makes them. The file may list topics, configurations,
+//! users, ACLs, quotas, schemas, links and jobs.
+//!
+//! - A *link* mirrors topics from another cluster.
+//! - A *job* is a long-running task of the analytics service.
+//! - The *plan* is the ordered list of changes.
+//! - A *lockout* is a change after which the user could no longer change ACLs or log in.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the
 //! changes (`plan`). It changes nothing unless all of the changes pass its own checks (`data_loss`,
 //! `lockout`) and the cluster's validation. The module `reconciler` runs these steps, both for this
 //! command and for the HTTP API (`remote`).
-//!
-//! A *link* mirrors topics from another cluster, and a *job* is a long-running task of the
-//! analytics service. The *plan* is the ordered list of changes. A *lockout* is a change after
-//! which the user could no longer change ACLs or log in.
 
 mod change;
 mod connectors;

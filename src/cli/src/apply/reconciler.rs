@@ -5,10 +5,13 @@
 //! [`Reconciler::wait_until_visible`], in that order. The steps print nothing, so that the command
 //! and the HTTP API can share them.
 //!
-//! The *spec* is the parsed file. The *plan* is the ordered list of changes, together with the
-//! *problems* that forbid applying any of them. *Pruning* also deletes what the file does not list.
-//! A *mirror* is a topic that a *link* copies from another cluster, and *jobs*, such as views, run
-//! in the analytics service.
+//! - The *spec* is the parsed file.
+//! - A *problem* is a finding that forbids applying any change.
+//! - The *plan* is the ordered list of changes, together with the problems.
+//! - To *prune* is to also delete what the file does not list.
+//! - A *link* copies topics from another cluster.
+//! - A *mirror* is such a copy.
+//! - A *job*, such as a view, runs in the analytics service.
 
 use std::time::{Duration, Instant};
 

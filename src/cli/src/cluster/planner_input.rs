@@ -1,11 +1,12 @@
-//! Collects the input of the *planner*, the algorithm in `tailwater_metadata` that places replicas
-//! on brokers, and runs it.
+//! Reads from a cluster what is needed to place its replicas on brokers, and computes the
+//! placement. `cluster rebalance` and `cluster decommission` call [`PlannerInput::read`] and then
+//! [`PlannerInput::plan`].
 //!
-//! `cluster rebalance` and `cluster decommission` call [`PlannerInput::read`] and then
-//! [`PlannerInput::plan`]. The planner puts new replicas only on *usable* brokers. A *cordoned*
-//! broker is configured to get no new replicas (KIP-1066), and a broker in *maintenance* is
-//! configured to lead no partitions. A *diskless* partition has its records in object storage, and
-//! has only one replica.
+//! - The *planner* is the algorithm in `tailwater_metadata` that places the replicas.
+//! - A *usable* broker is one on which the planner may put new replicas.
+//! - A *cordoned* broker is configured to get no new replicas (KIP-1066).
+//! - A broker in *maintenance* is configured to lead no partitions.
+//! - A *diskless* partition has its records in object storage, and has only one replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

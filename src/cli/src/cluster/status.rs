@@ -4,9 +4,11 @@
 //! then *probes* every unfenced broker for its state and its replicas' end offsets. Whatever cannot
 //! be read is reported as a warning. `check cluster` uses the same report.
 //!
-//! A *damaged* replica has records that cannot be read. A *cordoned* broker gets no new replicas,
-//! and a broker in *maintenance* leads no partitions. The *bucket* is the object store of tiered
-//! storage, to which a *diskless* partition writes its records directly.
+//! - A *damaged* replica has records that cannot be read.
+//! - A *cordoned* broker gets no new replicas.
+//! - A broker in *maintenance* leads no partitions.
+//! - The *bucket* is the object store of tiered storage.
+//! - A *diskless* partition writes its records directly to the bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

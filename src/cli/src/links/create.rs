@@ -1,10 +1,12 @@
-//! `links create` and `links alter`.
+//! `links create` and `links alter`: set up or change the copying of topics from another cluster.
+//! Both commands turn their flags into configuration values, and send them to this cluster.
 //!
-//! A *link* makes this cluster, the *destination*, copy topics from a *source* cluster. Each
-//! read-only copy is a *mirror*. A link is a set of configuration values, so both commands turn
-//! their flags into such values and send them to the destination. `create` then waits for the
-//! link's first synchronization. With `--dry-run`, it connects to the source itself instead, and
-//! lists the topics that the link would mirror.
+//! - The *source* is the cluster that is copied, and the *destination* is this cluster.
+//! - A *link* is the set of configuration values that makes the destination copy topics.
+//! - A *mirror* is the read-only copy of one topic.
+//!
+//! `create` then waits for the link's first synchronization. With `--dry-run`, it connects to the
+//! source itself instead, and lists the topics that the link would mirror.
 
 use std::time::{Duration, Instant};
 

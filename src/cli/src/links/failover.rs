@@ -1,12 +1,14 @@
-//! `links failover`: promotes mirrors without their source, and reports what they may lack.
+//! `links failover`: makes the copies of another cluster's topics writable when that cluster is
+//! gone. The command does not wait for the remaining records, and reports what the copies may lack.
 //!
-//! A *link* copies topics from a *source* cluster. Each read-only copy is a *mirror*, and
-//! *promoting* it makes it writable. This command is for a source that is gone, so it does not wait
-//! for the remaining records.
+//! - A *link* copies topics from another cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - To *promote* a mirror is to make it writable.
+//! - A *handover* is the offset at which mirroring ended. The promotion records one for each
+//!   partition.
 //!
-//! The promotion records a *handover* for each partition: the offset at which mirroring ended. The
-//! report compares it with the source's last known end offset. For example, a handover at 90 and a
-//! source end of 100 mean that at least 10 offsets are missing.
+//! The report compares each handover with the source's last known end offset. For example, a
+//! handover at 90 and a source end of 100 mean that at least 10 offsets are missing.
 
 use anyhow::ensure;
 use clap::Args;

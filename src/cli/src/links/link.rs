@@ -1,11 +1,13 @@
-//! The requests that the `links` commands send about one link on one cluster.
+//! The requests with which the `links` commands inspect and control the copying of topics from
+//! another cluster. Changes take effect asynchronously, so the commands poll the status with
+//! [`wait_until`].
 //!
-//! A *link* copies topics from a *source* cluster. Each read-only copy is a *mirror*, until a
-//! *promotion* makes it writable.
-//!
-//! In the protocol, a link is a configuration resource. An *action*, such as a promotion, is sent
-//! as JSON in the value of a special configuration key. Actions take effect asynchronously, so the
-//! commands poll the link's status with [`wait_until`].
+//! - A *link* copies topics from one other cluster, its *source*. In the protocol, it is a
+//!   configuration resource. Each request here is about one link on one cluster.
+//! - A *mirror* is the read-only copy of one topic.
+//! - A *promotion* makes a mirror writable.
+//! - An *action* is an operation on a link, such as a promotion. It is sent as JSON in the value of
+//!   a special configuration key.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

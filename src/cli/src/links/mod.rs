@@ -1,11 +1,14 @@
-//! `links`: the commands that mirror another cluster, and move its applications to this one.
+//! `links`: the commands that copy another cluster's topics, and move its applications to this
+//! cluster. The brokers do the copying. These commands only send requests through [`Link`] and poll
+//! its status.
 //!
-//! A *link* lives on the destination cluster and copies topics from its *source*. Each copy is a
-//! read-only *mirror* until it is *promoted* to a writable topic. `switchover` promotes mirrors
-//! without losing records, and `failover` promotes them when the source is gone. The brokers do the
-//! copying. These commands only send requests through [`Link`] and poll its status.
-//!
-//! During a switchover, the source's topics are *frozen*, which means read-only.
+//! - A *link* lives on the destination cluster, and copies topics from another cluster, its
+//!   *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - To *promote* a mirror is to make it a writable topic.
+//! - A *switchover* promotes mirrors without losing records. Meanwhile, the source's topics are
+//!   *frozen*, which means read-only.
+//! - A *failover* promotes mirrors when the source is gone.
 
 mod create;
 mod failover;

@@ -1,12 +1,15 @@
-//! The switchover from a source cluster that cannot be made read-only, such as Apache Kafka.
+//! Moves topics to this cluster from a cluster that cannot be made read-only, such as Apache Kafka.
+//! The user must have stopped that cluster's producers.
 //!
-//! A *link* copies the source's topics to read-only *mirrors* on this cluster. A *switchover* waits
-//! until the mirrors have all records, and then *promotes* them to writable topics. The promotion
-//! records a *handover* for each partition: the offset at which mirroring ended.
+//! - A *link* copies topics from the other cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic on this cluster.
+//! - To *promote* a mirror is to make it writable.
+//! - A *switchover* waits until the mirrors have all records, and then promotes them.
+//! - A *handover* is the offset at which mirroring ended. The promotion records one for each
+//!   partition.
 //!
-//! The user must have stopped the source's producers. [`switch`] checks that by comparing the
-//! source's end offsets before the mirrors catch up, after they have caught up, and after the
-//! promotion.
+//! [`switch`] checks that the producers have stopped by comparing the source's end offsets before
+//! the mirrors catch up, after they have caught up, and after the promotion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

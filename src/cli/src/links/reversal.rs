@@ -1,12 +1,17 @@
-//! The switchover between two Tailwater clusters, after which the source mirrors the destination.
+//! Moves topics from one Tailwater cluster to another, and then reverses the direction of copying.
+//! Afterwards the new cluster takes the writes, and the old cluster keeps a copy.
 //!
-//! The *link* on the destination copies the source's topics to read-only *mirrors*, which are then
-//! *following*. The switchover *promotes* the mirrors to writable topics. A *reverse link* on the
-//! source then copies them back. Each topic has a *revision*, a counter that an action can require
-//! to be unchanged. To *fence* a mirror is to raise its revision.
+//! - The *source* is the old cluster, and the *destination* is the new one.
+//! - The *link* on the destination copies the source's topics. The *reverse link* on the source
+//!   copies them back.
+//! - A *mirror* is the read-only copy of one topic. It is *following* while a link copies to it.
+//! - To *promote* a mirror is to make it writable.
+//! - A *frozen* topic is a source topic that has been made read-only.
+//! - A *switchover* is the whole move: freeze, promote and reverse.
+//! - A topic's *revision* is a counter that an action can require to be unchanged.
+//! - To *fence* a mirror is to raise its revision.
 //!
-//! [`Reversal::run`] derives the next step from a topic's state on both sides. A *frozen* topic is
-//! a source topic that has been made read-only.
+//! [`Reversal::run`] derives the next step from a topic's state on both sides:
 //!
 //! | Source | Destination | Next step |
 //! |---|---|---|

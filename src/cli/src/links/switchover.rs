@@ -1,12 +1,16 @@
-//! `links switchover`: moves topics from another cluster to this one without losing records.
+//! `links switchover`: moves topics from another cluster to this one without losing records. The
+//! command waits until the local copies have all records and group offsets, and then makes them
+//! writable.
 //!
-//! A *link* copies topics from its *source* cluster to read-only *mirrors*. The switchover waits
-//! until the mirrors have all records and group offsets, and then *promotes* them to writable
-//! topics. It prints each partition's *handover*, the offset at which mirroring ended.
+//! - A *link* copies topics from the other cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - To *promote* a mirror is to make it writable.
+//! - A *handover* is the offset at which mirroring ended. The command prints one for each
+//!   partition.
 //!
-//! If the source is a Tailwater cluster, the module `reversal` *freezes* its topics (makes them
-//! read-only) and afterwards has the source mirror this cluster. Otherwise, the module `one_way`
-//! relies on the user to have stopped the source's producers.
+//! If the source is a Tailwater cluster, the module `reversal` makes its topics read-only and
+//! afterwards has the source mirror this cluster. Otherwise, the module `one_way` relies on the
+//! user to have stopped the source's producers.
 //!
 //! The command has no state of its own. It derives the next step from the topics' states on both
 //! clusters, so running it again completes an interrupted switchover.

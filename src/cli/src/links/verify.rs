@@ -1,8 +1,10 @@
-//! `links verify`: reads each mirrored topic and its original in the source cluster, and compares
-//! every batch by header and recomputed checksum.
+//! `links verify`: checks that the topics copied from another cluster equal their originals. The
+//! command reads both, and compares every batch by header and recomputed checksum.
 //!
-//! A *link* copies the source's topics to read-only *mirrors*. A mirror that has been *promoted* to
-//! a writable topic is compared only up to its *handovers*, the offsets at which mirroring ended.
+//! - A *link* copies topics from the other cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - A *handover* is the offset at which a partition's mirroring ended.
+//! - A *promoted* mirror has been made writable. It is compared only up to its handovers.
 //!
 //! The two clusters compact independently. If the batches of a compacted topic differ, the last
 //! committed record of each key is compared instead. That comparison keeps all keys of one
