@@ -1,15 +1,16 @@
 //! The state of a producer, without I/O: records go in, and Produce requests and completed batches
 //! come out.
 //!
-//! The *owner* is the producer or background task that does the I/O. It buffers records with
-//! [`Accumulator::append`], and supplies what the batches wait for: a leader, a producer ID, and in
-//! a transaction, the partition's addition to the transaction. It then gets each leader's request
-//! from [`Accumulator::take_request`], reports the outcomes to [`Accumulator::handle_response`],
-//! and collects [`Accumulator::completions`].
+//! - The *owner* is the producer or background task that does the I/O.
+//! - A batch is *open* while it accepts records.
+//! - A batch is *sealed* when it is first sent, which fixes its bytes and its sequence number.
+//! - A partition's *sequence* is its run of sequence numbers under one producer ID.
+//! - To *rewind* a partition is to send its batches again from the oldest.
 //!
-//! A batch is *open* while it accepts records. It is *sealed* when it is first sent, which fixes
-//! its bytes and its sequence number. A partition's *sequence* is its run of sequence numbers under
-//! one producer ID. To *rewind* a partition is to send its batches again from the oldest.
+//! The owner buffers records with [`Accumulator::append`], and supplies what the batches wait for:
+//! a leader, a producer ID, and in a transaction, the partition's addition to the transaction. It
+//! then gets each leader's request from [`Accumulator::take_request`], reports the outcomes to
+//! [`Accumulator::handle_response`], and collects [`Accumulator::completions`].
 //!
 //! Batches are numbered in the order of their creation. A flush remembers the next number, its
 //! *mark*, and is complete when no batch with a lower number remains.
