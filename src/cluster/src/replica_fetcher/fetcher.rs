@@ -1,10 +1,15 @@
-//! The task with which the follower replicas of one shard copy their partitions from one leader.
+//! The task with which the follower replicas of one thread copy their partitions from one leader.
+//! [`Fetcher::run`] repeatedly fetches records and appends them, and a later fetch tells the leader
+//! which records the followers now have.
 //!
-//! [`Fetcher::run`] works in *rounds* of three steps: wait until the last appends are stored, send
-//! a fetch that acknowledges them, and append the response's records. Records are *stored* once
-//! they are durable, or just written if their topic uses `write.caching`. A replica's *position* is
-//! what a fetch says about it, mainly the fetch offset. The *assignment* holds this fetcher's
-//! partitions, and the *session* is its incremental fetch session (KIP-227).
+//! - A *shard* is one of the broker's per-core threads.
+//! - Records are *stored* once they are durable, or just written if their topic uses
+//!   `write.caching`.
+//! - A *round* has three steps: wait until the last appends are stored, send a fetch that
+//!   acknowledges them, and append the response's records.
+//! - A replica's *position* is what a fetch says about it, mainly the fetch offset.
+//! - The *assignment* holds this fetcher's partitions.
+//! - The *session* is this fetcher's incremental fetch session (KIP-227).
 //!
 //! Under load the disk and the network would alternate, so a round continues with *pipelined*
 //! fetches, which ask for more records while earlier ones are still being stored. As soon as
