@@ -1,5 +1,11 @@
-//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag
-//! metrics and for a restore.
+//! The two operations that go through the committed offsets of all consumer groups.
+//!
+//! - [`Offsets::next_topic`] supplies the consumer lag metrics. Each call returns the offsets of
+//!   one group in one topic, and the caller passes that group and topic back to get the next. The
+//!   coordinator can therefore do other work between calls.
+//! - [`Offsets::clamp`] is for a restore, which rebuilds the logs from a backup. If a group has
+//!   committed offset 120 and the restored log ends at 100, `clamp` returns a record for
+//!   `__consumer_offsets` that lowers the committed offset to 100.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;

@@ -1,9 +1,11 @@
-//! The sticky task assignor, which computes the target assignment of a streams group (KIP-1071).
+//! Divides the work of a Kafka Streams application among the members of its group (KIP-1071). The
+//! assignor is sticky: it leaves work where it was, as far as the balance allows. Its result is the
+//! group's target assignment.
 //!
-//! A *task* is one partition of one subtopology of a Kafka Streams application. It is *active* on
-//! one member, and a stateful task may have *standby* copies that keep its state warm. Each member
-//! is a stream thread, and the threads of one application instance form a *process*. Members are
-//! identified by their index.
+//! - A *member* is a stream thread. Members are identified by their index.
+//! - A *process* is the members of one application instance.
+//! - A *task* is one partition of one subtopology. It is *active* on one member.
+//! - A *standby* is a further copy of a stateful task, which keeps the task's state warm.
 //!
 //! [`assign`] works in three passes. It first returns each task to a member that had it before, as
 //! far as that member's quota allows, because such a member already has the task's state. It then

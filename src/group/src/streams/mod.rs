@@ -1,11 +1,13 @@
-//! Streams groups (KIP-1071), in which the coordinator assigns the tasks of a Kafka Streams
-//! application.
+//! Streams groups (KIP-1071), in which the coordinator divides the work of a Kafka Streams
+//! application among the members.
 //!
-//! The first member sends the application's *topology*, which consists of subtopologies. A *task*
-//! is one partition of one subtopology. It is *active* on one member, and may have *standby* copies
-//! on members in other processes. The `topology` module derives the tasks from the topics,
-//! `assignor` computes a target assignment, and `heartbeat` moves each member towards its target as
-//! in KIP-848.
+//! - The *topology* describes the application, and consists of subtopologies. The first member
+//!   sends it.
+//! - A *task* is one partition of one subtopology. It is *active* on one member.
+//! - A *standby* is a copy of a task on a member in another process.
+//!
+//! The `topology` module derives the tasks from the topics, `assignor` computes a target
+//! assignment, and `heartbeat` moves each member towards its target as in KIP-848.
 //!
 //! Invariant: a task becomes active on a member only after its previous owner has released it or
 //! was removed, and a process never has two copies of a task.

@@ -1,18 +1,21 @@
 //! Validates the topology of a Kafka Streams application (KIP-1071), and derives its tasks and
 //! internal topics from the topics that exist.
 //!
-//! A topology consists of subtopologies, which the code calls *parts*. A subtopology has as many
-//! tasks as its largest source topic has partitions. Subtopologies are connected by *repartition
-//! topics*, and keep their state in *changelog topics*. Both are *internal*, and
-//! [`ConfiguredTopology::new`] derives their partition counts:
+//! - A *part* is the code's name for a subtopology. It has as many tasks as its largest source
+//!   topic has partitions.
+//! - A *repartition topic* connects two subtopologies.
+//! - A *changelog topic* keeps a subtopology's state.
+//! - An *internal* topic is a repartition or changelog topic. If its partition count in the
+//!   topology is 0, the broker chooses the count.
+//! - A *copartition group* is the topics that a subtopology joins. They must have equal partition
+//!   counts.
+//!
+//! [`ConfiguredTopology::new`] derives the partition counts of the internal topics:
 //!
 //! ```text
 //!   orders (6) --> subtopology 0 --> repartition topic (6) --> subtopology 1 --> changelog (6)
 //!                  6 tasks                                     6 tasks
 //! ```
-//!
-//! An internal topic whose count in the topology is 0 leaves the count to the broker. Topics that a
-//! subtopology joins form a *copartition group*, and must have equal partition counts.
 //!
 //! A problem that creating or changing topics can solve is reported as a [`Status`] in a successful
 //! heartbeat response. Any other problem is an error.
