@@ -1,13 +1,20 @@
-//! Reads the metadata of a link's *source*, the cluster whose topics it mirrors. This happens in
-//! rounds: every `refresh.ms`, or sooner if a fetcher reports stale leaders.
+//! Reads the metadata of a cluster whose topics this cluster copies, and keeps the copies in step
+//! with it. This happens in rounds: every `refresh.ms`, or sooner if a fetcher reports stale
+//! leaders.
 //!
-//! Every node publishes the source's partition leaders, the *routes*, to its fetchers. The one node
-//! that manages the links also creates, expands, reconfigures and deletes local topics to match the
-//! source, and warns of topics that both clusters may write to.
+//! - A *link* copies topics from one other cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - The *routes* are the source's partition leaders.
+//! - A *promotion* makes a mirror writable.
+//! - A *handover* is the offset at which a partition's mirroring ended.
+//! - A *switchover* is a planned promotion, after which the link is *reversed*: the source topic
+//!   becomes a mirror of the local one.
+//! - A *failover* is a promotion without that reversal. The source should get no more records after
+//!   the handovers.
 //!
-//! A *promotion* makes a mirror writable. In a planned *switchover*, the link is then *reversed*:
-//! the source topic becomes a mirror of the local one. In a *failover* it is not, and the source
-//! should get no more records after the *handover* offsets, where mirroring ended.
+//! Every node publishes the routes to its fetchers. The one node that manages the links also
+//! creates, expands, reconfigures and deletes local topics to match the source, and warns of topics
+//! that both clusters may write to.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
