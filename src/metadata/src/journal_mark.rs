@@ -1,11 +1,16 @@
-//! Journal marks, which record in the metadata how much of a diskless partition has been committed
-//! to the bucket (the object store).
+//! Records in the metadata how much of a partition has been committed to object storage. A store
+//! that has lost its newest objects looks valid, so a new leader needs this record to notice the
+//! loss.
 //!
-//! A *diskless* partition has no followers. Its leader writes new batches to the *journal*, a
-//! sequence of objects in the bucket, and then has the controller store a *mark* before it
-//! acknowledges them. A new leader loads the partition from the bucket, which is called a
-//! *takeover*. A bucket that has lost its newest objects looks valid, so the leader compares what
-//! it finds with the mark: with a mark at offset 500, a bucket that ends at 400 has lost records.
+//! - The *bucket* is the object store.
+//! - The *journal* is a sequence of objects in the bucket.
+//! - A *diskless* partition has no followers. Its leader writes new batches to the journal.
+//! - A *mark* is the offset that those batches have reached. The leader has the controller store it
+//!   before acknowledging them.
+//! - A *takeover* is a new leader's loading of the partition from the bucket.
+//!
+//! In a takeover, the leader compares what it finds with the mark: with a mark at offset 500, a
+//! bucket that ends at 400 has lost records.
 //!
 //! See docs/decisions/diskless.md.
 

@@ -1,10 +1,12 @@
-//! The source and mirroring state of a topic that is, or was, a mirror of a topic in another
-//! cluster.
+//! Records where a topic that is, or was, a copy of another cluster's topic came from, and the
+//! state of the copying. The controller stores an [`Origin`] with the topic, and replaces it
+//! whenever the copying starts, ends or changes direction.
 //!
-//! A *link* copies the source topic into the read-only *mirror*, with the same offsets and leader
-//! epochs. A *promotion* ends that and makes the mirror writable. In a *switchover*, the old source
-//! then becomes a mirror of the promoted topic. The controller stores an [`Origin`] with the topic,
-//! and replaces it at each of these steps.
+//! - A *link* copies topics from another cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic, with the same offsets and leader epochs.
+//! - A *promotion* ends the copying and makes the mirror writable.
+//! - A *switchover* is a promotion after which the old source becomes a mirror of the promoted
+//!   topic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

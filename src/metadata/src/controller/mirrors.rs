@@ -1,9 +1,11 @@
-//! Handles the requests with which links keep their mirrors up to date.
+//! Handles the requests that keep the local copies of another cluster's topics up to date. A copy
+//! is created, altered and deleted along with its original, until it is made writable.
+//! [`Controller::change_mirrors`] is the entry point.
 //!
-//! A *link* copies topics from another cluster, the *source*, into read-only *mirrors*, with the
-//! same offsets and leader epochs. A mirror is created, altered and deleted along with its source
-//! topic, until a *promotion* makes it writable. Each mirror has an [`Origin`], which names the
-//! source topic and holds the mirroring state. [`Controller::change_mirrors`] is the entry point.
+//! - A *link* copies topics from another cluster, its *source*.
+//! - A *mirror* is the read-only copy of one topic, with the same offsets and leader epochs.
+//! - A mirror's [`Origin`] names the source topic and holds the mirroring state.
+//! - A *promotion* makes a mirror writable.
 //!
 //! Invariant: no change in the source cluster affects a topic that has left [`Phase::Following`].
 

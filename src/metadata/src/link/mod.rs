@@ -1,11 +1,13 @@
-//! Links: named connections to other clusters, whose topics this cluster mirrors. This module has
-//! the links' stored and reported data, and `tailwater_link` does the copying. See
-//! docs/decisions/links.md.
+//! The stored and reported data about the copying of topics from other clusters. `tailwater_link`
+//! does the copying. See docs/decisions/links.md.
 //!
-//! A link is a configuration resource of type
-//! [`ResourceKind::LINK`](crate::config::ResourceKind::LINK). Its copies are read-only *mirrors*,
-//! until a *promotion* makes them writable. A *switchover* first *freezes* the source topic, which
-//! makes it read-only, and waits for its last records. A *failover* does not wait.
+//! - A *link* is a named connection to another cluster, its *source*. It is a configuration
+//!   resource of type [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).
+//! - A *mirror* is a link's read-only copy of one topic.
+//! - A *promotion* makes a mirror writable.
+//! - A *switchover* is a promotion that first makes the source topic read-only (*frozen*), and
+//!   waits for its last records.
+//! - A *failover* is a promotion that does not wait.
 
 mod action;
 mod config;

@@ -1,9 +1,11 @@
-//! The status of a link, as a broker reports it to clients and to other nodes.
+//! What a broker reports to clients and to other nodes about the copying of topics from another
+//! cluster. The status has three levels: the connection to that cluster, its topics, and their
+//! partitions.
 //!
-//! A *link* copies topics from another cluster, the *source*, into read-only *mirrors*. A
-//! *promotion* makes a mirror writable, and a *switchover* is a planned promotion for which the
-//! source topic is first made read-only. The status has three levels: the link, its topics, and
-//! their partitions.
+//! - A *link* is such a connection, and the other cluster is its *source*.
+//! - A *mirror* is the read-only copy of one topic.
+//! - A *promotion* makes a mirror writable.
+//! - A *switchover* is a planned promotion, for which the source topic is first made read-only.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -5,9 +5,10 @@
 //! Every choice between brokers compares their [`RackCost`] first, and their replica counts only
 //! after that.
 //!
-//! A move is *required* if it empties a drained broker or reaches a new replication factor. Any
-//! other move is *optional*. A partition's *leader rack* is the rack that its topic's `leader.rack`
-//! asks for. A *pinned* partition must stay as it is.
+//! - A move is *required* if it empties a drained broker or reaches a new replication factor. Any
+//!   other move is *optional*.
+//! - A partition's *leader rack* is the rack that its topic's `leader.rack` asks for.
+//! - A *pinned* partition must stay as it is.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
