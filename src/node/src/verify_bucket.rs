@@ -1,13 +1,14 @@
 //! `tailwater verify URL`: checks a cluster's objects in an object storage bucket, and prints the
 //! results.
 //!
+//! - A *manifest* is the object that lists a partition's segments.
+//! - An *orphan* is an object that no manifest names.
+//! - A *diskless* topic acknowledges records only once they are in the bucket.
+//! - *Journal* objects hold the newest records of diskless topics.
+//!
 //! [`check`] verifies every object, and then looks for missing objects in two ways. The newest
 //! metadata backup in the bucket says which partitions should have objects. The running cluster, if
 //! the user names it, says how far each diskless partition must reach (see [`crate::verify_ends`]).
-//!
-//! A *diskless* topic acknowledges records only once they are in the bucket, and keeps its newest
-//! records in *journal* objects. A *manifest* is the object that lists a partition's segments. An
-//! *orphan* is an object that no manifest names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
