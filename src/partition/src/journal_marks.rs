@@ -1,10 +1,14 @@
-//! How the leader of a diskless partition records marks with the controller.
+//! How a leader tells the controller which of its records are in object storage. A later leader
+//! that loads the records from there can then notice that some were lost.
 //!
-//! A *diskless* partition commits its records by uploading them to object storage (the *bucket*),
-//! in a log called the *journal*. A *mark* ([`JournalMark`]) is an entry in the cluster's metadata
-//! which says "the bucket has this partition's records up to this offset". A new leader loads the
-//! records from the bucket in a *takeover*, and knows that records were lost if they end below the
-//! mark.
+//! - The *bucket* is the object store.
+//! - The *journal* is a log of objects in the bucket.
+//! - A *diskless* partition commits its records by uploading them to the journal.
+//! - A *mark* ([`JournalMark`]) is an entry in the cluster's metadata which says "the bucket has
+//!   this partition's records up to this offset".
+//! - A *takeover* is a new leader's loading of the records from the bucket. If they end below the
+//!   mark, records were lost.
+//! - A *shard* is one of the broker's per-core threads.
 //!
 //! After each upload, the partition joins the shard's [`MarkQueue`]. A broker task sends
 //! [`Partition::next_mark`] to the controller, and then calls [`Partition::confirm_mark`].

@@ -1,8 +1,16 @@
-//! A partition replica on the shard that owns it: its log, role, high watermark and producer state.
+//! A partition replica on the thread that owns it: its log, role, high watermark and producer
+//! state.
 //!
-//! The [`Partition`] decides what is committed. Its log is private, so produce requests,
-//! coordinators and the mirror all append through it, and then [wait](Partition::wait_committed)
-//! for an offset. Nothing here knows about requests, connections, other partitions or other shards.
+//! The [`Partition`] decides what is committed. Its log is private, so every writer appends through
+//! it, and then [waits](Partition::wait_committed) for an offset. Nothing here knows about
+//! requests, connections, other partitions or other threads.
+//!
+//! Besides Kafka's replicated and tiered (KIP-405) partitions, there are two other kinds:
+//!
+//! - A *diskless* partition commits its records in object storage instead of on followers.
+//! - A *mirror* copies a partition of another cluster.
+//!
+//! The writers are produce requests, coordinators and the task that fills a mirror.
 //!
 //! | To | Call |
 //! |---|---|
@@ -30,11 +38,6 @@
 //!     Ok(appended.base_offset)
 //! }
 //! ```
-//!
-//! Besides Kafka's replicated and tiered (KIP-405) partitions, there are two other kinds. A
-//! *diskless* partition commits its records in the *bucket* (object storage) instead of on
-//! followers. A *mirror* copies a partition of another cluster. A *shard* is one of the broker's
-//! per-core threads.
 //!
 //! # Invariants
 //!

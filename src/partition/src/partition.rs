@@ -6,13 +6,15 @@
 //! fetches and commit waits that the new high watermark satisfies. The other modules of this crate
 //! add the operations on [`Partition`].
 //!
-//! Local terms:
+//! Terms:
 //!
-//! - A *shard* is one of the broker's per-core threads. Its logs share one write-ahead log (*WAL*).
-//! - A *diskless* partition commits its records by uploading them to the *bucket* (object storage),
-//!   in a log called the *journal*.
-//! - A *mirror* topic copies a topic of another cluster, its *source*, until it is *promoted* to an
-//!   ordinary topic.
+//! - A *shard* is one of the broker's per-core threads.
+//! - The *WAL* is the write-ahead log that all logs of a shard share.
+//! - The *bucket* is the object store.
+//! - The *journal* is a log of objects in the bucket.
+//! - A *diskless* partition commits its records by uploading them to the journal.
+//! - A *mirror* is a read-only topic that copies a topic of another cluster, its *source*.
+//! - To *promote* a mirror is to make it an ordinary topic.
 //! - A *watcher* is a fetch that waits for this partition to change.
 //! - The *tail snapshot* is a copy of the offsets and newest batches that other shards can read.
 //!

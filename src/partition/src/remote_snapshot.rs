@@ -1,12 +1,14 @@
-//! The *snapshot* of a compacted partition: a copy in the *bucket* (object storage) that exists for
-//! disaster recovery only.
+//! Keeps a copy of a compacted partition in object storage, for disaster recovery only. Each new
+//! leader first locks out the earlier leaders, and then calls [`RemoteSnapshot::update`]
+//! periodically.
 //!
-//! A snapshot consists of uploaded segments and a *manifest*, the object that lists them. Each new
-//! leader first *fences* the earlier leaders, by writing a manifest that keeps them from committing
-//! another. It then calls [`RemoteSnapshot::update`] periodically. An update is either
-//! *incremental*, appending the new records to the snapshot, or *full*, replacing the snapshot with
-//! a copy of the log in one manifest commit. A periodic *sweep* deletes the objects that no
-//! manifest lists.
+//! - The *bucket* is the object store.
+//! - A *manifest* is the object that lists the uploaded segments.
+//! - The *snapshot* is the copy: a manifest and its segments.
+//! - To *fence* the earlier leaders is to write a manifest that keeps them from committing another.
+//! - An *incremental* update appends the new records to the snapshot.
+//! - A *full* update replaces the snapshot with a copy of the log, in one manifest commit.
+//! - A *sweep* periodically deletes the objects that no manifest lists.
 //!
 //! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end
 //! offset. An update is therefore incremental only if compaction has removed none of the new

@@ -1,8 +1,15 @@
-//! Compares an elected replica's log with tiered storage (the *bucket*) before it leads, if the log
-//! may be the older of the two.
+//! Compares an elected replica's log with tiered storage before it leads, if the log may be the
+//! older of the two. Uploaded records are committed, so a leader normally has them all. If it does
+//! not, it must neither delete the remote records nor reuse their offsets.
 //!
-//! Uploaded records are committed, so a leader normally has them all. If it does not, it must
-//! neither delete the remote records nor reuse their offsets. There are two possible causes:
+//! - The *bucket* is the object store of tiered storage.
+//! - The *manifest* is the object that lists the partition's remote segments and leader epochs.
+//! - A *snapshot* is the backup of a compacted topic. A manifest's segments are either a snapshot
+//!   or *tiered*.
+//! - The *unforked end*, `upto` in the code, is the log end offset, or the start of the first epoch
+//!   in which two copies of a cluster wrote different records.
+//!
+//! A log can lack uploaded records for two reasons:
 //!
 //! - A *reset* ([`LogReset`](tailwater_metadata::LogReset)): a break in the history that the
 //!   controller has recorded, such as an unclean election. A reset that *adopts the bucket* says
@@ -14,11 +21,6 @@
 //! comparison. If so, the broker calls [`Partition::check_bucket_and_lead`], which has three
 //! outcomes: the replica leads with its own log, it first replaces its log with the bucket's
 //! records, or it reports a conflict to the controller.
-//!
-//! The comparison uses the partition's *manifest*, the object that lists its remote segments and
-//! leader epochs. Its segments are either *tiered*, or the *snapshot* (backup) of a compacted
-//! topic. Throughout, `upto` is the *unforked end*: the log end offset, or the start of the first
-//! epoch in which the two copies of a cluster wrote different records.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.

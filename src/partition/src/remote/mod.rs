@@ -1,25 +1,30 @@
-//! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. See
-//! docs/decisions/tiered-storage.md.
+//! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. The leader uploads old
+//! segments to object storage and keeps a list of them there, and replicas then delete their local
+//! copies. This file has the types and the local steps that the submodules share.
 //!
-//! Each partition has a numbered series of *manifests* in the bucket, of which the latest lists the
-//! remote segments. A leader starts a *session* by committing a manifest that *fences* all earlier
-//! writers. The *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//! Terms (the design is in docs/decisions/tiered-storage.md):
 //!
-//! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs
-//!   first in each session.
+//! - The *bucket* is the object store.
+//! - A *manifest* is an object that lists a partition's remote segments. Manifests are numbered,
+//!   and the latest one counts.
+//! - The *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//! - A *snapshot* is the backup of a compacted topic in the bucket. Such a topic is not tiered, and
+//!   a separate task backs it up.
+//! - A *diskless* partition commits new records to a log in the bucket, the *journal*, instead of
+//!   to followers. Its local log is only a cache.
+//!
+//! The submodules are:
+//!
 //! - `election` checks, before a replica leads, that the bucket is not ahead of its log.
-//! - `takeover` replaces `reconcile` and `election` for a diskless partition, whose log is only a
-//!   cache.
+//! - `reconcile` runs first for each new leader, and commits a manifest that locks out all earlier
+//!   writers.
+//! - `leader` then uploads segments, applies retention and maintains the manifest.
+//! - `takeover` replaces `election` and `reconcile` for a diskless partition.
 //! - `follower` deletes the local segments that the leader has uploaded.
-//! - `upload` copies a range of the log to the bucket, and `attach` replaces the log with the
-//!   remote records.
+//! - `upload` copies a range of the log to the bucket.
+//! - `attach` replaces the log with the remote records.
 //! - `producers` loads the producer state that `upload` and `attach` need.
 //! - `fork` detects a leader epoch in which the log and the bucket have different records.
-//!
-//! The *bucket* is the object store. A *diskless* partition commits new records to a *journal* in
-//! the bucket instead of to followers. A compacted topic is not tiered; a separate task backs it up
-//! to the bucket as a *snapshot*. This file has the types and the local steps that the modules
-//! share.
 //!
 //! # Invariants
 //!

@@ -1,9 +1,11 @@
 //! Compares tiered storage with a new leader's log, and makes that leader the only writer.
 //!
-//! A partition's *manifests* are numbered objects in the bucket, and the latest one lists the
-//! remote segments. A writer's *session* begins with a *fence*: a manifest that keeps all earlier
-//! writers from committing another. The session is identified by that manifest's number. The
-//! *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//! - The *bucket* is the object store of tiered storage.
+//! - A partition's *manifests* are numbered objects in the bucket. The latest one lists the remote
+//!   segments.
+//! - The *recorded* manifest is the one that the local log's checkpoint names and relies on.
+//! - A *fence* is a manifest that keeps all earlier writers from committing another.
+//! - A writer's *session* begins with its fence, and is identified by that manifest's number.
 //!
 //! [`Reconciliation::run`] has three steps:
 //!

@@ -1,11 +1,15 @@
-//! The *takeover*, with which every new leader of a diskless partition begins, also after a
-//! restart. See docs/decisions/diskless.md.
+//! Prepares a new leader of a partition whose records are in object storage, also after a restart.
+//! The leader locks out its predecessor, and loads every record that may have been acknowledged.
+//! That is called a *takeover*; see docs/decisions/diskless.md.
 //!
-//! A *diskless* partition keeps its records in the *bucket* (object storage), and its local log is
-//! only a cache. The older records are in segments, which the partition's latest *manifest* lists.
-//! The newer ones are in *journals*: the logs of small objects to which earlier leaders uploaded
-//! each batch before they acknowledged it. The *mark* ([`JournalMark`]), which the controller
-//! stores, is the offset up to which records may have been acknowledged.
+//! - The *bucket* is the object store.
+//! - A *diskless* partition keeps its records in the bucket, and its local log is only a cache.
+//! - The latest *manifest* is the object that lists the segments with the older records.
+//! - A *journal* is a log of small objects with the newer records. Earlier leaders uploaded each
+//!   batch to one before they acknowledged it.
+//! - A *fence* is an object that tells a journal's writer that a new leader has taken over.
+//! - The *mark* ([`JournalMark`]), which the controller stores, is the offset up to which records
+//!   may have been acknowledged.
 //!
 //! The previous leader may still be running and writing. In [`take_over`], the new leader takes
 //! these steps:

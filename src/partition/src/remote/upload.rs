@@ -1,10 +1,13 @@
-//! Copies a range of the log to tiered storage (the *bucket*) as one remote segment.
+//! Copies a range of the log to tiered storage as one remote segment. [`Partition::upload_segment`]
+//! streams the batches, and stores them with their aborted transactions and the producer state at
+//! their end.
 //!
-//! [`Partition::upload_segment`] streams the batches, and stores them with their aborted
-//! transactions and the producer state at their end. The segment becomes part of the log only when
-//! the caller *commits* it to the *manifest*, the object that lists the remote segments. A periodic
-//! *sweep* deletes uncommitted objects. The same code uploads *snapshots*, the backups of compacted
-//! topics.
+//! - The *bucket* is the object store of tiered storage.
+//! - The *manifest* is the object that lists the remote segments.
+//! - To *commit* a segment is to add it to the manifest. The caller does that, and only then is the
+//!   segment part of the log.
+//! - A *sweep* periodically deletes uncommitted objects.
+//! - A *snapshot* is the backup of a compacted topic. The same code uploads it.
 
 use bytes::Bytes;
 use tailwater_shards::{wall_clock_ms, yield_now};
