@@ -1,9 +1,11 @@
 //! The LZ4 frame format, version 1, as written by the Java, librdkafka and Go clients. The encoder
 //! matches Java's: one frame of independent 64 KiB blocks without checksums.
 //!
-//! A frame is a magic number, a *descriptor* with its options, length-prefixed blocks, and an end
-//! mark. *Linked* blocks may refer to the previous 64 KiB of output, the *history*, and
-//! *independent* blocks may not. A *skippable* frame holds data that decoders ignore.
+//! - A *frame* is a magic number, a *descriptor* with its options, length-prefixed blocks, and an
+//!   end mark.
+//! - The *history* is the previous 64 KiB of output.
+//! - *Linked* blocks may refer to the history, and *independent* blocks may not.
+//! - A *skippable* frame holds data that decoders ignore.
 //!
 //! The Java client reads only one frame of independent blocks and stops at the first empty block,
 //! so producers may send nothing else. For batches already in a log, linked blocks, additional
