@@ -1,10 +1,13 @@
-//! The compatibility rules for *combinations*: subschemas with `allOf`, `anyOf` or `oneOf`.
+//! The compatibility rules for subschemas with `allOf`, `anyOf` or `oneOf`. They check that the
+//! schema which must accept the records (`read`) is compatible with the schema that wrote them
+//! (`written`).
 //!
-//! The keyword is the *combinator*, and the subschemas under it are *branches*. Two forms are
-//! *implicit* combinations: a list of types counts as an `anyOf`, and several kinds of constraint
-//! in one subschema count as an `allOf`. A [`View`] is a subschema with its kind, or *facet*.
-//! `written` is from the schema that wrote the records, and `read` is from the schema that must
-//! accept them.
+//! - A *combinator* is one of those three keywords.
+//! - A *combination* is a subschema with a combinator.
+//! - Its *branches* are the subschemas under the combinator.
+//! - An *implicit* combination has no keyword: a list of types counts as an `anyOf`, and several
+//!   kinds of constraint in one subschema count as an `allOf`.
+//! - A [`View`] is a subschema with its kind, or *facet*.
 //!
 //! If both subschemas are combinations, each branch of the shorter list needs a compatible branch
 //! of its own in the other list. That is a bipartite matching, which is found with augmenting

@@ -1,15 +1,16 @@
 //! The compatibility rules for object and array schemas. They check that the *reader*'s schema
 //! accepts the records of the *writer*'s schema.
 //!
-//! A property or tuple item that both schemas declare is compared directly. If only one schema
-//! declares it, it is compared with the other schema's *content model*, which is what that schema
-//! allows for undeclared properties or items: any value (*open*), no value (*closed*), or the
-//! values of a subschema (*partially open*). For example, a reader cannot add a typed property if
-//! the writer's model is open, because the writer may already have written any value under that
-//! name.
+//! - A *content model* is what a schema allows for undeclared properties or items: any value
+//!   (*open*), no value (*closed*), or the values of a subschema (*partially open*).
+//! - A [`View`] is a subschema with its kind (`facet`). `view.at(id)` is another subschema of the
+//!   same schema.
+//! - `steps` is the budget to which work is charged. It limits the comparison's CPU time.
 //!
-//! A [`View`] is a subschema with its kind (`facet`), and `view.at(id)` is another subschema of the
-//! same schema. Work is charged to `steps`, which limits the comparison's CPU time.
+//! A property or tuple item that both schemas declare is compared directly. If only one schema
+//! declares it, it is compared with the other schema's content model. For example, a reader cannot
+//! add a typed property if the writer's model is open, because the writer may already have written
+//! any value under that name.
 
 use crate::validation::NAME_BYTES_PER_STEP;
 use tailwater_schema_format::SchemaError;
