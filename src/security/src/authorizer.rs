@@ -1,10 +1,12 @@
 //! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer
 //! settings change.
 //!
-//! The *services* are Tailwater's built-in Kafka clients, such as the schema registry and the MQTT
-//! gateway. A service that acts for a client of its own can name that client's address, the
-//! *forwarded address*. An *edge site* is a remote Tailwater installation that forwards its topics
-//! to this cluster, and the sites together are the *fleet*.
+//! - The *services* are Tailwater's built-in Kafka clients, such as the schema registry and the
+//!   MQTT gateway.
+//! - A *forwarded address* is the address of a service's own client. A service can name it when it
+//!   acts for that client.
+//! - An *edge site* is a remote Tailwater installation that forwards its topics to this cluster.
+//! - The *fleet* is all edge sites together.
 //!
 //! [`CachingAuthorizer::is_allowed`] allows a super user everything. For any other principal, all
 //! of the following must hold:
