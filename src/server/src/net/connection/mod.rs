@@ -3,6 +3,12 @@
 //! This module owns the socket and the ordering of requests. The API logic is behind [`Service`],
 //! which decodes frames, starts requests and produces responses. [`serve`] is the entry point.
 //!
+//! - A *frame* is the length-prefixed bytes of one request.
+//! - Requests are *pipelined* if several can be in flight at once. Only produce requests are.
+//! - A *long poll* is a request that may wait for a long time, such as a fetch.
+//! - The connection is *parked* while a long poll runs.
+//! - The *shard* is the thread on which this connection and many others run.
+//!
 //! A connection is one task that polls a state machine with three steps. A request passes through
 //! them as one boxed [`InFlightRequest`], which never moves.
 //!
@@ -17,11 +23,6 @@
 //!   produce, that is handing its batches to the broker. For any other request, it is the whole
 //!   handler.
 //! - *Writing* waits for the responses, oldest first, and sends all that are ready together.
-//!
-//! A *frame* is the length-prefixed bytes of one request. Only produce requests are *pipelined*,
-//! which means that several can be in flight at once. A *long poll* is a request that may wait for
-//! a long time, such as a fetch; the connection is *parked* while a long poll runs. The *shard* is
-//! the thread on which this connection and many others run.
 //!
 //! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request
 //! that is not pipelined starts only after all earlier responses are sent; responses are sent in
