@@ -1,10 +1,12 @@
-//! The settings ([`JobSpec`]) and the status ([`JobStatus`]) that all jobs have, as the analytics
-//! service's API exchanges them.
+//! The settings ([`JobSpec`]) and the status ([`JobStatus`]) that all background tasks of the
+//! analytics service have, as the service's API exchanges them.
 //!
-//! A *job* is a background task that an *instance* (one process) of the service runs, and
-//! [`JobKind`] lists the kinds. A *capture* is a job of the kind `Cdc`. A *processor* is a job that
-//! writes to topics, and keeps its progress in a *state topic* of its own. A *secret* is a file
-//! with credentials on the service's host.
+//! - An *instance* is one process of the service.
+//! - A *job* is a background task that an instance runs. [`JobKind`] lists the kinds.
+//! - A *capture* is a job of the kind `Cdc`.
+//! - A *processor* is a job that writes to topics, and keeps its progress in a *state topic* of its
+//!   own.
+//! - A *secret* is a file with credentials on the service's host.
 //!
 //! The service also stores each status in [`JOBS_TOPIC`]. Some fields exist only in that *stored
 //! status*, and are merged into other fields in a response.
