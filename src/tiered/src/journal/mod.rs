@@ -1,14 +1,24 @@
-//! Journals: the objects that hold the newest batches of diskless partitions. See
-//! docs/decisions/diskless.md.
+//! Stores the newest batches of partitions that acknowledge a batch only once it is in object
+//! storage. To save requests, the batches of many partitions are uploaded together in one object.
+//! This module also lets a new leader find all of those batches while the old leader may still be
+//! writing.
 //!
-//! A *diskless* partition acknowledges a batch once it is in the bucket. To save requests, each
-//! shard uploads the batches of all its partitions together, as one [`Journal`]. The journal's
-//! objects are numbered, and each has one *section* for every partition with new batches.
+//! Terms (the design is in docs/decisions/diskless.md):
 //!
-//! A partition's *manifest* lists its segments, and then one *entry* ([`JournalRef`]) for each
-//! leader whose sections continue them. Sections are labelled with their leader's *session*, a
-//! number that grows with each new leader. A *fence* is a small object with which a new leader
-//! tells the journal's writer that a session has ended.
+//! - The *bucket* is the object store.
+//! - A *diskless* partition acknowledges a batch once it is in the bucket.
+//! - A *shard* is one of the broker's per-core threads.
+//! - A *journal* ([`Journal`]) is the series of numbered objects to which one shard uploads the
+//!   batches of all its diskless partitions.
+//! - A *section* is one partition's part of a journal object. An object has one for every partition
+//!   with new batches.
+//! - A *session* is a number that identifies a partition's leader, and grows with each new leader.
+//!   Each section is labelled with its leader's session.
+//! - A *manifest* is the object that lists a partition's segments.
+//! - An *entry* ([`JournalRef`]) in the manifest names a journal and a session. After the segments,
+//!   the manifest has one entry for each leader whose sections continue them.
+//! - A *fence* is a small object with which a new leader tells the journal's writer that a session
+//!   has ended.
 //!
 //! # Taking over
 //!
