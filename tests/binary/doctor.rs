@@ -31,6 +31,21 @@ fn doctor_reports_problems_without_changing_files() {
 }
 
 #[test]
+fn doctor_rejects_a_file_as_data_directory() {
+    let dir = scratch();
+    let file = dir.path().join("file");
+    std::fs::write(&file, "").expect("written");
+    let expected = format!("{} is not a directory", file.display());
+
+    for data_dir in [file.clone(), file.join("data")] {
+        let output = doctor(&["--data-dir", data_dir.to_str().expect("a path")]);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{message}");
+        assert!(message.contains(&expected), "{message}");
+    }
+}
+
+#[test]
 fn json_output_lists_all_checks_and_matches_exit_code() {
     let dir = scratch();
     // `doctor` does not create a missing data directory; it checks the location where the directory

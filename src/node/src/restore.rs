@@ -75,7 +75,7 @@ pub struct Restore {
         long = "as",
         value_name = "NAME",
         requires = "topic",
-        conflicts_with = "data_dir"
+        conflicts_with_all = ["data_dir", "cluster"]
     )]
     new_name: Option<String>,
     /// WAL directory, if it is to be outside the data directory

@@ -114,6 +114,11 @@ pub(crate) fn doctor(
         );
     }
 
+    reject_non_directory(&config.data_dir)?;
+    if let Some(wal_dir) = &config.wal_dir {
+        reject_non_directory(wal_dir)?;
+    }
+
     let mut inputs = CheckInputs::of(&config, &settings);
     if secure {
         // Assume what `--secure` would set up, without generating its files.
@@ -185,6 +190,14 @@ impl CheckInputs {
         cores.sort_unstable();
         cores.dedup();
         cores
+    }
+}
+
+/// Fails if `dir` can never be a directory, because it or one of its ancestors is a file.
+fn reject_non_directory(dir: &Path) -> Result<(), String> {
+    match dir.ancestors().find(|path| path.exists()) {
+        Some(path) if !path.is_dir() => Err(format!("{} is not a directory", path.display())),
+        _ => Ok(()),
     }
 }
 
