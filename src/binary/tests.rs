@@ -132,6 +132,37 @@ fn restore_needs_a_data_directory_except_in_a_dry_run() {
 }
 
 #[test]
+#[cfg(feature = "tools")]
+fn nodes_flag_is_rejected_without_playground() {
+    let serve = ["tailwater", "serve", "--nodes", "3"];
+    for flags in [
+        &[][..],
+        &["--data-dir", "d"],
+        &["--in-memory"],
+        &["--secure"],
+    ] {
+        let words = [&serve[..], flags].concat();
+        assert!(parsed(&words).is_err(), "{flags:?}");
+    }
+    parsed(&["tailwater", "serve", "--nodes", "3", "--playground"]).unwrap();
+}
+
+#[test]
+#[cfg(feature = "tools")]
+fn restore_under_a_new_name_needs_a_topic() {
+    let restore = [
+        "tailwater",
+        "restore",
+        "file:///b",
+        "--dry-run",
+        "--as",
+        "n",
+    ];
+    assert!(parsed(&[&restore[..], &["--cluster"]].concat()).is_err());
+    parsed(&[&restore[..], &["--topic", "t"]].concat()).unwrap();
+}
+
+#[test]
 fn unknown_flag_is_rejected() {
     assert!(parsed(&["tailwater", "serve", "--shard", "2"]).is_err());
     assert!(parsed(&["tailwater", "config"]).is_err());

@@ -67,11 +67,13 @@ fn with_shell_commands(root: Command) -> Command {
 
 /// Adds `--playground` and `--nodes` to the `serve` command.
 fn with_playground_flags(command: Command) -> Command {
+    const PLAYGROUND_CONFLICTS: [&str; 3] = ["data-dir", "in-memory", "secure"];
+
     let command = command.arg(
         Arg::new("playground")
             .long("playground")
             .action(ArgAction::SetTrue)
-            .conflicts_with_all(["data-dir", "in-memory", "secure"])
+            .conflicts_with_all(PLAYGROUND_CONFLICTS)
             .help("Run with generated demo data in a temporary directory that is deleted on exit"),
     );
 
@@ -81,6 +83,9 @@ fn with_playground_flags(command: Command) -> Command {
             .value_name("N")
             .value_parser(value_parser!(u16).range(1..=9))
             .requires("playground")
+            // clap does not enforce `requires` when a flag that conflicts with the required flag
+            // is present, so reject those flags here too.
+            .conflicts_with_all(PLAYGROUND_CONFLICTS)
             .conflicts_with_all([
                 "node-id",
                 "rack",
