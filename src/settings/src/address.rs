@@ -66,6 +66,12 @@ fn host_and_port(text: &str, usual_port: u16) -> Result<(&str, u16), String> {
         return Err(brackets_expected(usual_port));
     }
 
+    // A number alone is a port whose host is missing.
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        let port = text.parse::<u16>().unwrap_or(usual_port);
+        return Err(format!("expected HOST:PORT, such as `127.0.0.1:{port}`"));
+    }
+
     // In `[::1]` the last colon belongs to the host, so there is no port.
     let (host, port) = match text.rsplit_once(':') {
         Some(parts) if !text.ends_with(']') => parts,
@@ -172,6 +178,8 @@ mod tests {
             ("[here]:9092", "`here` is not a valid IPv6 address"),
             ("[fe80::1%]:9092", "not a valid IPv6 address"),
             ("here", "`here:9092`"),
+            ("19092", "`127.0.0.1:19092`"),
+            ("65536", "`127.0.0.1:9092`"),
             (":9092", "expected a host"),
             ("", "HOST:PORT"),
             ("here:", "from 0 to 65535"),
