@@ -15,6 +15,7 @@ use crate::client::text;
 use crate::{Connection, Error, Stream};
 
 const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
+const ILLEGAL_SASL_STATE: i16 = 34;
 
 /// A SASL mechanism with its credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,6 +94,10 @@ impl<S: Stream> Connection<S> {
         let request = SaslHandshakeRequest::default().with_mechanism(text(mechanism));
         let offered = self.call(1, &request).await?;
         Error::check(offered.error_code, None, || {
+            if offered.error_code == ILLEGAL_SASL_STATE {
+                return format!("the listener at {} does not use SASL", self.addr());
+            }
+
             let offered: Vec<&str> = offered.mechanisms.iter().map(|name| &**name).collect();
             let offered = offered.join(", ");
             format!(
