@@ -248,7 +248,7 @@ fn rejects_address_in_use() {
     assert_startup_fails(
         used.dir.path(),
         used.options().command(&address),
-        &["cannot listen", &address],
+        &["cannot listen", &address, "another port"],
     );
     used.still_serves();
     let new = Options::new(&used.dir.path().join("new"));

@@ -1,5 +1,6 @@
 //! Errors of server startup and of a running server.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 /// A startup failure. Each variant displays as one sentence. No request was served.
@@ -18,13 +19,25 @@ pub enum StartError {
     #[error("{0}")]
     Cluster(String),
     /// A listener could not be bound.
-    #[error("cannot listen on {addr}: {error}")]
+    #[error("cannot listen on {addr}: {error}{}", listen_hint(.error))]
     Listen {
         /// The requested address.
         addr: SocketAddr,
         /// The operating system's error.
         error: std::io::Error,
     },
+}
+
+/// Returns the next step after a failed bind, as a suffix of the message. It is empty if no step is
+/// known.
+fn listen_hint(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        ErrorKind::AddrInUse => "; stop the process that uses this port, or configure another port",
+        ErrorKind::AddrNotAvailable => {
+            "; use an address of this host, or 0.0.0.0 for all interfaces"
+        }
+        _ => "",
+    }
 }
 
 /// An abnormal exit of a running server.
