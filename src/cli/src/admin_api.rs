@@ -66,9 +66,19 @@ impl AdminApiClient {
 
         // Send the request with the token, if one is set, and the Kafka client's TLS settings.
         let no_response = |error: String| {
+            // Only a refused connection shows that nothing listens at the address.
+            let step = if error.contains("Connection refused") {
+                format!(
+                    "enable it with `tailwater serve --admin {address}`, or select another broker \
+                     with --admin HOST:PORT"
+                )
+            } else {
+                "check that this is the address of the broker's `serve --admin`, which differs \
+                 from its Kafka listener"
+                    .to_owned()
+            };
             NoResponse(format!(
-                "cannot reach the admin API at {address} ({error}); enable it with `tailwater \
-                 serve --admin {address}`, or select another broker with --admin HOST:PORT"
+                "cannot reach the admin API at {address} ({error}); {step}"
             ))
         };
         let token = std::env::var(TOKEN)

@@ -328,8 +328,11 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const REQUEST_TIMED_OUT: i16 = 7;
     const MESSAGE_TOO_LARGE: i16 = 10;
+    const INVALID_TOPIC: i16 = 17;
+    const ILLEGAL_SASL_STATE: i16 = 34;
     const TOPIC_EXISTS: i16 = 36;
     const INVALID_CONFIG: i16 = 40;
+    const INVALID_REQUEST: i16 = 42;
     const SECURITY_DISABLED: i16 = 54;
     const STORAGE_ERROR: i16 = 56;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
@@ -363,6 +366,10 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     let step = match error {
         Error::TimedOut { .. } => NOT_JOINED,
         Error::TlsHandshake { reason, .. } if reason.kind() == ErrorKind::TimedOut => NOT_JOINED,
+        // The standard library has no `ErrorKind` for a failed name lookup.
+        Error::Unreachable { reason, .. } if reason.to_string().contains("failed to lookup") => {
+            "check the host name, or select another broker with -b HOST:PORT"
+        }
         Error::Unreachable { .. } => {
             "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }
@@ -382,7 +389,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
         Error::TlsHandshake { .. } => {
             "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's \
              certificate has this host name, and the client certificate (ssl.keystore.location) if \
-             one is required"
+             one is required; if the listener does not use TLS, set security.protocol=PLAINTEXT \
+             (SASL_PLAINTEXT with SASL)"
         }
         _ => match error.code() {
             Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
@@ -396,6 +404,14 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             }
             Some(SASL_AUTHENTICATION_FAILED) => {
                 "check the credentials; the broker's log has the reason"
+            }
+            Some(ILLEGAL_SASL_STATE) => {
+                "set security.protocol=PLAINTEXT (SSL with TLS), or select a SASL listener with -b \
+                 HOST:PORT"
+            }
+            Some(INVALID_TOPIC) => {
+                "a topic name has 1 to 249 ASCII letters, digits, `.`, `_` or `-`; only brokers \
+                 write to internal topics such as __consumer_offsets"
             }
             Some(MESSAGE_TOO_LARGE) => {
                 "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
@@ -413,7 +429,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             Some(TRANSACTIONAL_ID_UNKNOWN) => {
                 "list the known IDs with `tailwater transactions list`"
             }
-            Some(INVALID_CONFIG) => tiered_storage_hint(&error.to_string())?,
+            Some(INVALID_CONFIG | INVALID_REQUEST) => config_hint(&error.to_string())?,
             Some(SECURITY_DISABLED) => {
                 "ACLs need an authorizer: start the broker with --secure, or set \
                  authorizer.class.name"
@@ -428,11 +444,15 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     Some(step)
 }
 
-/// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's
-/// message.
-fn tiered_storage_hint(message: &str) -> Option<&'static str> {
+/// Returns a hint for a rejected configuration. These errors differ only in Kafka's message.
+fn config_hint(message: &str) -> Option<&'static str> {
     // Each entry is a fragment of Kafka's message and the hint for that message.
-    const HINTS: [(&str, &str); 4] = [
+    const HINTS: [(&str, &str); 5] = [
+        (
+            "Cannot update these configs dynamically",
+            "a topic's key needs --topic, as in `tailwater configs set KEY=VALUE --topic TOPIC`; a \
+             static broker key can be set only at startup",
+        ),
         (
             "invalid to disable remote storage",
             "pass each KEY=VALUE separately, without the comma, in the same command",

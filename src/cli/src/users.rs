@@ -88,7 +88,9 @@ impl Users {
                     None => prompt_password(&add.name)?,
                 };
                 if password.0.is_empty() {
-                    return Err(Usage("the password must not be empty".to_owned()).into());
+                    let message = "the password must not be empty: type it at the prompt, pipe it \
+                                   to standard input, or use --password file:PATH";
+                    return Err(Usage(message.to_owned()).into());
                 }
 
                 let mut client = target.connect()?;

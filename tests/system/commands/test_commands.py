@@ -134,6 +134,7 @@ def test_records(cli):
     cli.run("produce", "r", "x", "-p", 9, status=2, says="partition 9 does not exist")
     cli.run("produce", "r", "--format", "jsonl", status=2, says="--input")
     cli.run("produce", "r", "x", "-m", "y", status=2)
+    cli.run("produce", "a b", "x", status=1, says="INVALID_TOPIC_EXCEPTION.*\n.*a topic name has")
     # Records before an invalid input line are still produced, and their count is reported.
     create(cli, "odd", "-p", 1)
     cli.run(
@@ -499,6 +500,15 @@ def test_connection_errors(cli):
         short = ["-X", "request.timeout.ms=200", "-X", "socket.connection.setup.timeout.ms=200"]
         for more in (["-b", silent], ["-b", f"{silent},127.0.0.1:1"], ["-b", silent, "-X", "security.protocol=SSL"]):
             cli.run("info", *short, *more, status=3, says=f"{silent}.*timed out.*\n.*once it has joined")
+    cli.run("info", "-b", "nowhere.invalid:9092", status=3, says="check the host name")
+
+    # The broker's listener uses neither TLS nor SASL, and is not the admin API.
+    cli.run("info", "-X", "security.protocol=SSL", status=1, says="if the listener does not use TLS")
+    sasl = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", "sasl.username=a", "sasl.password=b"]
+    flags = [f"-X{pair}" for pair in sasl]
+    cli.run("info", *flags, status=1, says="does not use SASL.*\n.*security.protocol=PLAINTEXT")
+    cli.run("latency", "--admin", cli.address, status=3, says="differs from its Kafka listener")
+    cli.run("latency", "--admin", "127.0.0.1:1", status=3, says="enable it with")
 
 
 @also_on_kafka
@@ -507,6 +517,7 @@ def test_client_side(cli):
     cli.run("info", "-b", "127.0.0.1:1", status=3, says="cannot connect to broker.*\n.*tailwater serve")
     cli.run("info", "-b", "a b", status=2, says="invalid address")
     cli.run("topics", "nothing", status=2)
+    cli.run("users", "add", "bob", stdin=b"", status=2, says="must not be empty.*--password")
     assert "partition: partition number" in cli.text("topics", "describe", "t", "--format", "help", "-b", "127.0.0.1:1")
     cli.run("profile", "add", "here", "-b", cli.address, "-X", "client.id=me")
     cli.run("profile", "use", "none", status=2)
