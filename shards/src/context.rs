@@ -30,9 +30,10 @@ pub(crate) struct ShardContext {
     pub(crate) caught_panics: Cell<u64>,
     /// The metrics of all shards in the process.
     pub(crate) metrics: ShardMetrics,
-    /// See [`crate::RunConfig::tmpfs`].
+    /// Set if all files are on tmpfs, with the quota that applies there. See
+    /// [`crate::RunConfig::tmpfs`].
     pub(crate) tmpfs: OnceCell<TmpfsQuota>,
-    /// See [`crate::set_file_keys`].
+    /// The encryption keys of the files that this shard opens. See [`crate::set_file_keys`].
     pub(crate) file_keys: RefCell<Option<Rc<dyn FileKeys>>>,
     /// The values of [`shard_local`].
     locals: RefCell<Vec<Rc<dyn Any>>>,

@@ -145,7 +145,7 @@ impl Shard {
         ))
     }
 
-    /// See [`crate::spawn_for`].
+    /// Spawns a task that serves the client at the IP address `client`. See [`crate::spawn_for`].
     pub(crate) fn spawn_for<F: Future + Unpin + 'static>(
         &self,
         client: IpAddr,

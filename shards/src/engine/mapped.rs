@@ -107,7 +107,7 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
     Ok(Mapped { data, bytes })
 }
 
-/// See [`crate::staging::read`].
+/// Reads the staging file at `path` on a blocking thread. See [`crate::staging::read`].
 pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     run_blocking(move || {

@@ -151,12 +151,13 @@ impl Shard {
         self.inner.watch.mark_idle_poll();
     }
 
-    /// See [`crate::poll_began`].
+    /// Returns the shard's cached clock reading, in nanoseconds. See [`crate::poll_began`].
     pub(crate) fn poll_began_nanos(&self) -> u64 {
         self.inner.watch.last_poll_end_nanos()
     }
 
-    /// See [`crate::scheduling_delay`].
+    /// Returns how long the current task waited between becoming ready and being polled. See
+    /// [`crate::scheduling_delay`].
     pub(crate) fn scheduling_delay_nanos(&self) -> u64 {
         self.inner.scheduling_delay_nanos.get()
     }

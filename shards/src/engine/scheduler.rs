@@ -110,7 +110,8 @@ impl<T> FairScheduler<T> {
         self.interactive.is_empty() && self.bulk.is_empty()
     }
 
-    /// See [`crate::poll_max`].
+    /// Returns how long a client task may run in one poll before it should yield. See
+    /// [`crate::poll_max`].
     pub(super) fn poll_max(&self) -> Duration {
         if self.is_empty() {
             POLL_MAX

@@ -19,7 +19,8 @@ const KERNEL_MIN: (u32, u32) = (5, 17);
 /// data.
 const DIRTY_KIB_MAX: u64 = 64 << 10;
 
-/// See [`crate::dir::try_sync_file_system`].
+/// Makes `files` durable with one sync of their whole file system. Returns `false` without syncing
+/// if that could be unsafe or slow. See [`crate::dir::try_sync_file_system`].
 pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
     let files = files.to_vec();
     run_blocking(move || {

@@ -136,7 +136,7 @@ impl Running {
         Err(error)
     }
 
-    /// See [`crate::Running::join`].
+    /// Waits until every shard has finished, or one has panicked. See [`crate::Running::join`].
     pub(crate) fn join(self) -> Result<(), ShardPanicked> {
         // Return at the first shard that panics, because the others may run forever. This is not
         // needed for embedded shards, which all exit when one of them fails.

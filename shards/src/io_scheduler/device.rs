@@ -112,7 +112,8 @@ pub struct ResourceUsage {
 #[derive(Debug, Default)]
 struct Estimation {
     estimator: Estimator,
-    /// See [`ResourceUsage::exhausted`].
+    /// For each resource, the total time during which operations waited because nearly all of its
+    /// limit was in use. See [`ResourceUsage::exhausted`].
     exhausted: PerResource<Duration>,
 }
 
@@ -188,7 +189,9 @@ impl IoDevice {
         self.budgets.operations.rate().is_some() || self.budgets.bytes.rate().is_some()
     }
 
-    /// See [`super::is_wal_bandwidth_scarce`]. Calls `now` only if the bandwidth has a limit.
+    /// Returns whether the device lacks the bandwidth to write the current load twice, to the WAL
+    /// and to segments. See [`super::is_wal_bandwidth_scarce`]. Calls `now` only if the bandwidth
+    /// has a limit.
     pub(super) fn is_bandwidth_scarce(&self, now: impl FnOnce() -> Instant) -> bool {
         self.budgets.bytes.rate().is_some()
             && now().as_nanos() < self.bandwidth_scarce_until_nanos.load(Relaxed)

@@ -230,7 +230,8 @@ pub(crate) struct IoScheduler {
     pub(crate) discards: DiscardPacer,
     /// The fraction of time in which background I/O may run, in thousandths.
     share: Cell<u32>,
-    /// See [`set_background_share`].
+    /// Whether the I/O classes that are needed to free WAL space are exempt from throttling. See
+    /// [`set_background_share`].
     is_freeing_wal: Cell<bool>,
     stats: RefCell<IoStats>,
 }

@@ -85,9 +85,10 @@ impl Effect {
 #[derive(Debug, Default)]
 pub(crate) struct FaultRules {
     rules: Vec<Rule>,
-    /// See [`Faults::fake_syncs`].
+    /// Whether syncs report success without making anything durable. See [`Faults::fake_syncs`].
     pub(crate) fake_syncs: bool,
-    /// See [`Faults::durable_write_covers_itself_only`].
+    /// Whether `write_durable` covers only its own bytes, and not earlier writes to the file. See
+    /// [`Faults::durable_write_covers_itself_only`].
     pub(crate) durable_write_covers_itself_only: bool,
 }
 

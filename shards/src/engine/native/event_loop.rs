@@ -197,7 +197,8 @@ impl Shard {
         count_many(Counter::SchedulerDelays, late_tasks);
     }
 
-    /// See [`crate::poll_max`].
+    /// Returns how long a client task may run in one poll before it should yield. See
+    /// [`crate::poll_max`].
     pub(crate) fn poll_max(&self) -> Duration {
         self.inner
             .queue

@@ -134,7 +134,8 @@ fn micros(range: Range<Duration>) -> Range<u64> {
 }
 
 impl World {
-    /// See [`Network::reset_connections`].
+    /// Resets the established connections between `a` and `b` at both ends. See
+    /// [`Network::reset_connections`].
     fn net_reset_between(&mut self, a: Party, b: Party) {
         let connects = |state: &Conn, from, to| {
             let [client, server] = &state.ends;
