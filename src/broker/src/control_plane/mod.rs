@@ -60,7 +60,8 @@ pub trait ControlPlane: Any {
 }
 
 impl BrokerShard {
-    /// See [`Broker::set_control_plane`](crate::Broker::set_control_plane).
+    /// Connects a cluster node to its control plane. Must be called once, on shard 0. See
+    /// [`Broker::set_control_plane`](crate::Broker::set_control_plane).
     pub(crate) fn set_control_plane(&self, control_plane: Rc<dyn ControlPlane>) {
         assert_eq!(self.shard, ShardId(0), "the control plane is on shard 0");
         let is_first = self.control_plane.set(control_plane).is_ok();

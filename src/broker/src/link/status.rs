@@ -21,15 +21,18 @@ use uuid::Uuid;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkReport {
-    /// See [`LinkStatus::source_cluster_id`].
+    /// The source's cluster ID, once the source has responded. See
+    /// [`LinkStatus::source_cluster_id`].
     pub source_cluster_id: Option<String>,
-    /// See [`LinkStatus::problem`].
+    /// An error that is not specific to a topic or group, such as an unreachable source. See
+    /// [`LinkStatus::problem`].
     pub problem: Option<String>,
     /// The number of groups whose offsets are synced.
     pub groups: usize,
-    /// See [`LinkStatus::groups_problem`].
+    /// An error that prevents a group's offsets from being synced. See
+    /// [`LinkStatus::groups_problem`].
     pub groups_problem: Option<String>,
-    /// See [`LinkStatus::notes`].
+    /// Warnings about groups and ACLs that differ from the source. See [`LinkStatus::notes`].
     pub notes: Vec<String>,
     /// The first error of each topic, by name.
     pub topic_problems: BTreeMap<String, String>,

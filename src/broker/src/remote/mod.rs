@@ -119,7 +119,8 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
 }
 
 impl BrokerShard {
-    /// See [`Broker::bucket`].
+    /// Returns this shard's handle to the bucket, or `None` if there is no bucket or the node has
+    /// not joined its cluster yet. See [`Broker::bucket`].
     pub(crate) fn bucket(&self) -> Option<Bucket> {
         let remote = self.remote.as_ref()?;
         // A read-only broker uses the ID of the cluster that it follows, which
