@@ -205,9 +205,10 @@ pub(crate) struct PartitionReader {
     pub(crate) undecodable: Vec<Undecodable>,
     /// The first offset that has not been read.
     pub(crate) next_offset: i64,
-    /// See [`Fetched::leader_epoch`].
+    /// The leader epoch of the last batch that was read, or -1. See [`Fetched::leader_epoch`].
     leader_epoch: i32,
-    /// See [`Fetched::uncompacted_from`].
+    /// The offset from which compaction has removed no record, among the offsets read so far. See
+    /// [`Fetched::uncompacted_from`].
     uncompacted_from: i64,
     stop_offset: i64,
     partition: i32,

@@ -51,7 +51,7 @@ impl TopicState {
 /// A batch that may be sent now.
 struct Sendable<'a> {
     partition: &'a Position,
-    /// See [`Batch::number`].
+    /// The batch's position in the order of creation, across all partitions. See [`Batch::number`].
     number: u64,
     /// When the batch's linger time ends, or zero if it does not linger.
     due: Duration,
