@@ -141,7 +141,7 @@ pub struct StateRequest {
     pub operation: StateOperation,
 }
 
-/// See [`StateRequest`].
+/// What a request does with the state of a share partition. See [`StateRequest`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum StateOperation {
     /// Reads without fencing anyone.
