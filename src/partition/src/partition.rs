@@ -123,15 +123,18 @@ pub struct Partition {
     /// The end offset of the last transactional batch or marker. A follower acknowledges
     /// transactional batches and markers only once they are durable, even with `write.caching`.
     pub(crate) transactional_end: Cell<i64>,
+    /// Whether tiering has stopped because of a conflict, such as another cluster using the bucket.
     /// See [`RemoteStats::is_conflicted`].
     pub(crate) is_remote_conflicted: Cell<bool>,
     /// Whether the bucket lacks records that are no longer local.
     pub(crate) is_manifest_lost: Cell<bool>,
-    /// See [`Self::is_behind_bucket`].
+    /// Whether this leader has found records in the bucket that it lacks for no known reason, or
+    /// has been unable to read the bucket. See [`Self::is_behind_bucket`].
     pub(crate) is_behind_bucket: Cell<bool>,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
     pub(crate) remote_log: RemoteLogSlot,
+    /// Whether a read-only broker, which serves another cluster's bucket, serves this partition.
     /// See [`Self::set_readable`].
     pub(crate) is_readable: Cell<bool>,
     appended_bytes: Cell<u64>,

@@ -8,7 +8,9 @@
 use crate::{EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError};
 
 impl Partition {
-    /// See [`ReplicaContext::is_survivor`](crate::ReplicaContext::is_survivor).
+    /// Returns whether this broker serves reads in place of the partition's leader, because the
+    /// leader cannot serve and there is no quorum to elect another. See
+    /// [`ReplicaContext::is_survivor`](crate::ReplicaContext::is_survivor).
     #[inline]
     pub fn is_survivor(&self) -> bool {
         self.replica()
