@@ -70,7 +70,8 @@ impl Transport {
         }
     }
 
-    /// See [`Stream::poll_append`].
+    /// Reads up to `bytes_max` bytes from the connection and appends them to `buf`. See
+    /// [`Stream::poll_append`].
     pub(crate) fn poll_append(
         &self,
         cx: &mut Context<'_>,
@@ -85,7 +86,8 @@ impl Transport {
         }
     }
 
-    /// See [`Stream::poll_received`].
+    /// Returns `Ready` when there may be data to read, with that data if it has already been
+    /// received. After `None`, the caller reads the data itself. See [`Stream::poll_received`].
     pub(crate) fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         match &self.tls {
             None => self.stream.poll_received(cx),
@@ -141,7 +143,8 @@ impl Transport {
         self.unsent() > LAG_BYTES
     }
 
-    /// See [`Stream::since_last_receive`]. Zero if the socket has failed.
+    /// Returns the time since the kernel last received data on this connection. See
+    /// [`Stream::since_last_receive`]. Zero if the socket has failed.
     pub(crate) fn since_last_receive(&self) -> Duration {
         self.stream.since_last_receive().unwrap_or_default()
     }
