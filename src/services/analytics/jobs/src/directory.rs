@@ -27,6 +27,7 @@ pub struct PlacedJob {
     pub job: Job,
     /// Whether the job is assigned to this instance.
     pub is_local: bool,
+    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
     /// See [`Prepared::plan`](crate::Prepared::plan).
     pub plan: Arc<str>,
     /// The ID of a view's topic.

@@ -1,9 +1,13 @@
-//! The task that runs one job, and retries after errors until the job fails or is stopped.
+//! The task that runs one job of the analytics service, such as copying topics to a table. It
+//! retries after errors until the job fails or is stopped.
 //!
-//! A *session* is one attempt to copy one topic to the job's output. A *processor*, which is a job
-//! that writes to topics, runs in a child process instead, its *worker*. A pipeline with an
-//! external output has both: its worker fills a *buffer* topic, and a session drains that topic. A
-//! *capture* is a job that reads a database's changes.
+//! - A *session* is one attempt to copy one topic to the job's output.
+//! - A *processor* is a job that writes to topics. It runs in a child process instead of in
+//!   sessions.
+//! - A *worker* is that child process.
+//! - A *buffer* is the topic inside a pipeline with an external output. The pipeline's worker fills
+//!   the buffer, and a session drains it.
+//! - A *capture* is a job that reads a database's changes.
 //!
 //! The scheduler holds a [`RunningJob`], which shares a [`Runner`] with the job's task. The task is
 //! a stack of loops:

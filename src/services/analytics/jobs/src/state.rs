@@ -79,6 +79,7 @@ pub(crate) struct Definition {
     /// with their IDs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) own_topics: BTreeMap<String, Uuid>,
+    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
     /// See [`Prepared::plan`](crate::Prepared::plan).
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub(crate) plan: Arc<str>,

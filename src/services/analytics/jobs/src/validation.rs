@@ -3,9 +3,13 @@
 //! [`check_spec`] applies the rules that need only the settings. [`prepare`] then logs in as the
 //! job would, checks its ACLs, and creates the missing output and dead-letter topics.
 //!
-//! A *processor* is a job that writes to topics, and runs in a child process, its *worker*. Any
-//! other job runs in the service, with a *session* for each topic. A pipeline with an external
-//! output has both, and a *buffer* topic between them.
+//! The checks depend on how the job runs:
+//!
+//! - A *processor* is a job that writes to topics, and runs in a child process.
+//! - A *worker* is that child process.
+//! - A *session* copies one topic for any other job, and runs in the service itself.
+//! - A *buffer* is the topic between a worker and a session. A pipeline with an external output has
+//!   all three.
 
 use std::collections::BTreeSet;
 

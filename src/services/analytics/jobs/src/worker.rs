@@ -30,7 +30,8 @@ pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), S
 /// never logged.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct WorkerLogin {
-    /// See [`WorkerCommand::settings`].
+    /// The text from which the worker loads its settings. It may contain secrets. See
+    /// [`WorkerCommand::settings`].
     pub settings: String,
     brokers: Vec<String>,
     credentials: Option<WorkerCredentials>,

@@ -37,6 +37,7 @@ pub struct ProcessorSetup {
     pub(super) own_topics: BTreeMap<String, Uuid>,
     /// The job's settings.
     pub spec: JobSpec,
+    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
     /// See [`Prepared::plan`](super::Prepared::plan).
     pub plan: String,
     /// A file in which state may be cached. It is deleted when the job leaves this instance.
