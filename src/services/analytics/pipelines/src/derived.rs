@@ -1,9 +1,10 @@
-//! Derives, from a pipeline's settings, the settings of the other kinds of job that it runs inside
-//! itself.
+//! A pipeline does parts of its work by running other kinds of job inside itself. This module
+//! derives the settings of those jobs from the pipeline's settings.
 //!
-//! A *capture* (CDC job) reads the pipeline's database, a *transform* runs each of its jq or
-//! WebAssembly steps, and a *sink* writes its lake table. The sink reads the *buffer*, the internal
-//! topic to which the steps write.
+//! - A *capture* (CDC job) reads the pipeline's database.
+//! - A *transform* runs one of the pipeline's jq or WebAssembly steps.
+//! - The *buffer* is the internal topic to which the steps write.
+//! - A *sink* reads the buffer and writes the pipeline's lake table.
 
 use tailwater_analytics_api::{
     ChangeEncoding, ErrorPolicy, JobOutput, JobSpec, PipelineOutput, PipelineSpec, PipelineStep,

@@ -93,12 +93,14 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
 /// The record of an [`ExternalPipeline`] in the state topic.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
-    /// See [`Source::position`]. It is null for a capture, which has records of its own.
+    /// How far the source has been read. See [`Source::position`]. It is null for a capture, which
+    /// has records of its own.
     position: Value,
-    /// See [`Source::observation`].
+    /// Data that helps the source to notice a loss after a restart, such as the modification time
+    /// of a directory. See [`Source::observation`].
     #[serde(default)]
     observation: Value,
-    /// See [`Steps::next_offset`].
+    /// The number of items so far, which the steps see as the offset. See [`Steps::next_offset`].
     next_offset: i64,
     /// The source's last warning.
     warning: Option<String>,
