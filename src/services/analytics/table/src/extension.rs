@@ -1,14 +1,16 @@
-//! Chooses a table's Arrow columns for the types that a topic's records have.
+//! Chooses a table's Arrow columns for the types that a topic's records have. The table is either
+//! for an SQL query, which chooses its columns anew each time, or is stored in a data lake.
+//!
+//! - A *declared* type comes from a registered schema.
+//! - An *inferred* type comes from JSON values.
+//! - A *sink* is a job that copies a topic into a data lake table. Its columns are permanent, so it
+//!   chooses wider types, and waits until it knows a field's type.
+//! - A *hint* is a type that a sink's user has set.
+//! - To *promote* a column is to widen its type without rewriting the table's files.
 //!
 //! [`SchemaExtension::apply`] walks a topic's types together with the existing columns. A field
 //! that has a column may widen it, and any other field gets a new column while the limits allow. An
 //! object that is too deep or too wide for a struct becomes one column of JSON text.
-//!
-//! A type is *declared* by a registered schema, or *inferred* from JSON values. The table is for an
-//! SQL query or for a *sink*, a job that copies a topic into a data lake table. A query chooses its
-//! columns anew each time. A sink's columns are permanent, so it chooses wider types, and waits
-//! until it knows a field's type. Its user can set a type with a *hint*. To *promote* a column is
-//! to widen its type without rewriting the table's files.
 
 use std::sync::Arc;
 

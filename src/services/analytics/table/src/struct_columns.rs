@@ -82,7 +82,8 @@ impl StructColumns {
         })
     }
 
-    /// See [`Column::apply_hints`].
+    /// Marks the fields' columns that have the hint `json`, or a unit of time. In hints, each
+    /// field's name follows `prefix`. See [`Column::apply_hints`].
     pub(crate) fn apply_hints(&mut self, rules: &SinkRules, prefix: &str) {
         for field in &self.fields {
             self.columns[field.position].apply_hints(rules, &format!("{prefix}{}", field.name));
