@@ -306,7 +306,7 @@ impl WorkerProcess {
 pub struct WorkerSender<'a>(WriteHalf<'a>);
 
 impl WorkerSender<'_> {
-    /// See [`WorkerProcess::send`].
+    /// Sends a message to the worker. See [`WorkerProcess::send`].
     pub async fn send(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
         self.0.write_all(&encode(message)?).await
     }
@@ -319,6 +319,7 @@ pub struct WorkerReceiver<'a> {
 }
 
 impl WorkerReceiver<'_> {
+    /// Waits for a message from the worker, and returns it with a memory reservation of its size.
     /// See [`WorkerProcess::receive`].
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(T, MemoryReservation)> {
         let mut bytes = buffer(self.socket.read_u32().await?.to_be_bytes())?;
