@@ -1,12 +1,13 @@
-//! Enrolls, configures and revokes edge sites, for a console user.
+//! Lets a console user add, configure and remove the remote brokers that forward their records to
+//! this cluster (docs/edge.md). [`SiteChange::parse`] reads the form, and [`SiteChange::apply`]
+//! runs after the user has confirmed.
 //!
-//! An edge *site* is a remote broker that accepts records while offline and forwards them to this
-//! cluster, its *upstream* (docs/edge.md). *Enrolling* creates the site's credentials, and
-//! *revoking* withdraws them. A site's *file* is the YAML configuration that is assigned to it, and
-//! its *labels*, such as `region=north`, select several sites at once.
-//!
-//! [`SiteChange::parse`] reads the form, and [`SiteChange::apply`] runs after the user has
-//! confirmed.
+//! - A *site* is such a remote broker. It also accepts records while offline.
+//! - The *upstream* is this cluster.
+//! - To *enroll* a site is to create its credentials.
+//! - To *revoke* a site is to withdraw its credentials.
+//! - A site's *file* is the YAML configuration that is assigned to it.
+//! - A *label*, such as `region=north`, selects several sites at once.
 
 use super::Description;
 use maud::{Markup, html};

@@ -1,11 +1,17 @@
-//! The console's pages for jobs. [`list`] shows the jobs of one kind with the form that creates
-//! one, and [`detail`] shows a job's status with the buttons that change it.
+//! The console's pages for jobs, the background tasks of Tailwater's analytics service. [`list`]
+//! shows the jobs of one kind with the form that creates one, and [`detail`] shows a job's status
+//! with the buttons that change it.
 //!
-//! A *job* is a background task of Tailwater's analytics service. A *sink* copies a topic to a
-//! table, an *index* makes a topic searchable, a *transform* maps records to other topics, a *view*
-//! maintains the result of an SQL query, a *capture* (CDC) copies a database's changes to topics,
-//! and a *pipeline* has a source, steps and an output. A *secret* is a file with credentials, which
-//! a job refers to by name.
+//! The kinds of job are:
+//!
+//! - A *sink* copies a topic to a table.
+//! - An *index* makes a topic searchable.
+//! - A *transform* maps records to other topics.
+//! - A *view* maintains the result of an SQL query.
+//! - A *capture* (CDC) copies a database's changes to topics.
+//! - A *pipeline* has a source, steps and an output.
+//!
+//! A *secret* is a file with credentials, which a job refers to by name.
 
 use maud::{Markup, html};
 use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, SourceStatus, setting_text};

@@ -1,10 +1,12 @@
-//! The console's latency page, which shows where one broker's requests spend their time. The data
-//! comes from the broker's admin API (its HTTP port).
+//! The console's latency page, which shows where one broker's requests spend their time. It has two
+//! charts and a table of the slowest requests. The data comes from the broker's admin API (its HTTP
+//! port).
 //!
-//! The broker divides each request's time into *stages*, which [`STAGES`] lists. The *waterfall*
-//! draws them as consecutive bars, for the requests at one percentile. The *heat map* shows the
-//! distribution of latency over time, and a table lists the slowest requests. A *shard* is one of
-//! the broker's per-core threads.
+//! - A *stage* is one of the parts into which the broker divides a request's time. [`STAGES`] lists
+//!   them.
+//! - The *waterfall* draws the stages as consecutive bars, for the requests at one percentile.
+//! - The *heat map* shows the distribution of latency over time.
+//! - A *shard* is one of the broker's per-core threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 

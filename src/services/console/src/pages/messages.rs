@@ -1,9 +1,12 @@
 //! The console's pages for records. [`browse`] lists a topic's records and has the form that
 //! produces one, and [`detail`] shows a single record.
 //!
-//! The URL selects one of three sources. A *scan* reads the log and filters one page of records. A
-//! *search* queries an index of the analytics service. A *live tail* streams new records to the
-//! page's script. A scan continues from a *cursor*, which is an offset for each partition.
+//! The URL selects one of three sources of records:
+//!
+//! - A *scan* reads the log and filters one page of records. It continues from a *cursor*, which is
+//!   an offset for each partition.
+//! - A *search* queries an index of the analytics service.
+//! - A *live tail* streams new records to the page's script.
 
 use std::time::Duration;
 
