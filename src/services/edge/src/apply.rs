@@ -1,9 +1,13 @@
-//! Applies a configuration to the local broker by running `tailwater apply`.
+//! Applies a configuration from a central cluster to the local broker by running `tailwater apply`.
+//! The command is a child process, so it takes no memory while the broker is idle.
 //!
-//! This broker is an edge *site*, and a central *upstream* cluster assigns it a *site file*: YAML
-//! with the *sections* of `tailwater apply`, such as `topics` and `acls`. The configurator task
-//! uses [`ApplyCommand`] to apply that file, and to save and restore the sections that a rollback
-//! needs. The command is a child process, so it takes no memory while the site is idle.
+//! - A *site* is a remote broker, such as this one, that a central cluster manages.
+//! - The *upstream* is that central cluster.
+//! - The *site file* is the YAML configuration that the upstream assigns to the site.
+//! - A *section* is a part of that file that `tailwater apply` reads, such as `topics` or `acls`.
+//!
+//! The configurator task uses [`ApplyCommand`] to apply the site file, and to save and restore the
+//! sections that a rollback needs.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};

@@ -1,6 +1,9 @@
-//! The edge service, which runs beside a small, remote broker and makes it a *site* of a *fleet*. A
-//! site forwards its topics to a central *upstream* cluster, and gets its configuration, the *site
-//! file*, from there. See `docs/decisions/edge.md`.
+//! The edge service, which runs beside a small, remote broker. It forwards the broker's topics to a
+//! central cluster, and gets the broker's configuration from there. See `docs/decisions/edge.md`.
+//!
+//! - A *site* is such a remote broker.
+//! - The *upstream* is the central cluster.
+//! - The *site file* is the site's configuration.
 //!
 //! Three tasks share a `Site`. Each has its own connections, so that a site whose forwarding is
 //! stuck can still be observed and reconfigured:

@@ -1,10 +1,15 @@
-//! The transactional connection over which an edge *site* (this broker) forwards records to the
-//! central *upstream* cluster.
+//! The transactional connection over which this broker forwards records to a central cluster. The
+//! broker's progress is stored in that cluster too, and is committed together with the records.
 //!
-//! A [`Session`] owns the site's transactional ID. It also has the site's *checkpoint*: the
-//! *position* (next offset to forward) of each local partition, and the *incidents*, which describe
-//! lost records. The checkpoint is stored upstream in the *positions topic*, as snapshots and
-//! deltas.
+//! - The *site* is this broker.
+//! - The *upstream* is the central cluster.
+//! - A *position* is the next offset to forward from a local partition.
+//! - An *incident* describes lost records.
+//! - The *checkpoint* consists of the site's positions and incidents.
+//! - The *positions topic* is the upstream topic that stores the checkpoint, as snapshots and
+//!   deltas.
+//!
+//! A [`Session`] owns the site's transactional ID and has its checkpoint.
 //!
 //! [`Session::forward`] writes records and the site's new positions in one transaction. The records
 //! of a topic that is delivered at least once are written outside the transaction, but before it

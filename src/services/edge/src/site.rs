@@ -1,9 +1,13 @@
-//! The state that the edge service's three tasks share.
+//! The state that the edge service's three tasks share. The service forwards this broker's topics
+//! to a central cluster, and gets the broker's configuration from there.
 //!
-//! The service makes this broker a *site*, which forwards its topics to a central *upstream*
-//! cluster. The *configurator* applies the *site file*, the configuration from that cluster, and
-//! publishes the file's settings. The *forwarder* copies the records. Both note their errors with
-//! [`Site::report`], and the *reporter* sends those upstream in the site's status.
+//! - The *site* is this broker.
+//! - The *upstream* is the central cluster.
+//! - The *site file* is the configuration from the upstream.
+//! - The *configurator* task applies the site file, and publishes the file's settings.
+//! - The *forwarder* task copies the records.
+//! - The *reporter* task sends the site's status upstream, with the errors that the other two tasks
+//!   have noted with [`Site::report`].
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
