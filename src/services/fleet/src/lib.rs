@@ -1,6 +1,10 @@
-//! The administration of a *fleet* of edge sites. A *site* is a small, remote broker that forwards
-//! its topics to a central *upstream* cluster, and gets its configuration, the *site file*, from
-//! there. See `docs/decisions/edge.md`.
+//! Administers small, remote brokers that forward their topics to a central cluster and get their
+//! configuration from there. See `docs/decisions/edge.md`.
+//!
+//! - A *site* is one such remote broker.
+//! - The *fleet* is all the sites together.
+//! - The *upstream* cluster is the central one.
+//! - A *site file* is a site's configuration.
 //!
 //! The fleet has no server: it consists of topics, users, ACLs and quotas in the upstream cluster.
 //! The command line, the HTTP API and the console call this crate with their user's client. The
