@@ -1,10 +1,15 @@
-//! Attaching and detaching an AMQP link of either direction (AMQP 1.0, 2.6).
+//! Attaches and detaches an AMQP link of either direction (AMQP 1.0, 2.6). Each link has a task
+//! that makes its Kafka requests, and both the attach and the detach wait for that task.
 //!
-//! A link is *incoming* if the client sends on it. Otherwise it is *outgoing*, and reads a *queue*
-//! (a share group) or a *stream* (a topic from an offset). [`Link::new`] starts the link's
-//! *worker*, the task that makes its Kafka requests. The gateway responds to the attach when the
-//! worker is ready, and sends its detach when the worker has ended. Leaving the first state drops
-//! the channels to the worker, which makes the worker finish.
+//! - An *incoming* link is one on which the client sends.
+//! - An *outgoing* link is one on which the client receives.
+//! - A *queue* is a share group that an outgoing link reads.
+//! - A *stream* is a topic that an outgoing link reads from an offset.
+//! - The *worker* is the link's task.
+//!
+//! [`Link::new`] starts the worker. The gateway responds to the attach when the worker is ready,
+//! and sends its detach when the worker has ended. Leaving the first state drops the channels to
+//! the worker, which makes the worker finish.
 //!
 //! ```text
 //! Incoming or Outgoing --(detach or failure)--> Stopping --(worker ends)--> Stopped

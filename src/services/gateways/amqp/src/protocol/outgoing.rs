@@ -1,10 +1,14 @@
-//! An AMQP link on which the client receives messages, without I/O.
+//! An AMQP link on which the client receives messages. This module does no I/O: it tells a separate
+//! task how many messages the client wants, and turns that task's messages into frames.
 //!
-//! The link's *worker* is a task that reads Kafka, either as a *queue* (through a share group) or
-//! as a *stream* (from an offset). The link publishes the client's *credit*, the number of messages
-//! that it may send, to the worker as a [`Demand`]. The worker responds with one batch of messages
-//! at a time. [`OutgoingLink::transfer`] sends the batch frame by frame. Once the batch is gone,
-//! [`OutgoingLink::poll_flow`] publishes the new demand.
+//! - The *worker* is that task, which reads Kafka.
+//! - A *queue* is read through a share group.
+//! - A *stream* is read from an offset.
+//! - The *credit* is the number of messages that the client allows the link to send.
+//!
+//! The link publishes the credit to the worker as a [`Demand`]. The worker responds with one batch
+//! of messages at a time. [`OutgoingLink::transfer`] sends the batch frame by frame. Once the batch
+//! is gone, [`OutgoingLink::poll_flow`] publishes the new demand.
 //!
 //! A client can ask to *drain* the link (AMQP 1.0, 2.6.7): the gateway sends the messages that are
 //! available and gives back the remaining credit. Drain requests are numbered, so that the worker's
