@@ -1,11 +1,17 @@
-//! A *feed*: the fetch of one topic that a gateway's subscribers share, if they have the same
-//! credentials (*login*) and want the same format.
+//! Fetches a topic once for all of a gateway's subscribers that have the same credentials and want
+//! the same format. The newest records are kept in memory, where each subscriber reads them at its
+//! own pace.
 //!
-//! [`Feed::run`] watches the topic's metadata and keeps one *fetcher* task running for each leader.
-//! A fetcher *renders* the new records, which converts them to the gateway's format. The result of
-//! one fetch in one partition is a *chunk*, and the *ring* is a bounded buffer of the newest
-//! chunks. A subscriber that is behind the ring makes a *fallback fetch* instead, whose chunk only
-//! that subscriber reads.
+//! - A *feed* is one such shared fetch.
+//! - A *login* is the credentials that its subscribers share.
+//! - To *render* records is to convert them to the gateway's format.
+//! - A *fetcher* is a task that fetches new records from one leader and renders them.
+//! - A *chunk* is the result of one fetch in one partition.
+//! - The *ring* is a bounded buffer of the newest chunks.
+//! - A *fallback fetch* is made by a subscriber that is behind the ring. Only that subscriber reads
+//!   its chunk.
+//!
+//! [`Feed::run`] watches the topic's metadata and keeps one fetcher running for each leader.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,13 @@
-//! The running feeds of one gateway, and their limits.
+//! A gateway fetches a topic once for all subscribers with the same credentials and format. This
+//! module tracks those shared fetches, and holds their limits.
 //!
-//! A *feed* fetches a topic once for all subscribers with the same credentials and format. It keeps
-//! the newest *chunks* of converted records in a buffer, its *ring*. A subscriber that is behind
-//! the ring makes a *fallback fetch* of its own. [`Feeds::join`] starts a feed for its first
-//! subscriber, and the feed removes itself after its last.
+//! - A *feed* is one such shared fetch.
+//! - A *chunk* is the converted records of one fetch in one partition.
+//! - The *ring* is a feed's buffer of its newest chunks.
+//! - A *fallback fetch* is one that a subscriber makes for itself when it is behind the ring.
+//!
+//! [`Feeds::join`] starts a feed for its first subscriber, and the feed removes itself after its
+//! last.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

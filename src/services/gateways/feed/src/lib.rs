@@ -1,11 +1,15 @@
 //! What the protocol gateways (HTTP, gRPC, MQTT, AMQP and others) share: writing records
 //! ([`send_records`]), following a topic, and consuming a share group ([`QueueMember`]).
 //!
-//! A *feed* fetches a topic once for all subscribers with the same credentials (a *login*). It
-//! converts the records to the gateway's format ([`Render`]), and keeps the newest in a bounded
-//! buffer, its *ring*. Each [`Subscriber`] is only a position: it reads the ring when its
-//! connection can take more, and makes *fallback fetches* of its own while it is behind the ring.
-//! The gateway must limit its subscribers, and end them when their credentials are revoked.
+//! A topic is fetched once for all subscribers with the same credentials. Each [`Subscriber`] is
+//! only a position, and reads when its connection can take more. The gateway must limit its
+//! subscribers, and end them when their credentials are revoked.
+//!
+//! - A *feed* is one such shared fetch. It converts the records to the gateway's format
+//!   ([`Render`]).
+//! - A *login* is the credentials that a feed's subscribers share.
+//! - The *ring* is a feed's bounded buffer of the newest records, which the subscribers read.
+//! - A *fallback fetch* is one that a subscriber makes for itself while it is behind the ring.
 //!
 //! ```no_run
 //! # async fn follow(subscription: tailwater_feed::Subscription) -> Result<(), tailwater_feed::FeedError> {

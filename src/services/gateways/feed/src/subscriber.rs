@@ -1,13 +1,16 @@
 //! One subscriber's progress through a topic. A gateway calls [`Subscriber::next`] whenever its
 //! client can take more records.
 //!
-//! The subscribers of a topic share a *feed*, one fetch that keeps the newest *chunks* of records
-//! in a buffer, the *ring*. The [`Cursor`] decides, without I/O, which partition to read next and
-//! whether its records are in the ring. [`Subscriber::next`] acts on that: it takes events from the
-//! ring, waits for the feed, or makes a *fallback fetch* of its own if it is behind the ring.
+//! - A *feed* is the one fetch that the subscribers of a topic share.
+//! - A *chunk* is the records of one fetch in one partition.
+//! - The *ring* is the feed's buffer of the newest chunks.
+//! - A *fallback fetch* is one that a subscriber makes for itself when it is behind the ring.
+//! - A partition is *unlocated* while the subscriber has no offset in it, because the partition has
+//!   had no leader since the subscription began.
 //!
-//! A partition is *unlocated* while the subscriber has no offset in it, because the partition has
-//! had no leader since the subscription began.
+//! The [`Cursor`] decides, without I/O, which partition to read next and whether its records are in
+//! the ring. [`Subscriber::next`] acts on that: it takes events from the ring, waits for the feed,
+//! or makes a fallback fetch.
 
 use std::sync::Arc;
 
@@ -48,7 +51,8 @@ struct Cursor {
     is_confirmed: Vec<bool>,
     /// The partition to look at first, so that a busy partition does not starve the others.
     next_partition: usize,
-    /// See [`Subscriber::unlocated`].
+    /// The partitions in which the subscriber has no offset yet, because they have had no leader
+    /// since the subscription began. See [`Subscriber::unlocated`].
     unlocated: Vec<usize>,
 }
 
