@@ -1,9 +1,11 @@
-//! The HTTP routes under `/v1/sites`, which administer edge sites.
+//! The HTTP routes under `/v1/sites`, which administer the remote brokers that forward their
+//! records to this cluster. The handlers call `tailwater_fleet` with the caller's credentials.
 //!
-//! A *site* is a remote broker that forwards its records to this cluster, and all sites together
-//! are the *fleet*. *Enrolling* a site creates its credentials. Its *file* is its configuration as
-//! YAML, and each change gets a new *revision*. The handlers call `tailwater_fleet` with the
-//! caller's credentials.
+//! - A *site* is one such remote broker.
+//! - The *fleet* is all the sites together.
+//! - To *enroll* a site is to create its credentials.
+//! - A site's *file* is its configuration, as YAML.
+//! - A *revision* is a version of that file. Each change gets a new one.
 
 use std::collections::BTreeMap;
 
