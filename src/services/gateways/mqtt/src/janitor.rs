@@ -1,13 +1,15 @@
 //! The background task of an MQTT gateway, which cleans up after dead gateways and disconnected
-//! clients.
+//! clients. Every gateway runs this task, and locks stored in Kafka keep the work from being done
+//! twice.
 //!
-//! Each running gateway is an *instance*, and all instances follow one Kafka topic, the *state
-//! topic*. An instance may change a session or a *share* (a stored shared subscription) only while
-//! it holds a *claim*, a lock that is a record in that topic.
+//! - An *instance* is a running gateway.
+//! - The *state topic* is the Kafka topic that all instances follow.
+//! - A *share* is a stored shared subscription.
+//! - A *claim* is a lock, stored as a record in the state topic. An instance may change a session
+//!   or a share only while it holds the claim.
 //!
 //! [`run`] sends heartbeats, fences the instances that have stopped sending theirs, publishes
-//! delayed wills, and deletes expired sessions, shares and retained messages. Every instance
-//! attempts all of this, and claims keep it from being done twice.
+//! delayed wills, and deletes expired sessions, shares and retained messages.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,17 +1,20 @@
-//! The state of an MQTT session (MQTT 5, section 4.1), without I/O.
+//! The state of an MQTT session (MQTT 5, section 4.1), without I/O. A [`Session`] stores no queued
+//! messages. It stores how far it has got in each Kafka topic that it reads, and the location of
+//! each record that is in flight.
 //!
-//! A [`Session`] stores no queued messages. It has a *cursor*, an offset for each partition, in
-//! each Kafka topic that it reads, and the location of each record that is in flight. An *exchange*
-//! is the sequence of packets that delivers one message to the client (section 4.3):
+//! - A *cursor* is the session's progress in one Kafka topic: an offset for each partition.
+//! - A *start* is the offsets from which a new subscription receives records.
+//! - A *scan* is one pass over the retained messages, which a new subscription gets.
+//! - A *name* is an MQTT topic name.
+//! - A *hub* is the gateway's single reader of a Kafka topic, which matches the records against the
+//!   filters of all connections.
+//! - An *exchange* is the sequence of packets that delivers one message to the client (section
+//!   4.3):
 //!
 //! ```text
 //!   QoS 1:  PUBLISH --> PUBACK
 //!   QoS 2:  PUBLISH --> PUBREC --> PUBREL --> PUBCOMP
 //! ```
-//!
-//! A new subscription gets a *start*, the offsets from which it receives records, and a *scan*, one
-//! pass over the retained messages. A *name* is an MQTT topic name. A *hub* is the gateway's single
-//! reader of a Kafka topic, which matches the records against the filters of all connections.
 //!
 //! The types that derive `Serialize` are stored in the *state topic*, the Kafka topic that all
 //! gateways share, so their fields are part of a stored format.

@@ -1,9 +1,12 @@
-//! The links between a connected MQTT session and the Kafka topics and share groups that it reads.
+//! Links a connected MQTT session to the Kafka topics and share groups that it reads. One reader
+//! per Kafka topic matches the records for all connections, and tells each connection which offsets
+//! to look at.
 //!
-//! Each Kafka topic has one *hub*, a reader that matches its records for all connections. A
-//! connection *attaches* to a hub by registering a *listener*, which collects a *backlog* of
-//! offsets that may match. A new subscription also gets a *scan*, one pass over the retained
-//! messages.
+//! - A *hub* is that reader.
+//! - A *listener* is a connection's registration with a hub.
+//! - To *attach* to a hub is to register a listener.
+//! - The *backlog* is the offsets that a listener has collected because they may match.
+//! - A *scan* is one pass over the retained messages, which a new subscription gets.
 //!
 //! The [`Session`] has what is stored: filters, cursors (the offsets up to which records are
 //! delivered) and starting offsets. [`Subscriptions`] has what exists only while the client is

@@ -667,7 +667,8 @@ impl Listener {
         state.matcher.queue(self.id).first(limit, &state.leaderless)
     }
 
-    /// See [`Matcher::resume`].
+    /// Ends this listener's suspension, and adds all records since the suspension began to its
+    /// backlog. See [`Matcher::resume`].
     pub(crate) fn resume(&self) {
         self.with_matcher(|matcher, ends| matcher.resume(self.id, ends));
     }

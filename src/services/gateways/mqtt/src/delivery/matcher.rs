@@ -44,7 +44,8 @@ pub(super) struct ListenerQueue {
 }
 
 impl ListenerQueue {
-    /// See [`Backlog::first`].
+    /// Returns the oldest range of offsets that may have unsent messages, cut off at `limit`. See
+    /// [`Backlog::first`].
     pub(super) fn first(
         &self,
         limit: Option<&Offsets>,
@@ -56,7 +57,7 @@ impl ListenerQueue {
         }
     }
 
-    /// See [`Backlog::cursor`].
+    /// Returns the offsets before which nothing is left to send. See [`Backlog::cursor`].
     pub(super) fn cursor(&self, ends: &Offsets) -> Offsets {
         self.backlog
             .cursor(self.suspended_at.as_ref().unwrap_or(ends))
