@@ -1,11 +1,15 @@
-//! The Redis subscriptions (`SUBSCRIBE` and `PSUBSCRIBE`) of one connection.
+//! The Redis subscriptions (`SUBSCRIBE` and `PSUBSCRIBE`) of one connection. A message is a Kafka
+//! record whose key is its channel, so the connection reads topics and filters their records by
+//! key.
 //!
-//! The *routes* of `--services-routes` map each channel to a topic, and a message is a record whose
-//! key is its channel. [`Subscriptions::subscribe`] *follows* every topic that a subscription
-//! needs, which means that it reads the topic's new records, once per connection. The connection
-//! waits in [`Subscriptions::next_events`], and [`Subscriptions::deliver`] then matches each
-//! record's channel against the subscriptions. An *event* is a record or only a new *position*,
-//! which is the next offset in each partition.
+//! - The *routes* of `--services-routes` map each channel to a topic.
+//! - To *follow* a topic is to read its new records.
+//! - A *position* is the next offset in each partition.
+//! - An *event* is a record, or only a new position.
+//!
+//! [`Subscriptions::subscribe`] follows every topic that a subscription needs, once per connection.
+//! The connection waits in [`Subscriptions::next_events`], and [`Subscriptions::deliver`] then
+//! matches each record's channel against the subscriptions.
 
 mod glob;
 mod receivers;
