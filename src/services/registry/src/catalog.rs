@@ -1,17 +1,18 @@
 //! The operations that parse schemas: finding a schema in a subject, and checking its
-//! compatibility.
+//! compatibility. The parsing itself happens in worker processes.
+//!
+//! - The *state* is the in-memory contents of the `_schemas` topic. The [`Catalog`] holds it.
+//! - The *canonical* text is the form in which a schema is normally stored.
+//! - The *normalized* (sorted) text is stored instead if normalization is requested.
+//! - *Another registry* is a different implementation, such as Confluent's, that wrote to the
+//!   topic.
+//! - A *data contract* is Confluent's `metadata` and `ruleSet` of a version. This registry cannot
+//!   create contracts, but preserves those that another registry wrote.
 //!
 //! A handler copies what the state says about a request's schema into a [`Candidate`], and an
 //! [`Analyzer`] then examines the candidate on a blocking thread. The state is locked only briefly,
 //! so it may change in the meantime. A [`Registration`] therefore records what it was based on, and
-//! the writer verifies that this still holds.
-//!
-//! The [`Catalog`] holds the *state*, which is the in-memory contents of the `_schemas` topic, and
-//! the *writer* is the task that appends to that topic. The parsing itself happens in worker
-//! processes. A schema is stored as its *canonical* text, or as its *normalized* (sorted) text if
-//! normalization is requested. A *data contract* is Confluent's `metadata` and `ruleSet` of a
-//! version. This registry cannot create contracts, but preserves those that *another registry*,
-//! such as Confluent's, wrote to the topic.
+//! the task that appends to the topic verifies that this still holds.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

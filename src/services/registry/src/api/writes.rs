@@ -1,13 +1,15 @@
-//! The endpoints that take a schema or change the state.
+//! The schema registry's endpoints that take a schema or change what is stored. The handlers do not
+//! write to Kafka themselves, but submit each change to a single task.
+//!
+//! - The *writer* is that task, which appends to the `_schemas` topic.
+//! - The *state* is this instance's in-memory copy of that topic.
+//! - To *catch up* is to wait until the state has reached the topic's current end.
+//! - A *scope* is a subject, or [`GLOBAL`] for the whole registry.
 //!
 //! A registration is optimistic: the handler checks the schema against a copy of the subject's
 //! state, and submits it to the writer. If the subject has changed meanwhile, the writer reports
 //! the registration as stale and the handler starts again. Other writes need no parsing, and go
 //! straight to the writer.
-//!
-//! The *state* is this instance's in-memory copy of the `_schemas` topic, and the *writer* is the
-//! task that appends to that topic. To *catch up* is to wait until the state has reached the
-//! topic's current end. A *scope* is a subject, or [`GLOBAL`] for the whole registry.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};

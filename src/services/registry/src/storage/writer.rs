@@ -1,14 +1,18 @@
-//! The task that appends the registry's writes to the `_schemas` topic, in transactions.
+//! The task that appends the registry's writes to the `_schemas` topic, in transactions. It checks
+//! each write against an in-memory copy of the topic, and responds once that copy includes the
+//! write.
 //!
-//! The *follower* is the task that consumes the topic into the in-memory *state*, and the state's
-//! *position* is the next offset to apply. To *plan* a write is to check it against the state and
-//! compute its records. A registration is *stale* if its subject changed after its compatibility
-//! check. The *generation* counts the reloads of the state, such as after the topic was deleted.
+//! - The *state* is that in-memory copy.
+//! - The *follower* is the task that consumes the topic into the state.
+//! - The state's *position* is the next offset to apply.
+//! - The *generation* counts the reloads of the state, such as after the topic was deleted.
+//! - To *plan* a write is to check it against the state and compute its records.
+//! - A registration is *stale* if its subject changed after its compatibility check.
+//! - A transaction is *in doubt* if its commit was sent but its outcome is unknown.
 //!
-//! [`Writer::run`] repeats three steps: it plans a batch of queued writes against the state,
-//! commits the batch's records, and waits until the follower has read them back. Only then does it
-//! respond. A transaction whose commit was sent but whose outcome is unknown is *in doubt*, and is
-//! resolved before anything else is planned.
+//! [`Writer::run`] repeats three steps: it plans a batch of queued writes, commits the batch's
+//! records, and waits until the follower has read them back. Only then does it respond. A
+//! transaction in doubt is resolved before anything else is planned.
 //!
 //! All instances share one `transactional.id`, so an instance that starts to write fences the
 //! previous writer. In addition, a transaction is committed only if its records directly follow the
