@@ -1,9 +1,11 @@
-//! The segment flush task, which frees WAL space.
+//! The segment flush task. Appends are written to the shard's write-ahead log (WAL) first. This
+//! task copies them to their segment files, which frees WAL space.
 //!
-//! Appends are written to the shard's write-ahead log (WAL) first, and are *unflushed* until this
-//! task copies them to their segment files. An *extent* is a run of one log's record batches in the
-//! WAL. A *generation* is one run of the broker. A *checkpoint* stores the logs' state, and the
-//! position (*LSN*) at which recovery starts to replay the WAL.
+//! - Records are *unflushed* until this task has copied them.
+//! - An *extent* is a run of one log's record batches in the WAL.
+//! - A *generation* is one run of the broker.
+//! - An *LSN* is a position in the WAL.
+//! - A *checkpoint* stores the logs' state, and the LSN at which recovery starts to replay the WAL.
 //!
 //! A shard's WAL is a ring of files. The oldest file can be reused once it holds no *live* data,
 //! meaning records that are neither in a segment file nor in a newer WAL file. [`run_flush_task`]

@@ -1,10 +1,13 @@
-//! One shard's storage: its WAL, logs and background tasks.
+//! One shard's storage: its write-ahead log (WAL), logs and background tasks. Appends go to the WAL
+//! first, and are copied to their segment files later.
 //!
-//! Appends go to the shard's write-ahead log (WAL) first, many at a time in one *WAL batch*. They
-//! are *unflushed* until a *segment flush* copies them to their segment files. The *bypass* writes
-//! a large append directly to its segment file instead of to the WAL. Its WAL entry is *external*:
-//! it only describes the records. A *checkpoint* stores the state of the logs for recovery. A
-//! *generation* is one run of the broker.
+//! - A *WAL batch* is one write to the WAL, with many appends.
+//! - A *segment flush* copies records from the WAL to their segment files.
+//! - Records are *unflushed* until then.
+//! - The *bypass* writes a large append directly to its segment file instead of to the WAL.
+//! - An *external* entry is the WAL entry of such an append. It only describes the records.
+//! - A *checkpoint* stores the state of the logs for recovery.
+//! - A *generation* is one run of the broker.
 //!
 //! [`Storage`] is the public handle. [`Storage::start`] opens the WAL, installs the recovered logs
 //! and spawns the background tasks, which share their state through [`StorageShard`]. All state

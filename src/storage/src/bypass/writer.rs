@@ -1,13 +1,16 @@
-//! The task that empties a log's bypass queue, in rounds of one write and one fsync.
+//! The task that writes a log's large appends directly to their segment file. The write-ahead log
+//! (WAL) then needs only a description of the records, so they are not written twice.
 //!
-//! The *bypass* writes large appends directly to their segment file instead of to the write-ahead
-//! log (WAL). The WAL then gets an *external entry*, which only describes the records. A *mark* is
-//! a WAL entry without records, such as a new log start offset or the start of a leader epoch. The
-//! *backlog* is the log's earlier records that are so far only in the WAL.
+//! - The *bypass* is this path around the WAL. Each log has a queue for it.
+//! - A *round* is the leading batches of the queue, which share one write and one fsync.
+//! - An *external entry* is the WAL entry that describes a round's records.
+//! - A *mark* is a WAL entry without records, such as a new log start offset or the start of a
+//!   leader epoch.
+//! - The *backlog* is the log's earlier records that are so far only in the WAL.
 //!
-//! [`run`] takes the leading batches of the queue as a *round*. A large round is written to the
-//! segment file and then committed with an external entry. A small round, or a mark, is passed to
-//! the WAL as ordinary entries.
+//! [`run`] empties the queue round by round. A large round is written to the segment file and then
+//! committed with an external entry. A small round, or a mark, is passed to the WAL as ordinary
+//! entries.
 //!
 //! Direct I/O writes whole blocks, so a round's write also includes the earlier bytes of its first
 //! block:

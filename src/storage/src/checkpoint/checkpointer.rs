@@ -1,18 +1,18 @@
-//! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before
-//! writing the next.
+//! Takes checkpoints. A checkpoint stores the state of a shard's logs, and the position at which
+//! recovery starts to replay the write-ahead log (WAL). This module tracks the changes since the
+//! last checkpoint, and makes the WAL durable before it writes the next.
 //!
-//! A *checkpoint* stores the state of a shard's logs, and the position (*LSN*) at which recovery
-//! starts to replay the write-ahead log (WAL). A *full* checkpoint lists every log, and any other
-//! only the changed ones. The *bypass* writes a large append directly to its segment file instead
-//! of to the WAL. A *generation* is one run of the broker. A log's *timeline* is a counter that
-//! increases with every truncation.
+//! - An *LSN* is a position in the WAL.
+//! - A *full* checkpoint lists every log. Any other lists only the changed logs.
+//! - A *tombstone* is the checkpoint entry of a dropped log. It keeps recovery from bringing the
+//!   log back from entries that are still in the WAL.
+//! - The *bypass* writes a large append directly to its segment file instead of to the WAL.
+//! - A *generation* is one run of the broker.
+//! - A log's *timeline* is a counter that increases with every truncation.
 //!
 //! [`checkpoint`] first collects the state of the changed logs from memory. That state may describe
 //! appends that are not durable yet, so it then waits for the bypass and the WAL, and only then
 //! writes the record. If it fails or gives up, the changes are put back for the next checkpoint.
-//!
-//! A *tombstone* is the entry of a dropped log. It keeps recovery from bringing the log back from
-//! entries that are still in the WAL.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -1,14 +1,15 @@
-//! Reads checkpoint files during recovery.
+//! Reads checkpoint files during recovery. A checkpoint stores the state of a shard's logs, so that
+//! recovery does not need the older part of the write-ahead log (WAL).
 //!
-//! A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older part
-//! of the write-ahead log (WAL). A *generation* is one run of the broker. A checkpoint file starts
-//! with a *full* checkpoint, which lists every log, and later *records* list only the changed logs.
-//! The file's *counter* increases with each full checkpoint.
+//! - A *generation* is one run of the broker.
+//! - A *slot* is one of the up to two checkpoint files of a generation and shard.
+//! - A *full* checkpoint lists every log. Each file starts with one.
+//! - A *record* is one checkpoint in a file. Those after the first list only the changed logs.
+//! - A file's *counter* increases with each full checkpoint.
 //!
-//! Each generation and shard has up to two files, or *slots*. [`read_all`] reads both, and keeps
-//! the valid one with the higher counter. Invalid data is corruption if something proves that it
-//! was once durable. Otherwise it may be a torn write, and is returned as an [`InvalidCheckpoint`]
-//! for recovery to judge.
+//! [`read_all`] reads both slots, and keeps the valid one with the higher counter. Invalid data is
+//! corruption if something proves that it was once durable. Otherwise it may be a torn write, and
+//! is returned as an [`InvalidCheckpoint`] for recovery to judge.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};

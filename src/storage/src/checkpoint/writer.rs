@@ -1,10 +1,12 @@
-//! Writes a shard's checkpoints, the stored state of its logs from which recovery starts.
+//! Writes a shard's checkpoints, the stored state of its logs from which recovery starts. The shard
+//! alternates between two files, so that a crash leaves the previous checkpoint intact.
 //!
-//! Each shard has two checkpoint files per *generation* (broker run), with the suffixes `a` and
-//! `b`. A *full* checkpoint lists every log. It overwrites the file that is not current, which then
-//! becomes the current one, so a crash leaves the previous checkpoint intact. An *incremental*
-//! checkpoint lists only the changed logs, and is appended to the current file. The *file counter*
-//! is the number of full checkpoints so far.
+//! - A *generation* is one run of the broker. Each has its own two files per shard, with the
+//!   suffixes `a` and `b`.
+//! - A *full* checkpoint lists every log. It overwrites the file that is not current, which then
+//!   becomes the current one.
+//! - An *incremental* checkpoint lists only the changed logs, and is appended to the current file.
+//! - The *file counter* is the number of full checkpoints so far.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -1,8 +1,11 @@
 //! Log compaction: with `cleanup.policy=compact`, removes all but the latest record of each key.
+//! The surviving records are written to new files, which then replace the old ones.
 //!
-//! A segment is *fully flushed* once all its records have been copied from the write-ahead log
-//! (WAL) to its file. A *checkpoint* stores each log's list of segments for recovery. An *orphan*
-//! is a file that belongs to no segment of its log, and a *sweep* deletes a log's orphans.
+//! - A segment is *fully flushed* once all its records have been copied from the write-ahead log
+//!   (WAL) to its file.
+//! - A *checkpoint* stores each log's list of segments for recovery.
+//! - An *orphan* is a file that belongs to no segment of its log.
+//! - A *sweep* deletes a log's orphans.
 //!
 //! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class.
 //! It reads closed, fully flushed segments, writes new files under new names, and swaps them in

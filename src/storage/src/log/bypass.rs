@@ -2,17 +2,22 @@
 //! segment file instead of to the write-ahead log (WAL). This module routes the log's changes to
 //! the bypass or the WAL, and reads bypassed records back.
 //!
-//! Large appends wait in the log's *bypass queue*. A writer task takes them in *rounds* of one
-//! write and one fsync. While the queue is open, the log's small batches and its *marks* (changes
-//! without records, such as a new log start offset) go through it too, so that they reach the WAL
-//! in order. A *run* is a series of batches that are each too small for the bypass, but are written
-//! together.
+//! - The *bypass queue* is where the log's large appends wait for a writer task.
+//! - A *round* is the appends that the task takes for one write and one fsync.
+//! - A *run* is a series of batches that are each too small for the bypass, but are written
+//!   together.
+//! - A *mark* is a change without records, such as a new log start offset.
+//! - An *external entry* is what the WAL gets after each round. It *commits* the records once it is
+//!   durable.
+//! - An *external extent* is how the log tracks the records of an external entry.
+//! - An extent has *moved* if a flush, a copy to a newer WAL file, a truncation or a deletion has
+//!   changed its location.
 //!
-//! After each round, the WAL gets an *external entry*, which *commits* the records once it is
-//! durable. The log tracks those records as an *external extent*. They are in the segment file,
-//! except for the last partial block, which is in the entry. Reading the extent joins the two
-//! parts. An extent has *moved* if a flush, a copy to a newer WAL file, a truncation or a deletion
-//! has changed its location.
+//! While the queue is open, the log's small batches and its marks go through it too, so that they
+//! reach the WAL in order.
+//!
+//! An external extent's records are in the segment file, except for the last partial block, which
+//! is in the entry. Reading the extent joins the two parts.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -1,11 +1,15 @@
-//! The cleaner's state for one log, and the selection of segments for compaction. This module does
-//! no I/O.
+//! Tracks how far one log has been compacted, and selects the segments to compact next. This module
+//! does no I/O.
 //!
-//! The *cleaner* is the shard's compaction task. It asks [`CleanerState::dirty_stats`] whether a
-//! log is due, and [`CleanerState::sources`] which segments to rewrite. As in Kafka, records are
-//! *dirty* until a compaction has processed them. A segment is *fully flushed* once all its records
-//! have been copied from the write-ahead log (WAL) to its file. An *orphan* is a file that belongs
-//! to no segment of its log, and a *sweep* deletes a log's orphans.
+//! - The *cleaner* is the shard's compaction task.
+//! - Records are *dirty* until a compaction has processed them, as in Kafka.
+//! - A segment is *fully flushed* once all its records have been copied from the write-ahead log
+//!   (WAL) to its file.
+//! - An *orphan* is a file that belongs to no segment of its log.
+//! - A *sweep* deletes a log's orphans.
+//!
+//! The cleaner asks [`CleanerState::dirty_stats`] whether a log is due, and
+//! [`CleanerState::sources`] which segments to rewrite.
 //!
 //! Only closed, fully flushed segments other than the last are eligible, so compaction never
 //! touches the active segment or data that depends on the WAL.

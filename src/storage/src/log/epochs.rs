@@ -81,7 +81,8 @@ impl LeaderEpochs {
         self.history.borrow_mut().begin(epoch, base_offset);
     }
 
-    /// See [`Epochs::trim_start`].
+    /// Forgets the part of the epoch history that lies before `log_start`. See
+    /// [`Epochs::trim_start`].
     pub(super) fn trim_start(&self, log_start: i64) {
         self.history.borrow_mut().trim_start(log_start);
     }

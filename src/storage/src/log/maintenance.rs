@@ -191,7 +191,8 @@ impl Log {
 /// Retention. The new log start offset first becomes durable in the WAL; only then are segments
 /// removed.
 impl Log {
-    /// See [`retention::retained_from`].
+    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. See
+    /// [`retention::retained_from`].
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
         if self.has_remote_only_records() {
             // An expired local segment says nothing about the remote ones before it.
@@ -313,11 +314,14 @@ impl Log {
         observer.map_or(committed, |observer| observer.stable_end().min(committed))
     }
 
-    /// See [`LogObserver::last_batches`](super::LogObserver::last_batches).
+    /// Returns the last offset of each known producer's last batch, by producer ID. Compaction
+    /// retains these batches, or with `None` the batches of all producers. See
+    /// [`LogObserver::last_batches`](super::LogObserver::last_batches).
     pub(crate) fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
         self.inner.observer.get()?.last_batches()
     }
 
+    /// Returns whether every replica has all committed records. True if the log has no observer.
     /// See [`LogObserver::is_fully_replicated`](super::LogObserver::is_fully_replicated).
     pub(crate) fn is_fully_replicated(&self) -> bool {
         let observer = self.inner.observer.get();

@@ -157,7 +157,7 @@ impl LogInner {
         }
     }
 
-    /// See [`Log::mark_changed`].
+    /// Marks the log for inclusion in the next checkpoint. See [`Log::mark_changed`].
     #[inline]
     fn mark_changed(&self) {
         if !self.changed.replace(true)

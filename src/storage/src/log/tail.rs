@@ -1,11 +1,14 @@
-//! The tail of a log: its most recent extents (runs of record batches in the WAL). This module does
-//! no I/O.
+//! Tracks where a log's most recent records are. Appends go to the write-ahead log (WAL) first and
+//! are copied to their segment file later, so a reader finds them in memory or in the WAL. This
+//! module does no I/O.
 //!
-//! An extent is *flushed* once its records have been copied from the write-ahead log (WAL) to their
-//! segment file. *Relocation* copies a log's unflushed records to the newest WAL file, so that an
-//! old file can be freed. An *external* extent is a large append that *bypassed* the WAL: its
-//! records were written directly to the segment file, and the WAL holds only their headers and
-//! their last block. A log's *timeline* is a counter that increases with every truncation.
+//! - An *extent* is a run of the log's record batches in the WAL.
+//! - An extent is *flushed* once its records have been copied to their segment file.
+//! - An *external* extent is a large append that was written directly to the segment file. The WAL
+//!   holds only its batch headers and its last block.
+//! - *Relocation* copies a log's unflushed records to the newest WAL file, so that an old file can
+//!   be freed.
+//! - A log's *timeline* is a counter that increases with every truncation.
 //!
 //! An extent's `span` has its offsets (`base..end`), its segment (`segment_base`), and its byte
 //! position in that segment (`position`).

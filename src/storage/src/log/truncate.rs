@@ -1,9 +1,13 @@
-//! Log truncation: removes a suffix of a log, or all of it. See docs/decisions/truncation.md.
+//! Log truncation: removes a suffix of a log, or all of it. The removed records stay in the
+//! write-ahead log (WAL), so recovery must be able to tell them from the records that reuse their
+//! offsets. See docs/decisions/truncation.md.
 //!
-//! A log's *timeline* is a counter that increases with every truncation. A *checkpoint* stores the
-//! state of a shard's logs, so that recovery does not need the older part of the write-ahead log
-//! (WAL). A *mark* is a WAL entry without records. A *segment flush* copies records from the WAL to
-//! their segment file, and the *bypass* writes large appends directly to that file.
+//! - A log's *timeline* is a counter that increases with every truncation.
+//! - A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older
+//!   part of the WAL.
+//! - A *mark* is a WAL entry without records.
+//! - A *segment flush* copies records from the WAL to their segment file.
+//! - The *bypass* writes large appends directly to their segment file.
 //!
 //! [`Log::truncate_to`] first waits until none of the log's changes is in flight. It then changes
 //! the log in memory and starts a new timeline, takes a checkpoint, and writes a mark to the WAL.

@@ -117,7 +117,8 @@ pub(super) struct AbortedLookup {
 /// Invariant: the listed transactions are ordered by marker offset.
 pub(super) struct TxnIndex {
     aborted: RefCell<Aborted>,
-    /// See [`Self::removals`].
+    /// A counter that increases whenever retention or compaction removes entries together with
+    /// their records. See [`Self::removals`].
     removals: Cell<u64>,
 }
 

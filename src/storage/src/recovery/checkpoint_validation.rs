@@ -1,10 +1,14 @@
-//! Decides whether a checkpoint that recovery cannot read was torn by the crash, or was damaged
-//! later. Recovery calls [`classify`] after it has scanned all write-ahead logs (WALs).
+//! Decides whether a checkpoint (the stored state of a shard's logs) that recovery cannot read was
+//! torn by the crash, or was damaged later. Recovery calls [`classify`] after it has scanned all
+//! write-ahead logs (WALs).
 //!
-//! A *generation* is one run of the broker. Each generation and shard has its own WAL and its own
-//! numbered checkpoints. The header of every WAL batch *references* the last checkpoint that was
-//! durable when the batch was built. A durable checkpoint allows the broker to *free* older WAL
-//! files, and to *retire* (delete) earlier generations.
+//! - A *generation* is one run of the broker. Each generation and shard has its own WAL and its own
+//!   numbered checkpoints.
+//! - A *WAL batch* is one write to a WAL.
+//! - A WAL batch *references*, in its header, the last checkpoint that was durable when the batch
+//!   was built.
+//! - To *free* a WAL file is to give it up, which a later durable checkpoint allows.
+//! - To *retire* an earlier generation is to delete it, which also needs a durable checkpoint.
 //!
 //! Suppose that checkpoint 6 is valid and checkpoint 7 is not:
 //!

@@ -1,11 +1,17 @@
-//! Lists how recovery handles each kind of invalid data on disk. The modules in parentheses detect
-//! each case.
+//! Lists how recovery handles each kind of invalid data on disk. The result depends mainly on
+//! whether something proves that the data was once durable.
 //!
-//! Data is *torn* if the crash interrupted its write, and *corrupt* if it was durable and was
-//! damaged later. A *WAL batch* is one write to the WAL, and holds the appends of many logs. A
-//! *generation* is one run of the broker. An *LSN* is a byte position in a shard's WAL. A *seal* is
-//! a later generation's record of the LSN at which an earlier generation's WAL ends. The *end
-//! marker* is a small file beside a WAL that records how far the WAL and each log were durable.
+//! - Data is *torn* if the crash interrupted its write.
+//! - Data is *corrupt* if it was durable and was damaged later.
+//! - A *WAL batch* is one write to a shard's write-ahead log (WAL), and holds the appends of many
+//!   logs.
+//! - An *LSN* is a byte position in a shard's WAL.
+//! - A *generation* is one run of the broker.
+//! - A *seal* is a later generation's record of the LSN at which an earlier generation's WAL ends.
+//! - The *end marker* is a small file beside a WAL that records how far the WAL and each log were
+//!   durable.
+//!
+//! The modules in parentheses detect each case.
 //!
 //! | finding | result | reason |
 //! |---|---|---|

@@ -1,10 +1,12 @@
-//! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each
-//! log. This module does no I/O.
+//! Rebuilds the cluster metadata and the state of each log after a restart. It starts from the
+//! stored state, and adds the later entries of the write-ahead log (WAL). This module does no I/O.
 //!
-//! A *generation* is one run of the broker. A log's *timeline* is a counter that increases with
-//! every truncation. A *tombstone* is the checkpoint entry of a dropped log. The *end marker* is a
-//! small file beside a WAL that records how far the WAL and each log were durable. An *LSN* is a
-//! byte position in a shard's WAL.
+//! - A *checkpoint* is the stored state of a shard's logs.
+//! - A *tombstone* is the checkpoint entry of a dropped log.
+//! - A log's *timeline* is a counter that increases with every truncation.
+//! - An *LSN* is a byte position in a shard's WAL.
+//! - The *end marker* is a small file beside a WAL that records how far the WAL and each log were
+//!   durable.
 //!
 //! Replay has two phases. During the scans, [`Replay`] only collects each partition's entries, and
 //! what is known to be lost. Afterwards, [`Partition::assemble`] starts from the log's checkpoint
@@ -48,7 +50,8 @@ pub(crate) struct Partition {
     /// The timeline whose WAL entries belong to the log.
     timeline: Timeline,
     extents: Vec<RecoveredExtent>,
-    /// See [`RecoveredLog::last_blocks`].
+    /// For each segment with an external extent, by base offset: the file position and the bytes of
+    /// the last such extent's last block. See [`RecoveredLog::last_blocks`].
     last_blocks: BTreeMap<i64, (u64, Bytes)>,
     /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,

@@ -1,10 +1,12 @@
-//! Flushes one log's durable WAL data to its segment files, in large writes of whole blocks.
+//! Appends are written to the shard's write-ahead log (WAL) first. This module copies one log's
+//! durable records from there to its segment files, in large writes of whole blocks.
 //!
-//! Appends are written to the shard's write-ahead log (WAL) first, and are *unflushed* until this
-//! module has copied them. An *extent* is a run of one log's record batches in the WAL. An
-//! *external* extent is a large append that the *bypass* wrote directly to the segment file; the
-//! WAL holds only its batch headers and its last block. A log is *trimmed* when retention removes
-//! its oldest segments.
+//! - Records are *unflushed* until this module has copied them.
+//! - An *extent* is a run of one log's record batches in the WAL.
+//! - The *bypass* writes a large append directly to the segment file.
+//! - An *external* extent is such an append. The WAL holds only its batch headers and its last
+//!   block.
+//! - A log is *trimmed* when retention removes its oldest segments.
 //!
 //! [`flush_segments`] asks the log for its next unflushed range, gathers those bytes from memory or
 //! the WAL, writes them in paced steps, and fsyncs the file. Only then does it tell the log that

@@ -1,12 +1,12 @@
-//! Moves a shard's data out of the files of previous generations (broker runs), and deletes those
-//! files.
+//! Moves a shard's data out of the files of earlier broker runs, and deletes those files. After
+//! startup, the recovered logs still read from the old write-ahead log (WAL) files any records that
+//! are not yet in a segment file. The segment flush task calls this module then.
 //!
-//! The segment flush task calls this module after startup. Records are *unflushed* while they are
-//! in the write-ahead log (WAL) but not yet in their segment file. To *flush* them is to copy them
-//! to that file, and to *relocate* them is to copy them to the current WAL. A *checkpoint* stores
-//! the state of the shard's logs for recovery.
+//! - A *generation* is one run of the broker.
+//! - To *flush* records is to copy them to their segment file.
+//! - To *relocate* records is to copy them to the current WAL.
+//! - A *checkpoint* stores the state of the shard's logs for recovery.
 //!
-//! After startup, the recovered logs still read their unflushed records from the old WAL files.
 //! Each shard flushes or relocates those records and takes a checkpoint
 //! ([`retire_previous_generations`]). When all shards have done so, shard 0 records that in another
 //! checkpoint and deletes the files ([`remove_previous_generations`]).

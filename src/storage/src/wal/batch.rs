@@ -1,14 +1,15 @@
-//! Builds a WAL batch from queued appends.
+//! Combines the queued appends of many logs into one write to the shard's write-ahead log (WAL).
 //!
-//! A *WAL batch* is one write to the shard's write-ahead log, and consists of *entries*. An
-//! *extent* is an entry with a run of one log's record batches. An *external* entry only describes
-//! records that were written directly to their segment file. A *mark* is a WAL entry without
-//! records, such as a new log start offset or the start of a leader epoch. The *flusher* is the
-//! task that builds the batches.
+//! - A *WAL batch* is one such write.
+//! - An *entry* is one change in a WAL batch.
+//! - An *extent* is an entry with a run of one log's record batches.
+//! - An *external* entry only describes records that were written directly to their segment file.
+//! - A *mark* is an entry without records, such as a new log start offset or the start of a leader
+//!   epoch.
 //!
 //! There are two steps. A [`BatchLayout`] first computes the entries and the exact size, so that
-//! the flusher can find room in a file. [`build_append_batch`] then allocates one buffer and copies
-//! each record batch once, patching its base offset and leader epoch.
+//! the calling task can find room in a file. [`build_append_batch`] then allocates one buffer and
+//! copies each record batch once, patching its base offset and leader epoch.
 //!
 //! Consecutive batches of one log become a single entry, even if other logs appended in between:
 //!

@@ -1,12 +1,15 @@
-//! The WAL end marker: a small file beside a shard's WAL that records the durable LSN and each
-//! log's end offset at that LSN, away from the WAL's own blocks. It is similar to Kafka's recovery
-//! point checkpoint.
+//! The end marker: a small file beside a shard's write-ahead log (WAL), away from the WAL's own
+//! blocks. It records how far the WAL is durable, and each log's end offset at that point. It is
+//! similar to Kafka's recovery point checkpoint.
 //!
-//! An *LSN* is a byte position in a shard's WAL. A *WAL batch* is one write to the write-ahead log
-//! (WAL). A *no-op batch* is an empty one that an idle WAL writes, because its header records how
-//! far the WAL is durable. The file has two *slots*, each with a whole marker, and a marker has one
-//! *row* per log. A *generation* is one run of the broker. A log's *timeline* is a counter that
-//! increases with every truncation.
+//! - An *LSN* is a byte position in a shard's WAL.
+//! - A *WAL batch* is one write to the WAL.
+//! - A *no-op batch* is an empty WAL batch. An idle WAL writes one because its header records how
+//!   far the WAL is durable.
+//! - A *slot* is one of the file's two parts, each with a whole marker.
+//! - A *row* is a marker's data about one log.
+//! - A *generation* is one run of the broker.
+//! - A log's *timeline* is a counter that increases with every truncation.
 //!
 //! The WAL reports each durable batch to [`EndMarkerFile::note`], and a task calls
 //! [`EndMarkerFile::persist`]. Recovery calls [`read_all`].

@@ -1,14 +1,20 @@
-//! On-disk format of a WAL batch: a batch header, the entry headers, the entry bodies, and zero
-//! padding to a block boundary. Each header has its own checksum, and each entry header holds its
-//! body's checksum.
+//! The on-disk format of one write to a shard's write-ahead log (WAL). A write holds many changes,
+//! and has checksums and its own position, so that recovery can recognize damaged or stale data.
 //!
-//! A *WAL batch* is one write to a shard's write-ahead log (WAL). Each *entry* in it is one change,
-//! usually an *extent*: a run of one log's record batches. A *generation* is one run of the broker.
-//! A log's *timeline* is a counter that increases with every truncation.
+//! - A *WAL batch* is one such write.
+//! - An *entry* is one change in a WAL batch.
+//! - An *extent* is the usual kind of entry: a run of one log's record batches.
+//! - An *LSN* is a byte position in the shard's logical WAL stream.
+//! - A *generation* is one run of the broker.
+//! - A log's *timeline* is a counter that increases with every truncation.
 //!
-//! An LSN is a byte position in the shard's logical WAL stream. A file covers one LSN per byte
-//! after its header block, beginning at its start LSN. A batch's LSN therefore determines its
-//! position, and stale batches in a recycled file are recognized by their mismatched LSNs.
+//! A WAL batch consists of a batch header, the entry headers, the entry bodies, and zero padding to
+//! a block boundary. Each header has its own checksum, and each entry header holds its body's
+//! checksum.
+//!
+//! A file covers one LSN per byte after its header block, beginning at its start LSN. A batch's LSN
+//! therefore determines its position, and stale batches in a recycled file are recognized by their
+//! mismatched LSNs.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

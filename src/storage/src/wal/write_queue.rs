@@ -95,7 +95,8 @@ pub(crate) enum Mark {
 pub(crate) struct ExternalEntry {
     pub(crate) log: Rc<dyn WalListener>,
     pub(crate) span: LogSpan,
-    /// See [`super::external`].
+    /// The encoded body of the WAL entry: the batches' headers and their last block. See
+    /// [`super::external`].
     pub(crate) body: Bytes,
     /// The batches, for the tail cache.
     pub(crate) records: Bytes,

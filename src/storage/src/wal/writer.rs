@@ -1,13 +1,14 @@
-//! Writes and fsyncs WAL batches, and applies their completions.
+//! Performs the writes and fsyncs of a shard's write-ahead log (WAL). When one completes, this
+//! module tells the logs and the callers that wait for it.
 //!
-//! A *WAL batch* is one write to the shard's write-ahead log (WAL), and the *flusher* is the task
-//! that builds the batches. The *staging buffer* is a memory-mapped file that holds copies of
-//! unwritten WAL batches, so that they survive a process crash. A *write-cached* append
-//! (`write.caching`) is acknowledged before its fsync. A *relocated extent* is a run of a log's
-//! records that was copied from an older WAL file.
+//! - A *WAL batch* is the data of one write to the WAL.
+//! - The *staging buffer* is a memory-mapped file that holds copies of unwritten WAL batches, so
+//!   that they survive a process crash.
+//! - A *write-cached* append (`write.caching`) is acknowledged before its fsync.
+//! - A *relocated extent* is a run of a log's records that was copied from an older WAL file.
 //!
-//! The flusher [sends](Wal::send) each batch here. It is *held* until one of the
-//! `wal_in_flight_max` writer tasks is free. Every completed write or fsync is reported to
+//! The task that builds the batches [sends](Wal::send) each one here. A batch is *held* until one
+//! of the `wal_in_flight_max` writer tasks is free. Every completed write or fsync is reported to
 //! [`super::progress`], and `apply_advance` passes the result on to the logs and the waiters.
 //!
 //! With a staging buffer, batches are also built and staged while all writes are in flight, and

@@ -1,10 +1,15 @@
 //! Decides, during recovery, which entries of the write-ahead log (WAL) belong to a partition's
-//! current log.
+//! current log. A truncation removes nothing from the WAL, and the log then reuses offsets. To tell
+//! the old records from the new ones, every entry carries a counter.
 //!
-//! A truncation removes nothing from the WAL, and the log then reuses offsets. To tell the old
-//! records from the new ones, every entry carries the log's *timeline*, a counter that increases
-//! with every truncation. A log that replaces a dropped log also starts in a higher timeline. The
-//! log's checkpoint entry gives its current timeline.
+//! - A log's *timeline* is that counter, which increases with every truncation. A log that replaces
+//!   a dropped log also starts in a higher timeline.
+//! - A *checkpoint* is the stored state of a shard's logs. A log's entry in it gives the current
+//!   timeline.
+//! - A *tombstone* is the checkpoint entry of a dropped log.
+//! - An *extent* is a WAL entry with record batches.
+//! - An *external* extent is a large append that was written directly to the segment file. The WAL
+//!   holds only its batch headers and its last block.
 //!
 //! Suppose that a log was truncated to offset 15, and is now in timeline 1:
 //!
@@ -14,10 +19,6 @@
 //! | timeline 0, offsets 20..30 | ignored |
 //! | timeline 1, offsets 15..25 | counts ([`Replay::counts`]) |
 //! | timeline 2 | the checkpoint of a second truncation is lost, so the log is corrupt |
-//!
-//! An *extent* is an entry with record batches. An *external* extent is a large append that
-//! *bypassed* the WAL: its records were written directly to the segment file, and the WAL holds
-//! only their headers and their last block. A *tombstone* is the checkpoint entry of a dropped log.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
