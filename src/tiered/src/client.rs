@@ -255,7 +255,8 @@ impl Client {
         Err(self.report(RemoteError::NoConditionalPut))
     }
 
-    /// See [`Bucket::check_access`](crate::Bucket::check_access).
+    /// Checks that the store accepts a put and a get. See
+    /// [`Bucket::check_access`](crate::Bucket::check_access).
     pub(crate) async fn check_access(&self) -> Result<(), RemoteError> {
         self.check_writable()?;
         self.probe().await?;

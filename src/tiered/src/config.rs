@@ -1,9 +1,12 @@
-//! The settings of remote storage, which the broker passes to each shard's `Bucket`.
+//! The settings of remote storage, which keeps partitions' records in an object store. The broker
+//! passes them to each shard's `Bucket`.
 //!
-//! A *manifest* lists a partition's remote segments, the older ones through *pages*. A segment is
-//! stored as one or more objects, its *pieces*. A *diskless* partition commits new records by
-//! uploading them to its shard's *journal*, and each of its leaders begins with a *takeover*, which
-//! replays the journals.
+//! - A *manifest* is the object that lists a partition's remote segments.
+//! - A *page* is an object through which a manifest lists its older segments.
+//! - A *piece* is one of the objects in which a segment is stored.
+//! - A *journal* is a shard's series of objects with new records.
+//! - A *diskless* partition commits new records by uploading them to its shard's journal.
+//! - A *takeover* replays the journals. Each leader of a diskless partition begins with one.
 
 use std::sync::Arc;
 

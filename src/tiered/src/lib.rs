@@ -1,5 +1,11 @@
-//! The bucket format of tiered storage (KIP-405): manifests, remote segments, topic keys and their
-//! verification.
+//! The format in which tiered storage (KIP-405) keeps partitions in an object store. This crate
+//! writes, reads and verifies the segments, the lists of segments, and the topics' keys.
+//!
+//! - The *bucket* is the object store.
+//! - A *manifest* is a small, numbered object that lists a partition's segments.
+//! - A *page* is an object through which a manifest lists its older segments.
+//! - A *journal* is a series of objects that a shard's partitions share.
+//! - A *diskless* partition acknowledges records once they are in a journal.
 //!
 //! Each shard has one [`Bucket`]. A partition's latest [`Manifest`] lists its [`RemoteSegment`]s. A
 //! [`ManifestWriter`] fences earlier writers, uploads segments and commits new manifests. This
@@ -19,10 +25,6 @@
 //! `remote` in `tailwater-partition` decides what to upload and delete, and `remote` and `restore`
 //! in `tailwater-broker` run the tasks. `tailwater-cloud` talks to the providers.
 //!
-//!
-//! The *bucket* is the object store. A *manifest* is a small, numbered object that lists a
-//! partition's segments, the older ones through *pages*. A *diskless* partition acknowledges
-//! records once they are in a *journal*, a series of objects that a shard's partitions share.
 //! ```
 //! # use std::sync::Arc;
 //! # use tailwater_shards::sim::{SimObjectStore, Simulation};

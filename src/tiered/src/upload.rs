@@ -1,9 +1,11 @@
-//! The upload of one segment to tiered storage.
+//! Uploads one segment to tiered storage. The caller passes batches to [`SegmentUpload::append`],
+//! and then calls [`SegmentUpload::finish`]. The record bytes are cut up regardless of batch
+//! boundaries.
 //!
-//! The caller passes batches to [`SegmentUpload::append`], and then calls
-//! [`SegmentUpload::finish`]. The record bytes are cut into *pieces*, each of which becomes one
-//! object, regardless of batch boundaries. A piece is cut into *chunks*, and each chunk is *sealed*
-//! (checksummed or encrypted) in a *frame*:
+//! - A *piece* is the part of the record bytes that becomes one object.
+//! - A *chunk* is one of the parts into which a piece is cut.
+//! - To *seal* a chunk is to checksum or encrypt it.
+//! - A *frame* holds one sealed chunk.
 //!
 //! ```text
 //!   batches   | batch | batch    | batch | batch      |

@@ -1,13 +1,17 @@
-//! The consistency check of a cluster's objects. It only reads, and tolerates concurrent writers.
+//! Checks that a cluster's objects in the object store are consistent. The check only reads, and
+//! tolerates concurrent writers.
+//!
+//! - A *manifest* is the object that lists a partition's segments.
+//! - A *page* is an object through which a manifest lists its older segments.
+//! - A *journal* is a series of shared objects that hold the records after a partition's last
+//!   segment.
+//! - A *diskless* partition commits its records to journals, and its manifest also names those.
+//! - An *orphan* is an object that no manifest references.
 //!
 //! [`Bucket::verify`] loads each partition's latest manifest, downloads everything that it
 //! references, and compares the batches with the index and the manifest. A running leader may
 //! delete objects meanwhile, so a missing object counts as a problem only if the latest manifest
 //! still references it.
-//!
-//! A *manifest* lists a partition's segments, the older ones through *pages*. For a diskless
-//! partition it also names the *journals*, shared objects that hold the records after the last
-//! segment. An *orphan* is an object that no manifest references.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,12 +1,16 @@
-//! Reads the newest batches of diskless partitions from the bucket, for a new leader, a restore or
-//! a check.
+//! Reads the newest batches of diskless partitions from the bucket (the object store), for a new
+//! leader, a restore or a check. A diskless partition commits its batches by uploading them in
+//! objects that it shares with other partitions. They become a segment only later.
 //!
-//! These batches are not in a segment yet, but in *journals*. A journal is one shard's series of
-//! objects, and each object has an index and one *section* of batches per partition. After its
-//! segments, a partition's manifest lists one *entry* ([`JournalRef`]) per leader, which names the
-//! journal that this leader wrote to. An entry is *open* until the next leader *takes over*: it
-//! *fences* the old leader, reads the journal, and *closes* the entry at the offset that it
-//! reached.
+//! - A *journal* is one shard's series of such objects.
+//! - A *section* is one partition's batches in an object. Each object has an index of its sections.
+//! - A *manifest* is the object that lists a partition's segments.
+//! - An *entry* ([`JournalRef`]) names the journal that one leader wrote to. After its segments, a
+//!   manifest lists one entry per leader.
+//! - To *fence* a leader is to keep it from committing any more.
+//! - A new leader *takes over* by fencing the old leader and reading its journal.
+//! - An entry is *open* until the next leader takes over, and *closes* it at the offset that it
+//!   reached.
 //!
 //! Many partitions share a journal, so the reader serves them all in one pass, a [`Scan`]. Each
 //! partition has a [`Cursor`] that walks through its entries. [`JournalReader::next`] picks a

@@ -1,9 +1,12 @@
-//! Deletes the journal objects that no partition needs any more.
+//! Deletes the shared objects that no partition needs any more. A diskless partition first uploads
+//! its batches in objects that it shares with other partitions, and later uploads them again as
+//! segments.
 //!
-//! A *journal* holds the newest batches of diskless partitions until they are uploaded again as
-//! segments. Each of its objects has *sections* of many partitions, and each section is labelled
-//! with the *session* (the leadership) that wrote it. A partition's latest *manifest* says where
-//! its segments end, and has an *entry* for each session whose sections continue them.
+//! - A *journal* is a series of such shared objects.
+//! - A *session* is one leadership of a partition.
+//! - A *section* is one partition's part of an object, labelled with the session that wrote it.
+//! - A partition's latest *manifest* says where its segments end.
+//! - An *entry* in the manifest stands for a session whose sections continue the segments.
 //!
 //! [`Bucket::sweep_journal`] reads each object's index, and deletes the object once the latest
 //! manifests of all those partitions can do without their sections.
