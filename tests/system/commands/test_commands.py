@@ -500,7 +500,8 @@ def test_connection_errors(cli):
         short = ["-X", "request.timeout.ms=200", "-X", "socket.connection.setup.timeout.ms=200"]
         for more in (["-b", silent], ["-b", f"{silent},127.0.0.1:1"], ["-b", silent, "-X", "security.protocol=SSL"]):
             cli.run("info", *short, *more, status=3, says=f"{silent}.*timed out.*\n.*once it has joined")
-    cli.run("info", "-b", "nowhere.invalid:9092", status=3, says="check the host name")
+    # A label of 64 characters is too long for DNS, so the lookup fails without a query.
+    cli.run("info", "-b", "a" * 64 + ".invalid:9092", status=3, says="check the host name")
 
     # The broker's listener uses neither TLS nor SASL, and is not the admin API.
     cli.run("info", "-X", "security.protocol=SSL", status=1, says="if the listener does not use TLS")

@@ -2,7 +2,7 @@
 //!
 //! All writes wait in one queue for the task that appends them to the `_schemas` topic. Before a
 //! handler queues a write, it acquires the write's *weight*, an estimate of its cost, from the
-//! principal's *share*. A principal that has used up its share waits for its own writes, so it does
+//! principal's *quota*. A principal that has used up its quota waits for its own writes, so it does
 //! not delay other principals.
 
 use tailwater_service::Budget;

@@ -1,12 +1,12 @@
 //! Keeps the registry's *state*, its in-memory copy of the `_schemas` topic, in step with the
 //! topic.
 //!
-//! Two tasks do the work. The *follower* consumes the topic and applies its records to the state;
-//! it is unrelated to a follower replica. The *writer* appends to the topic. Both share a [`Store`]
+//! Two tasks do the work. The *reader* consumes the topic and applies its records to the state.
+//! The *writer* appends to the topic. Both share a [`Store`]
 //! with the request handlers, and publish their [`Progress`] through a watch channel.
 //!
-//! A *probe* is the follower's request for the topic's end offset. [`Store::catch_up`] needs a
-//! probe that starts after the call, so it takes a *ticket* from a counter. The follower reads the
+//! A *probe* is the reader's request for the topic's end offset. [`Store::catch_up`] needs a
+//! probe that starts after the call, so it takes a *ticket* from a counter. The reader reads the
 //! counter before each probe, and publishes that number with the result.
 
 mod reader;

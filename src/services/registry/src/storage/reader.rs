@@ -1,5 +1,5 @@
 //! The task that consumes the `_schemas` topic and applies its committed records to the registry's
-//! in-memory *state*. Despite its name, it is an ordinary consumer and not a follower replica.
+//! in-memory *state*.
 //!
 //! Once the topic exists, [`TopicReader::run`] runs two loops: [`fetch`] applies records, and
 //! [`probe`] looks up the topic's id and end offset. A failure of either restarts both. If the

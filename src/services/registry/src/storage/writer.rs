@@ -3,7 +3,7 @@
 //! write.
 //!
 //! - The *state* is that in-memory copy.
-//! - The *follower* is the task that consumes the topic into the state.
+//! - The *reader* is the task that consumes the topic into the state.
 //! - The state's *position* is the next offset to apply.
 //! - The *generation* counts the reloads of the state, such as after the topic was deleted.
 //! - To *plan* a write is to check it against the state and compute its records.
@@ -11,7 +11,7 @@
 //! - A transaction is *in doubt* if its commit was sent but its outcome is unknown.
 //!
 //! [`Writer::run`] repeats three steps: it plans a batch of queued writes, commits the batch's
-//! records, and waits until the follower has read them back. Only then does it respond. A
+//! records, and waits until the reader has read them back. Only then does it respond. A
 //! transaction in doubt is resolved before anything else is planned.
 //!
 //! All instances share one `transactional.id`, so an instance that starts to write fences the
