@@ -27,7 +27,7 @@ pub(crate) fn write_record(
 /// A parsed input line. Unknown fields are rejected, because JSON in another format would silently
 /// lose its data.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a JSON object")]
 struct InputLine<'a> {
     #[serde(default, rename = "topic")]
     _topic: IgnoredAny,
@@ -44,7 +44,7 @@ struct InputLine<'a> {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a JSON object")]
 struct InputHeader<'a> {
     #[serde(borrow)]
     key: &'a RawValue,

@@ -325,20 +325,6 @@ pub fn finish(done: anyhow::Result<()>) -> u8 {
 
 /// Returns a hint on how to fix the error, if one is known.
 fn hint(error: &anyhow::Error) -> Option<&'static str> {
-    const NO_LEADER: i16 = 5;
-    const REQUEST_TIMED_OUT: i16 = 7;
-    const MESSAGE_TOO_LARGE: i16 = 10;
-    const INVALID_TOPIC: i16 = 17;
-    const ILLEGAL_SASL_STATE: i16 = 34;
-    const TOPIC_EXISTS: i16 = 36;
-    const INVALID_CONFIG: i16 = 40;
-    const INVALID_REQUEST: i16 = 42;
-    const SECURITY_DISABLED: i16 = 54;
-    const STORAGE_ERROR: i16 = 56;
-    const SASL_AUTHENTICATION_FAILED: i16 = 58;
-    const GROUP_UNKNOWN: i16 = 69;
-    const OFFSET_NOT_AVAILABLE: i16 = 78;
-    const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
     const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it \
                               has joined the cluster, which needs a majority of the voters, or \
                               all of them for a new cluster";
@@ -392,53 +378,73 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
              one is required; if the listener does not use TLS, set security.protocol=PLAINTEXT \
              (SASL_PLAINTEXT with SASL)"
         }
-        _ => match error.code() {
-            Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
-            Some(NO_LEADER) => {
-                "check the partition leaders with `tailwater topics describe`, or select other \
+        _ => return error_code_hint(error),
+    };
+
+    Some(step)
+}
+
+/// Returns a hint for an error code in a broker's response.
+fn error_code_hint(error: &Error) -> Option<&'static str> {
+    const NO_LEADER: i16 = 5;
+    const REQUEST_TIMED_OUT: i16 = 7;
+    const MESSAGE_TOO_LARGE: i16 = 10;
+    const INVALID_TOPIC: i16 = 17;
+    const ILLEGAL_SASL_STATE: i16 = 34;
+    const TOPIC_EXISTS: i16 = 36;
+    const INVALID_CONFIG: i16 = 40;
+    const INVALID_REQUEST: i16 = 42;
+    const SECURITY_DISABLED: i16 = 54;
+    const STORAGE_ERROR: i16 = 56;
+    const SASL_AUTHENTICATION_FAILED: i16 = 58;
+    const GROUP_UNKNOWN: i16 = 69;
+    const OFFSET_NOT_AVAILABLE: i16 = 78;
+    const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
+
+    let step = match error.code() {
+        Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
+        Some(NO_LEADER) => {
+            "check the partition leaders with `tailwater topics describe`, or select other \
                  partitions with -p"
-            }
-            Some(REQUEST_TIMED_OUT) => {
-                "the request may still take effect; `tailwater cluster status` shows whether the \
+        }
+        Some(REQUEST_TIMED_OUT) => {
+            "the request may still take effect; `tailwater cluster status` shows whether the \
                  controller or a replica is missing"
-            }
-            Some(SASL_AUTHENTICATION_FAILED) => {
-                "check the credentials; the broker's log has the reason"
-            }
-            Some(ILLEGAL_SASL_STATE) => {
-                "set security.protocol=PLAINTEXT (SSL with TLS), or select a SASL listener with -b \
+        }
+        Some(SASL_AUTHENTICATION_FAILED) => {
+            "check the credentials; the broker's log has the reason"
+        }
+        Some(ILLEGAL_SASL_STATE) => {
+            "set security.protocol=PLAINTEXT (SSL with TLS), or select a SASL listener with -b \
                  HOST:PORT"
-            }
-            Some(INVALID_TOPIC) => {
-                "a topic name has 1 to 249 ASCII letters, digits, `.`, `_` or `-`; only brokers \
+        }
+        Some(INVALID_TOPIC) => {
+            "a topic name has 1 to 249 ASCII letters, digits, `.`, `_` or `-`; only brokers \
                  write to internal topics such as __consumer_offsets"
-            }
-            Some(MESSAGE_TOO_LARGE) => {
-                "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
-            }
-            Some(STORAGE_ERROR) => {
-                "the broker cannot use its disk or its bucket for this partition; its log has the \
+        }
+        Some(MESSAGE_TOO_LARGE) => {
+            "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
+        }
+        Some(STORAGE_ERROR) => {
+            "the broker cannot use its disk or its bucket for this partition; its log has the \
                  reason"
-            }
-            Some(OFFSET_NOT_AVAILABLE) => {
-                "the end of the log is unknown; see `tailwater cluster status`, or read with \
+        }
+        Some(OFFSET_NOT_AVAILABLE) => {
+            "the end of the log is unknown; see `tailwater cluster status`, or read with \
                  `tailwater consume --from-beginning --follow`"
-            }
-            Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
-            Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
-            Some(TRANSACTIONAL_ID_UNKNOWN) => {
-                "list the known IDs with `tailwater transactions list`"
-            }
-            Some(INVALID_CONFIG | INVALID_REQUEST) => config_hint(&error.to_string())?,
-            Some(SECURITY_DISABLED) => {
-                "ACLs need an authorizer: start the broker with --secure, or set \
+        }
+        Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
+        Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
+        Some(TRANSACTIONAL_ID_UNKNOWN) => "list the known IDs with `tailwater transactions list`",
+        Some(INVALID_CONFIG | INVALID_REQUEST) => config_hint(&error.to_string())?,
+        Some(SECURITY_DISABLED) => {
+            "ACLs need an authorizer: start the broker with --secure, or set \
                  authorizer.class.name"
-            }
-            _ if error.is_unauthorized() => {
-                "an administrator can grant the permission with `tailwater acls allow`"
-            }
-            _ => return None,
-        },
+        }
+        _ if error.is_unauthorized() => {
+            "an administrator can grant the permission with `tailwater acls allow`"
+        }
+        _ => return None,
     };
 
     Some(step)

@@ -11,7 +11,7 @@ fn sender_stays_active_if_its_message_races_with_deactivation() {
         let mut shards = links::<(), ()>(2, 1);
         let sender = shards.pop().unwrap();
         let receiver = shards.pop().unwrap();
-        let (slot, _reply) = Replies::<()>::new().expect(ShardId(0));
+        let (slot, _reply) = Replies::<()>::new().register(ShardId(0));
         let link = &receiver.links[0];
         sender.links[0].push(Message::NoReply(slot));
         assert!(link.pop().is_some());
