@@ -113,9 +113,7 @@ impl ClusterShard {
         // Let the broker call other nodes: first for transactions, and then for share groups,
         // mirroring and schema IDs.
         connect_transaction_channel(broker, peers.clone());
-        connect_share_channel(broker, peers.clone());
-        connect_link_client(broker, peers.clone());
-        connect_schema_log_client(broker, peers.clone());
+        PeerClients::attach(broker, peers.clone());
 
         let server = Rc::new(clients.for_peers(Arc::clone(&context.security.listener), memory));
         let fetchers = run_replica_fetchers(broker.clone(), peers.clone(), memory.fetchers_bytes);
