@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use tailwater_fuzz::memory::bounded;
-use tailwater_server::fuzzing::frames;
+use tailwater_server::fuzzing::{ReadFrames, frames};
 use tailwater_shards::sim::Simulation;
 use tailwater_wire::{Request, RequestFrame};
 
@@ -53,7 +53,10 @@ fuzz_target!(|input: &[u8]| {
     // and its reallocation, and the frames that the test collects.
     let bytes_max = ((5 * 64) << 10) + 4 * stream.len() + 64 * chunks.len();
     let mut simulation = Simulation::new(1);
-    let (found, refused) = bounded("the frame reader", bytes_max + (64 << 10), || {
+    let ReadFrames {
+        frames: found,
+        error: refused,
+    } = bounded("the frame reader", bytes_max + (64 << 10), || {
         simulation.run(frames(chunks, FRAME_BYTES_MAX, MEMORY_BYTES))
     });
     let (expected, ends_between) = expected(stream);

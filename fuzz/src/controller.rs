@@ -114,8 +114,8 @@ fn set_current_epochs(request: &mut ControllerRequest, image: &MetadataImage) {
                     change.leader_epoch = state.leader_epoch;
                     change.partition_epoch = state.partition_epoch;
                 }
-                for (id, broker_epoch) in &mut change.new_isr {
-                    *broker_epoch = epoch(*id);
+                for member in &mut change.new_isr {
+                    member.broker_epoch = epoch(member.id);
                 }
             }
             request.broker_epoch = epoch(request.broker_id);

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use tailwater_metadata::cluster_request::*;
-use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use tailwater_metadata::request::*;
 use tailwater_metadata::{
     BrokerIdentity, ControllerRequest, CreatePartitions, CreateTopic, Endpoint, JournalMark,
-    JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, SourceEpoch, SourceTopic, TopicKey,
-    Upsertion, supported_features,
+    JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, QuotaAlteration, SourceEpoch,
+    SourceTopic, TopicKey, Upsertion, supported_features,
 };
 use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, NamePattern, Operation, PatternFilter, Permission,
@@ -139,7 +141,13 @@ fn isr(ids: &[i32]) -> Step {
         partition: 0,
         leader_epoch: 0,
         partition_epoch: 0,
-        new_isr: ids.iter().map(|id| (*id, -1)).collect(),
+        new_isr: ids
+            .iter()
+            .map(|&id| IsrMember {
+                id,
+                broker_epoch: -1,
+            })
+            .collect(),
     };
     Step::Current(ControllerRequest::from(AlterPartitionRequest {
         broker_id: 1,
@@ -166,7 +174,7 @@ fn configure(kind: ResourceKind, name: &str, key: &str, value: &str) -> Step {
     let name = name.to_owned();
     let change = ConfigChange {
         resource: ConfigResource { kind, name },
-        alteration: Alteration::Operations(vec![(key.to_owned(), 0, Some(value.to_owned()))]),
+        alteration: Alteration::Operations(vec![ConfigOperation::set(key, value)]),
     };
     request(AlterConfigsRequest {
         changes: vec![change],
@@ -255,10 +263,10 @@ fn credentials_and_quotas() -> Vec<Step> {
             upsertions: vec![upsertion],
         }),
         request(AlterQuotasRequest {
-            alterations: vec![(
+            alterations: vec![QuotaAlteration {
                 entity,
-                vec![("producer_byte_rate".to_owned(), Some(1024.0))],
-            )],
+                quotas: vec![("producer_byte_rate".to_owned(), Some(1024.0))],
+            }],
             validate_only: false,
         }),
     ]

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
-use tailwater_raft::{Link, Member, RaftConfig, RaftError, RaftNode, StateMachine, Transport};
+use tailwater_raft::{
+    BoxError, Link, Member, RaftConfig, RaftError, RaftNode, StateMachine, Transport,
+};
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::{BLOCK_BYTES, sleep, timeout};
 
@@ -57,7 +59,7 @@ impl StateMachine for LastEntry {
         Box::pin(std::future::ready(self.0.borrow().clone()))
     }
 
-    fn restore(&self, snapshot: Bytes) -> LocalFuture<'_, Result<(), String>> {
+    fn restore(&self, snapshot: Bytes) -> LocalFuture<'_, Result<(), BoxError>> {
         self.apply(snapshot);
         Box::pin(std::future::ready(Ok(())))
     }
@@ -87,7 +89,7 @@ impl Transport for Route {
 }
 
 impl Link for Route {
-    fn call(&mut self, request: Bytes, _: Duration) -> LocalFuture<'_, Result<Bytes, String>> {
+    fn call(&mut self, request: Bytes, _: Duration) -> LocalFuture<'_, Result<Bytes, BoxError>> {
         Box::pin(async move {
             let network = &self.network;
             let record = |kind, message: &[u8]| {
@@ -99,15 +101,12 @@ impl Link for Route {
             sleep(Duration::from_millis(1)).await;
             let Some(member) = network.members.borrow().get(&self.to).cloned() else {
                 let response = network.responses.borrow_mut().pop_front();
-                return response.ok_or_else(|| "no response".to_owned());
+                return response.ok_or_else(|| "no response".into());
             };
             if self.to == NODE {
                 record(REQUEST, &request);
             }
-            let response = member
-                .handle(request)
-                .await
-                .map_err(|error| error.to_string())?;
+            let response = member.handle(request).await?;
             if self.from == NODE {
                 record(RESPONSE, &response);
             }

@@ -139,14 +139,14 @@ struct RunArgs {
     long_rate: u64,
 }
 
-fn positive_seconds(text: &str) -> Result<Duration, String> {
+fn positive_seconds(text: &str) -> Result<Duration> {
     let seconds = text
         .parse()
         .ok()
         .filter(|seconds| (0.1..=3600.0).contains(seconds));
     seconds
         .map(Duration::from_secs_f64)
-        .ok_or_else(|| "expected a number of seconds from 0.1 to 3600".to_owned())
+        .context("expected a number of seconds from 0.1 to 3600")
 }
 
 #[derive(Args)]
@@ -295,7 +295,7 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         broker_cpus,
         client_cpus,
         rounds: args.rounds.map(usize::from),
-        duration: duration.unwrap_or(group.defaults(is_full).1),
+        duration: duration.unwrap_or(group.defaults(is_full).duration),
         warm_up: Duration::from_secs(args.warm_up_seconds.into()),
         size_percent: args.size_percent.into(),
         long_seconds: args.long_seconds,
@@ -415,7 +415,7 @@ fn print_outcome(outcome: &LoadResult) {
     );
     for (name, times) in named_histograms(outcome) {
         if times.len() > 0 {
-            println!("{name:18} {}", line(times));
+            println!("{name:18} {}", format_percentiles(times));
         }
     }
 
@@ -424,9 +424,13 @@ fn print_outcome(outcome: &LoadResult) {
     if let Some(pauses) = &outcome.pauses {
         println!("{pauses}");
     }
-    let between = outcome.latency_excluding_pauses();
-    if between.len() > 0 {
-        println!("{:18} {}", "excl. host pauses", line(&between));
+    let unpaused = outcome.latency_excluding_pauses();
+    if unpaused.len() > 0 {
+        println!(
+            "{:18} {}",
+            "excl. host pauses",
+            format_percentiles(&unpaused)
+        );
     }
 }
 
@@ -441,7 +445,7 @@ fn named_histograms(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram);
 }
 
 /// Formats the percentiles and the maximum in microseconds, and the count.
-fn line(times: &LatencyHistogram) -> String {
+fn format_percentiles(times: &LatencyHistogram) -> String {
     let cells = QUANTILES.map(|(name, part)| format!("{name} {:.1}", times.us(part)));
     format!(
         "{}  max {:.1}  count {}",

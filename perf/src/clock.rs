@@ -28,10 +28,18 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// A result, and the time that it took.
+pub(crate) struct Timed<T> {
+    pub(crate) elapsed_ms: f64,
+    pub(crate) value: T,
+}
+
 /// Returns the milliseconds that `work` takes, and its result.
-pub(crate) fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<(f64, T)> {
+pub(crate) fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Timed<T>> {
     let began = Instant::now();
-    work().map(|result| (began.elapsed().as_secs_f64() * 1e3, result))
+    let value = work()?;
+    let elapsed_ms = began.elapsed().as_secs_f64() * 1e3;
+    Ok(Timed { elapsed_ms, value })
 }
 
 /// Repeats `attempt` until it succeeds, for at most [`WAIT_MAX`]. The pauses add at most 2% or 0.2

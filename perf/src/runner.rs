@@ -55,7 +55,12 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
 
     // A stage is a series of scenarios that share their rounds. Its deployments stop when it ends.
     for stage in scenarios.chunk_by(can_interleave) {
-        for (round, scenario, system) in interleaved(stage) {
+        for Turn {
+            round,
+            scenario,
+            system,
+        } in interleaved(stage)
+        {
             if !runner.store.has(&scenario.id, system, round) {
                 runner.record(scenario, system, round)?;
             }
@@ -78,10 +83,17 @@ fn can_interleave(a: &Scenario, b: &Scenario) -> bool {
     a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && a.systems == b.systems)
 }
 
+/// One round of a scenario on one system.
+struct Turn<'a> {
+    round: usize,
+    scenario: &'a Scenario,
+    system: System,
+}
+
 /// Returns the round, scenario and system of every measurement, in order. A section is the
 /// scenarios whose IDs have the same first part. Each round begins with a different section and
 /// system, to avoid ordering bias.
-fn interleaved(stage: &[Scenario]) -> Vec<(usize, &Scenario, System)> {
+fn interleaved(stage: &[Scenario]) -> Vec<Turn<'_>> {
     let sections: Vec<_> = stage.chunk_by(|a, b| a.section() == b.section()).collect();
     let rounds = stage
         .iter()
@@ -92,7 +104,11 @@ fn interleaved(stage: &[Scenario]) -> Vec<(usize, &Scenario, System)> {
     for round in 0..rounds {
         let scenarios = rotated(&sections, round * sections.len() / rounds).flatten();
         for scenario in scenarios.filter(|scenario| round < scenario.rounds) {
-            order.extend(rotated(&scenario.systems, round).map(|system| (round, scenario, system)));
+            order.extend(rotated(&scenario.systems, round).map(|system| Turn {
+                round,
+                scenario,
+                system,
+            }));
         }
     }
     order
@@ -225,7 +241,7 @@ mod tests {
     fn rounds_rotate_order_of_systems() {
         let table = table_of(Group::Workloads);
         let order = interleaved(&table[..1]).into_iter();
-        let order: Vec<_> = order.map(|(round, _, system)| (round, system)).collect();
+        let order: Vec<_> = order.map(|turn| (turn.round, turn.system)).collect();
         assert_eq!(
             order[..4],
             [(0, Tailwater), (0, Kafka), (1, Kafka), (1, Tailwater)]
@@ -236,10 +252,15 @@ mod tests {
     fn rounds_begin_with_different_sections_and_rates_rise_in_each() {
         let table = table_of(Group::Run);
         let order = interleaved(&table);
-        let rounds: Vec<_> = order.chunk_by(|a, b| a.0 == b.0).collect();
-        assert_ne!(rounds[0][0].1.section(), rounds[1][0].1.section());
+        let rounds: Vec<_> = order.chunk_by(|a, b| a.round == b.round).collect();
+        assert_ne!(
+            rounds[0][0].scenario.section(),
+            rounds[1][0].scenario.section()
+        );
         for round in rounds {
-            let rates = round.iter().filter_map(|it| it.1.id.strip_prefix("rate/"));
+            let rates = round
+                .iter()
+                .filter_map(|turn| turn.scenario.id.strip_prefix("rate/"));
             let rates: Vec<u64> = rates.map(|rate| rate.parse().unwrap()).collect();
             assert!(rates.len() > 1 && rates.is_sorted());
         }

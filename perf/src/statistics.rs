@@ -78,21 +78,25 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     }
 }
 
+/// The smallest and the largest of some values.
+pub(crate) struct Extremes {
+    pub(crate) least: f64,
+    pub(crate) most: f64,
+}
+
 /// Returns the smallest and the largest of `values`.
-pub(crate) fn range(values: &[f64]) -> (f64, f64) {
-    let widen = |(least, most): (f64, f64), value: &f64| (least.min(*value), most.max(*value));
-    values
-        .iter()
-        .fold((f64::INFINITY, f64::NEG_INFINITY), widen)
+pub(crate) fn range(values: &[f64]) -> Extremes {
+    Extremes {
+        least: values.iter().copied().fold(f64::INFINITY, f64::min),
+        most: values.iter().copied().fold(f64::NEG_INFINITY, f64::max),
+    }
 }
 
 /// Returns whether every value of `higher` is above every value of `lower`, and its median by at
 /// least a tenth. With too few rounds for a confidence interval, any smaller difference is treated
 /// as noise.
 pub(crate) fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
-    let (least_of_higher, _) = range(higher);
-    let (_, most_of_lower) = range(lower);
-    least_of_higher > most_of_lower && median(higher) >= 1.1 * median(lower)
+    range(higher).least > range(lower).most && median(higher) >= 1.1 * median(lower)
 }
 
 /// The limit that a ratio must meet.

@@ -44,6 +44,12 @@ pub(crate) fn fingerprints(settings: &Settings) -> Result<Vec<String>> {
     binaries.map(fingerprint).collect()
 }
 
+/// The values of two metrics. Elements with the same index are from the same round.
+pub(crate) struct PairedValues {
+    pub(crate) values: Vec<f64>,
+    pub(crate) references: Vec<f64>,
+}
+
 /// A sample, or the reason why there is none.
 pub(crate) type Outcome = Result<Sample, String>;
 
@@ -187,17 +193,14 @@ impl ResultStore {
 
     /// Returns the values of two metrics in the rounds that have both. Without a `reference`, every
     /// value is paired with 1, so that its ratio is the value itself.
-    pub(crate) fn paired(
-        &self,
-        key: &MetricKey,
-        reference: Option<&MetricKey>,
-    ) -> (Vec<f64>, Vec<f64>) {
+    pub(crate) fn paired(&self, key: &MetricKey, reference: Option<&MetricKey>) -> PairedValues {
         let references = reference.map(|key| self.values(key));
         let pair = |(round, value)| match &references {
             Some(references) => Some((value, *references.get(&round)?)),
             None => Some((value, 1.0)),
         };
-        self.values(key).into_iter().filter_map(pair).unzip()
+        let (values, references) = self.values(key).into_iter().filter_map(pair).unzip();
+        PairedValues { values, references }
     }
 
     /// Returns the histograms of all rounds, merged by name.

@@ -37,8 +37,30 @@ pub enum Engine {
     Sim,
 }
 
-/// A Linux kernel version: major and minor.
-pub type Release = (u32, u32);
+/// A Linux kernel version. Later versions compare as greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release {
+    /// The first number, such as the 6 of 6.8.
+    pub major: u32,
+    /// The second number, such as the 8 of 6.8.
+    pub minor: u32,
+}
+
+impl Release {
+    /// Creates the version `major.minor`.
+    pub const fn new(major: u32, minor: u32) -> Release {
+        Release { major, minor }
+    }
+}
+
+/// The kernel versions that an engine needs. 0.0 means any version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KernelVersions {
+    /// The minimum on which the engine runs.
+    pub required: Release,
+    /// The version from which the kernel no longer interrupts shards unnecessarily.
+    pub recommended: Release,
+}
 
 impl Engine {
     /// The engine that is tried first unless another is configured.
@@ -58,13 +80,21 @@ impl Engine {
         }
     }
 
-    /// Returns two kernel versions: the minimum that the engine needs, and the recommended one,
-    /// from which the kernel no longer interrupts shards unnecessarily. (0, 0) means any version.
-    pub fn kernels(self) -> (Release, Release) {
+    /// Returns the kernel versions that the engine needs.
+    pub fn kernels(self) -> KernelVersions {
         match self {
-            Engine::Glommio => ((5, 8), (5, 15)),
-            Engine::Uring => ((5, 19), (6, 1)),
-            Engine::Epoll | Engine::Sim => ((0, 0), (0, 0)),
+            Engine::Glommio => KernelVersions {
+                required: Release::new(5, 8),
+                recommended: Release::new(5, 15),
+            },
+            Engine::Uring => KernelVersions {
+                required: Release::new(5, 19),
+                recommended: Release::new(6, 1),
+            },
+            Engine::Epoll | Engine::Sim => KernelVersions {
+                required: Release::new(0, 0),
+                recommended: Release::new(0, 0),
+            },
         }
     }
 }

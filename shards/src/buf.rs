@@ -182,10 +182,19 @@ impl fmt::Debug for DmaBuf {
     }
 }
 
+/// The memory that a slice keeps alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allocation {
+    /// The address of the first byte.
+    pub address: usize,
+    /// The size in bytes.
+    pub bytes: usize,
+}
+
 /// Returns the address and length of the allocation that contains `bytes`, if it belongs to this
 /// shard: a buffer that this shard froze or read from a file, or a chunk of an [`Arena`]. Any slice
 /// keeps the whole allocation alive.
-pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
+pub fn allocation_of(bytes: &[u8]) -> Option<Allocation> {
     match BufferOwner::current() {
         BufferOwner::Shard(owner) => owner.allocation_of(bytes),
         BufferOwner::Unowned => None,

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::context;
 use crate::engine::{EngineHandle, fs_ops, syncfs};
 use crate::io_scheduler::{IoClass, Operation, Volume};
 use crate::sim::engine::dir as sim;
+use crate::{Space, context};
 
 /// A directory entry.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -122,6 +122,6 @@ pub(crate) async fn is_same_file_system(first: &Path, second: &Path) -> io::Resu
 
 /// Returns the bytes available to this process and the total bytes of the file system that holds
 /// `path`, within the shards' [`TmpfsQuota`](crate::TmpfsQuota) if they have one.
-pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<(u64, u64)>> {
+pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<Space>> {
     Box::pin(async move { dispatch!(free_bytes(path)) })
 }

@@ -20,7 +20,7 @@ use futures_util::future::select;
 use crate::ShardId;
 use crate::boot::ShardPanicked;
 use crate::shutdown::Shutdown;
-use crate::task::CatchPanic;
+use crate::task::{CatchPanic, TaskPanicked};
 use crate::worker_pool::WorkerPools;
 
 /// The first fatal error or panic among a set of embedded shards. Clones share it, and any thread
@@ -110,13 +110,13 @@ pub(crate) fn unwind_if_failed() {
     }
 }
 
-/// Runs a shard's main future, and returns the panic message if it panics. On embedded shards,
+/// Runs a shard's main future, and returns an error if it panics. On embedded shards,
 /// returns `Ok` as soon as any of them fails, so that the engine shuts down as usual; the
 /// [`Failure`] has the reason.
-pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result<(), String> {
+pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result<(), TaskPanicked> {
     let main = CatchPanic::new("main", main);
     let Some(Embedded { failure, .. }) = Embedded::current() else {
-        return main.await.map_err(|panicked| panicked.message);
+        return main.await;
     };
 
     // Run until `main` ends or any shard fails. The result is not needed, because a panic in `main`

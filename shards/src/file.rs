@@ -320,7 +320,7 @@ impl File {
     pub async fn shrink(&self, len: u64, is_urgent: impl Fn() -> bool) -> io::Result<()> {
         let mut size = self.size().await?;
         while size > len {
-            // Cutting inside a block would rewrite it.
+            // Count from a block boundary, because cutting inside a block would rewrite that block.
             let end = size.next_multiple_of(BLOCK_BYTES as u64);
 
             // The scheduler chooses how many bytes this step frees and when, and then calls

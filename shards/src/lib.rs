@@ -57,10 +57,12 @@ pub use allocator::{
     trim_malloc_arenas,
 };
 pub use boot::{
-    BootError, Engine, PollMode, Release, RunConfig, Running, ShardPanicked, SkippedEngine, run,
+    BootError, Engine, KernelVersions, PollMode, Release, RunConfig, Running, ShardPanicked,
+    SkippedEngine, run,
 };
 pub use buf::{
-    Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,
+    Allocation, Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of,
+    footprint,
 };
 pub use busy_time::BusyTime;
 pub use context::{in_shard, shard, shard_count, shard_local};
@@ -76,8 +78,8 @@ pub use io_scheduler::{
     is_wal_bandwidth_scarce, reserve_wal_write, set_background_share, shards_for_iops,
 };
 pub use latency::{
-    Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES, Snapshot, Stage,
-    StageTimes, record_latency,
+    BucketCount, Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES,
+    Snapshot, Stage, StageTimes, record_latency,
 };
 pub use memory_dir::{MemoryDir, TmpfsQuota};
 pub use mesh::*;
@@ -88,7 +90,9 @@ pub use probe::{
     Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
 };
 pub use shutdown::Shutdown;
-pub use slow_requests::{SlowRequest, SlowRequestLog, TracePolicy, is_slow, record_slow};
+pub use slow_requests::{
+    KeptRequests, SlowRequest, SlowRequestLog, TracePolicy, TracedRequests, is_slow, record_slow,
+};
 pub use staging::StagingMemory;
 pub use tailwater_mutant as mutant;
 pub use tailwater_shards_api::{ShardId, lower_thread_priority};

@@ -22,9 +22,8 @@ pub struct Space {
 pub fn probe_engine(engine: Engine, cfg: &RunConfig) -> Result<(), BootError> {
     match engine {
         Engine::Glommio => glommio::boot::check_host(cfg),
-        Engine::Uring => {
-            probe::rings(engine, cfg.cpus.len(), cfg.is_embedded).and_then(|()| probe_ring())
-        }
+        Engine::Uring => probe::check_io_uring(engine, cfg.cpus.len(), cfg.is_embedded)
+            .and_then(|()| probe_ring()),
         Engine::Epoll => Ok(()),
         Engine::Sim => Err(BootError::SimEngine),
     }

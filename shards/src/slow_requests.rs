@@ -127,6 +127,24 @@ impl RetainedRequests {
     }
 }
 
+/// The requests that one shard has kept for inspection.
+#[derive(Debug)]
+pub struct KeptRequests {
+    /// The slow requests, slowest first.
+    pub slow: Vec<SlowRequest>,
+    /// The requests of clients that asked for a latency breakdown, newest first.
+    pub explained: Vec<SlowRequest>,
+}
+
+/// The requests that one shard has queued for export as traces.
+#[derive(Debug)]
+pub struct TracedRequests {
+    /// The queued requests.
+    pub requests: Vec<SlowRequest>,
+    /// The number of requests dropped at a full queue since the queue was last taken.
+    pub dropped: u64,
+}
+
 /// The slowest requests of all shards. Clones share the lists, and any thread may read them.
 #[derive(Clone, Debug)]
 pub struct SlowRequestLog {
@@ -140,17 +158,19 @@ impl SlowRequestLog {
         }
     }
 
-    /// Returns two lists of a shard: its slow requests, slowest first, and the requests of clients
-    /// that asked for a latency breakdown, newest first.
+    /// Returns the requests that a shard has kept.
     ///
     /// # Panics
     /// If the process has no such shard.
-    pub fn of_shard(&self, shard: ShardId) -> (Vec<SlowRequest>, Vec<SlowRequest>) {
+    pub fn of_shard(&self, shard: ShardId) -> KeptRequests {
         let kept = &self.rows[usize::from(shard.0)].kept;
         let kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
         let mut slow: Vec<SlowRequest> = kept.minute.iter().chain(&kept.before).cloned().collect();
         slow.sort_by_key(|slow| std::cmp::Reverse(slow.times.total()));
-        (slow, kept.explained.iter().cloned().collect())
+        KeptRequests {
+            slow,
+            explained: kept.explained.iter().cloned().collect(),
+        }
     }
 
     /// Makes every shard queue the requests that `policy` selects, for
@@ -163,16 +183,18 @@ impl SlowRequestLog {
         }
     }
 
-    /// Removes a shard's queued requests. Returns them, and how many were dropped at a full queue
-    /// since the last call.
+    /// Removes and returns a shard's queued requests.
     ///
     /// # Panics
     /// If the process has no such shard.
-    pub fn take_traced(&self, shard: ShardId) -> (Vec<SlowRequest>, u64) {
+    pub fn take_traced(&self, shard: ShardId) -> TracedRequests {
         let kept = &self.row(shard).kept;
         let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
         let dropped = std::mem::take(&mut kept.traces_dropped);
-        (std::mem::take(&mut kept.traced), dropped)
+        TracedRequests {
+            requests: std::mem::take(&mut kept.traced),
+            dropped,
+        }
     }
 
     fn row(&self, shard: ShardId) -> &Row {
@@ -267,7 +289,7 @@ mod tests {
     }
 
     fn kept() -> (Vec<u64>, usize) {
-        let (slow, explained) = metrics().slowest.of_shard(ShardId(0));
+        let KeptRequests { slow, explained } = metrics().slowest.of_shard(ShardId(0));
         let totals = slow.iter().map(|slow| slow.times.total());
         (totals.collect(), explained.len())
     }
@@ -275,8 +297,8 @@ mod tests {
     #[test]
     fn queues_slow_and_sampled_requests_up_to_the_limit() {
         let take = || {
-            let (traced, dropped) = metrics().slowest.take_traced(ShardId(0));
-            let totals = traced.iter().map(|request| request.times.total());
+            let TracedRequests { requests, dropped } = metrics().slowest.take_traced(ShardId(0));
+            let totals = requests.iter().map(|request| request.times.total());
             (totals.collect::<Vec<_>>(), dropped)
         };
         Simulation::new(1).run(async move {

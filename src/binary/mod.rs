@@ -95,11 +95,12 @@ fn command() -> Command {
 
 /// Prints the error of a command, if any, and returns the exit code. Exit code 1 means that the
 /// configuration, data directory or host is unusable.
-fn finish(result: Result<(), String>) -> ExitCode {
+fn finish(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(message) => {
-            notice!("tailwater: {message}");
+        Err(error) => {
+            // Leave out the chain of sources, because these messages include their causes.
+            notice!("tailwater: {error}");
             ExitCode::FAILURE
         }
     }

@@ -6,6 +6,7 @@
 
 use std::process::ExitCode;
 
+use anyhow::bail;
 use clap::{ArgMatches, Command};
 use tailwater_node::Node;
 use tailwater_settings::CommandLine;
@@ -30,8 +31,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
     Ok(finish(serve(serve_matches)))
 }
 
-/// Runs the broker until it is stopped. The error is a message for the user.
-fn serve(matches: &ArgMatches) -> Result<(), String> {
+/// Runs the broker until it is stopped.
+fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     let line = CommandLine::of(matches, service_keys());
     let node = Node::configure(&line, matches.get_flag("secure"))?;
 
@@ -39,7 +40,7 @@ fn serve(matches: &ArgMatches) -> Result<(), String> {
     if let Some((services, _)) = node.settings.value("services")
         && !matches!(services, "" | "none")
     {
-        return Err("this binary has no services: build it with `--features tools`".to_owned());
+        bail!("this binary has no services: build it with `--features tools`");
     }
 
     let running = node.start()?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use tailwater_node::ADMIN_DEFAULT;
 use tailwater_settings::CommandLine;
-use tailwater_terminal::{notice, print_banner};
+use tailwater_terminal::{ServiceLink, notice, print_banner};
 
 /// A temporary data directory, deleted on drop.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl Playground {
     /// Starts producing demo data and prints the suggested commands.
     pub(crate) fn start_demo(
         addr: SocketAddr,
-        service_urls: &[(String, String)],
+        service_urls: &[ServiceLink],
     ) -> std::io::Result<()> {
         let orders = move || {
             if let Err(error) = tailwater_cli::produce_demo_orders(&[addr]) {
@@ -111,9 +111,9 @@ impl Playground {
 
     /// Starts creating a search index and a view of the demo data. Returns false if there is no
     /// analytics service.
-    pub(crate) fn start_index(service_urls: &[(String, String)]) -> std::io::Result<bool> {
-        let analytics = service_urls.iter().find(|(name, _)| name == "analytics");
-        let Some((_, url)) = analytics.cloned() else {
+    pub(crate) fn start_index(service_urls: &[ServiceLink]) -> std::io::Result<bool> {
+        let analytics = service_urls.iter().find(|link| link.name == "analytics");
+        let Some(ServiceLink { url, .. }) = analytics.cloned() else {
             return Ok(false);
         };
 

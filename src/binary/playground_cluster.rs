@@ -24,13 +24,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use tailwater_node::{ADMIN_DEFAULT, key_variables, usable_cpus};
-use tailwater_service_host::{NO_SERVICES, ServicesPlan};
+use tailwater_service_host::{NO_SERVICES, PlaygroundNode, ServicesPlan};
 use tailwater_settings::{CommandLine, logging, parse_listen_address};
-use tailwater_terminal::{build_line, print_banner, service_lines, to_message, version};
+use tailwater_terminal::{ServiceLink, build_line, print_banner, service_lines, version};
 
 use super::playground::Playground;
 use crate::catalog;
@@ -85,14 +86,14 @@ pub(crate) fn exit_with_parent() {
     }
 }
 
-/// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP. The error is a message for the user.
-pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
+/// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP.
+pub(crate) fn run(mut line: CommandLine, count: u16) -> anyhow::Result<()> {
     let settings = tailwater_node::settings(&line)?;
 
     // Declare the playground before the nodes, so that its directory is deleted after they are
     // killed.
     let playground = Playground::new();
-    fs::create_dir_all(playground.dir()).map_err(to_message)?;
+    fs::create_dir_all(playground.dir())?;
 
     // This process runs the services, such as the console, so remove them from the flags that the
     // nodes inherit. The services do not get the environment variables with the master encryption
@@ -105,7 +106,7 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     line.flags.push(("services", NO_SERVICES.to_owned()));
 
     // Catch the signals before starting the nodes, so that an early Ctrl-C also cleans up.
-    let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1]).map_err(to_message)?;
+    let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1])?;
     let is_pinned = !settings.switch("no-cpu-pinning")?;
     let mut nodes = configure(line, count, is_pinned, &playground)?;
     for node in &mut nodes {
@@ -117,14 +118,18 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
 
     // Start the demo clients in the background.
     let brokers = nodes.iter().map(|node| node.clients).collect();
-    produce_demo_data(brokers).map_err(to_message)?;
+    produce_demo_data(brokers)?;
     let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
-    Playground::start_index(&service_urls).map_err(to_message)?;
+    Playground::start_index(&service_urls)?;
 
     // Start the services, which run until their supervisor is dropped.
     let addresses: Vec<_> = nodes
         .iter()
-        .map(|node| (node.clients, node.admin, node.cpu))
+        .map(|node| PlaygroundNode {
+            clients: node.clients,
+            admin: node.admin,
+            cpu: node.cpu,
+        })
         .collect();
     let _supervisor = match services {
         Some(plan) => Some(plan.start_for_nodes(&addresses)?),
@@ -137,7 +142,7 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
 
 /// Polls the nodes until all are ready, or until a signal other than SIGUSR1 arrives. Fails if a
 /// node exits, or is not ready within [`STARTUP_TIMEOUT`].
-fn wait_until_ready(nodes: &mut [Node], signals: &mut Signals) -> Result<Startup, String> {
+fn wait_until_ready(nodes: &mut [Node], signals: &mut Signals) -> anyhow::Result<Startup> {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
         std::thread::sleep(POLL_INTERVAL);
@@ -172,7 +177,7 @@ fn configure(
     count: u16,
     is_pinned: bool,
     playground: &Playground,
-) -> Result<Vec<Node>, String> {
+) -> anyhow::Result<Vec<Node>> {
     let listen_base = take_base_address(&mut line, "listen", "127.0.0.1:9092", count)?;
     let admin_base = take_base_address(&mut line, "admin", ADMIN_DEFAULT, count)?;
     let client_address = |id: u16| add_to_port(listen_base, PORTS_PER_NODE * (id - 1));
@@ -184,7 +189,7 @@ fn configure(
     let voters = voters.join(",");
 
     // Give each node one CPU. Nodes share CPUs if there are more nodes than CPUs.
-    let program = std::env::current_exe().map_err(to_message)?;
+    let program = std::env::current_exe()?;
     let cpus = usable_cpus().into_iter().cycle();
     let mut nodes = Vec::new();
     for (id, cpu) in (1..=count).zip(cpus) {
@@ -228,7 +233,7 @@ fn take_base_address(
     name: &str,
     default: &str,
     node_count: u16,
-) -> Result<SocketAddr, String> {
+) -> anyhow::Result<SocketAddr> {
     let text = match line.flags.iter().position(|(flag, _)| *flag == name) {
         Some(index) => {
             let (_, value) = line.flags.remove(index);
@@ -237,13 +242,11 @@ fn take_base_address(
         None => default.to_owned(),
     };
     let address =
-        parse_listen_address(&text).map_err(|reason| format!("--{name} is `{text}`: {reason}"))?;
+        parse_listen_address(&text).map_err(|reason| anyhow!("--{name} is `{text}`: {reason}"))?;
 
     let usable_ports = 1..=u16::MAX - PORTS_PER_NODE * node_count;
     if !address.ip().is_loopback() || !usable_ports.contains(&address.port()) {
-        return Err(format!(
-            "--{name} is `{text}`: --nodes needs a loopback address with a fixed port"
-        ));
+        bail!("--{name} is `{text}`: --nodes needs a loopback address with a fixed port");
     }
     Ok(address)
 }
@@ -285,7 +288,7 @@ fn serve_command(program: &Path, default_flags: &[(&str, String)], line: &Comman
 }
 
 /// Reports nodes that exit and restarts them on SIGUSR1, until another signal arrives.
-fn supervise(nodes: &mut [Node], signals: &mut Signals) -> Result<(), String> {
+fn supervise(nodes: &mut [Node], signals: &mut Signals) -> anyhow::Result<()> {
     loop {
         let pending: Vec<i32> = signals.pending().collect();
         if pending.iter().any(|signal| *signal != SIGUSR1) {
@@ -330,7 +333,7 @@ fn produce_demo_data(brokers: Vec<SocketAddr>) -> io::Result<()> {
 }
 
 /// Returns the text that is printed after startup: the nodes, the services and commands to try.
-fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
+fn banner(nodes: &[Node], service_urls: &[ServiceLink]) -> String {
     let mut text = format!(
         "tailwater {}: a playground cluster of {} nodes\n",
         version(),
@@ -374,11 +377,11 @@ Producing demo records to the topic `orders`. Everything is deleted on exit. Try
 }
 
 impl Node {
-    /// Starts the node's process. The error is a message for the user.
-    fn start(&mut self) -> Result<(), String> {
+    /// Starts the node's process.
+    fn start(&mut self) -> anyhow::Result<()> {
         let process = self
             .spawn()
-            .map_err(|error| format!("cannot start node {}: {error}", self.id))?;
+            .map_err(|error| anyhow!("cannot start node {}: {error}", self.id))?;
         self.process = Some(process);
         Ok(())
     }
@@ -422,11 +425,11 @@ impl Node {
         Ok(status.ends_with(b" 200"))
     }
 
-    /// Returns the message for a node that did not start, with the last line of its log.
-    fn startup_error(&self) -> String {
+    /// Returns the error for a node that did not start, with the last line of its log.
+    fn startup_error(&self) -> anyhow::Error {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let last_line = log.lines().next_back().unwrap_or("its log is empty");
-        format!("node {} did not start: {last_line}", self.id)
+        anyhow!("node {} did not start: {last_line}", self.id)
     }
 }
 

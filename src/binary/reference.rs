@@ -7,6 +7,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::anyhow;
 use clap::{Arg, ArgMatches, Command, value_parser};
 
 use super::command;
@@ -52,13 +53,13 @@ pub(super) fn definition() -> Command {
         .arg(dir)
 }
 
-/// Writes the pages. The error is a message for the user.
-pub(super) fn write(matches: &ArgMatches) -> Result<(), String> {
+/// Writes the pages.
+pub(super) fn write(matches: &ArgMatches) -> anyhow::Result<()> {
     let dir: &PathBuf = matches.get_one("DIR").expect("clap requires it");
     for page in pages() {
         let path = dir.join(page.file_name);
         std::fs::write(&path, page.text)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+            .map_err(|error| anyhow!("cannot write {}: {error}", path.display()))?;
     }
     Ok(())
 }

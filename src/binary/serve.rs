@@ -9,18 +9,17 @@
 use tailwater_node::{Node, RunningNode, key_variables};
 use tailwater_service_host::{BrokerListener, ParentBroker, ServicesPlan, Supervisor};
 use tailwater_settings::CommandLine;
-use tailwater_terminal::to_message;
 
 use super::playground::Playground;
 use super::playground_cluster;
 use crate::catalog;
 
-/// Runs the broker until SIGTERM or SIGINT. The error is a message for the user.
+/// Runs the broker until SIGTERM or SIGINT.
 pub(super) fn serve(
     mut line: CommandLine,
     is_playground: bool,
     secure: bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     // The playground deletes the data directory when it is dropped, at the end of this function.
     let playground = is_playground.then(Playground::new);
     if let Some(playground) = &playground {
@@ -51,7 +50,7 @@ pub(super) fn serve(
     };
     running.print_banner();
     if is_playground {
-        Playground::start_demo(running.server().addr(), &service_urls).map_err(to_message)?;
+        Playground::start_demo(running.server().addr(), &service_urls)?;
     }
 
     // Dropping the supervisor stops the services.
@@ -86,7 +85,7 @@ fn as_parent(node: &Node) -> ParentBroker<'_> {
 }
 
 /// Starts the planned services as clients of the running broker.
-fn start_services(plan: ServicesPlan, running: &RunningNode) -> Result<Supervisor, String> {
+fn start_services(plan: ServicesPlan, running: &RunningNode) -> anyhow::Result<Supervisor> {
     let info = running.server().info();
 
     // Bootstrap the services from the advertised address of their listener, or else of its first
@@ -108,5 +107,5 @@ fn start_services(plan: ServicesPlan, running: &RunningNode) -> Result<Superviso
     } else {
         Vec::new()
     };
-    plan.start(bootstrap, running.admin_address(), shard_cpus)
+    Ok(plan.start(bootstrap, running.admin_address(), shard_cpus)?)
 }

@@ -150,11 +150,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
             if !sub_matches.contains_id("worker") {
                 keep_returning_freed_memory();
             }
-            finish(services::run(
-                catalog(),
-                sub_matches,
-                tailwater_node::settings,
-            ))
+            let result = services::run(catalog(), sub_matches, tailwater_node::settings);
+            finish(result.map_err(anyhow::Error::from))
         }
         "reference" => finish(reference::write(sub_matches)),
         "restore" => {
@@ -171,7 +168,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
 }
 
 /// Runs a playground cluster if `--nodes` asks for several nodes, and a single broker otherwise.
-fn run_serve(matches: &ArgMatches) -> Result<(), String> {
+fn run_serve(matches: &ArgMatches) -> anyhow::Result<()> {
     let line = CommandLine::of(matches, service_keys());
     match matches.get_one::<u16>("nodes") {
         Some(&node_count) if node_count > 1 => playground_cluster::run(line, node_count),

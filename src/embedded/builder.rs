@@ -90,8 +90,12 @@ impl Builder {
         }
 
         let server = embedded::start(&self.pairs).map_err(|error| match error {
-            EmbeddedError::Settings(message) => Error::Settings(message),
-            EmbeddedError::Start(message) => Error::Start(message),
+            EmbeddedError::Settings(_) | EmbeddedError::AdminAuth(_) => {
+                Error::Settings(error.to_string())
+            }
+            EmbeddedError::MemoryDir(_)
+            | EmbeddedError::Monitoring(_)
+            | EmbeddedError::Server(_) => Error::Start(error.to_string()),
         })?;
         Broker::monitor(server)
     }

@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use tailwater_client::{
-    Client, ConfigChange, NewTopic as Topic, OffsetQuery, RemoteStatus, Thread, block_on,
+    Client, ConfigChange, NewTopic as Topic, OffsetLookup, OffsetQuery, RemoteStatus, Thread,
+    block_on,
 };
 
 use crate::clock::wait_until;
 use crate::load::ClientSecurity;
-use crate::load::frames::{FETCH, PRODUCE};
+use crate::load::frames::{Api, FETCH, PRODUCE};
 
 /// ListOffsets key and version. The request succeeds only once a partition's leader is serving.
-const LIST_OFFSETS: (i16, i16) = (2, 1);
+const LIST_OFFSETS: Api = Api { key: 2, version: 1 };
 
 /// A blocking client for admin requests.
 pub(crate) struct ControlClient {
@@ -43,8 +44,8 @@ impl ControlClient {
         Ok(Self { client })
     }
 
-    fn supports_api(&mut self, (key, version): (i16, i16)) -> anyhow::Result<bool> {
-        Ok(block_on(self.client.supports_api(key, version))?)
+    fn supports_api(&mut self, api: Api) -> anyhow::Result<bool> {
+        Ok(block_on(self.client.supports_api(api.key, api.version))?)
     }
 
     /// Fails unless the broker supports the Produce version, and with `reads` the Fetch version,
@@ -52,7 +53,7 @@ impl ControlClient {
     pub(crate) fn check_versions(&mut self, reads: bool) -> anyhow::Result<()> {
         for api in [PRODUCE, FETCH] {
             let needed = api == PRODUCE || reads;
-            let (key, version) = api;
+            let Api { key, version } = api;
             ensure!(
                 !needed || self.supports_api(api)?,
                 "the broker does not support version {version} of API {key}"
@@ -110,7 +111,7 @@ impl ControlClient {
 
     /// Returns the sum of the partitions' end offsets.
     pub(crate) fn log_ends(&mut self, topic: &str, partitions: usize) -> anyhow::Result<i64> {
-        let place = |index| (Arc::from(topic), index, OffsetQuery::Latest);
+        let place = |index| OffsetLookup::new(Arc::from(topic), index, OffsetQuery::Latest);
         let places: Vec<_> = (0..i32::try_from(partitions)?).map(place).collect();
         let offsets = block_on(self.client.offsets(&places))?;
         Ok(offsets.into_iter().flatten().sum())
@@ -118,7 +119,11 @@ impl ControlClient {
 
     /// Returns the log start offset of the topic's partition 0.
     pub(crate) fn log_start(&mut self, topic: &str) -> anyhow::Result<i64> {
-        let place = [(Arc::from(topic), 0, OffsetQuery::Earliest)];
+        let place = [OffsetLookup::new(
+            Arc::from(topic),
+            0,
+            OffsetQuery::Earliest,
+        )];
         block_on(self.client.offsets(&place))?[0]
             .context("ListOffsets returned no log start offset")
     }

@@ -24,6 +24,15 @@ struct PartitionProbe {
     error_code: Option<i16>,
 }
 
+/// The reason why a partition has not acknowledged a record yet.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PendingCause {
+    /// The ID of the partition's leader, or -1.
+    pub(super) leader: i32,
+    /// The error code of the last response, if there was a response.
+    pub(super) error_code: Option<i16>,
+}
+
 /// The progress of writes to all partitions of a topic. Times are monotonic nanoseconds.
 #[derive(Default)]
 pub(super) struct ProbeState {
@@ -145,7 +154,7 @@ impl ProbeState {
     }
 
     /// Counts the pending partitions by leader and by their last error code, for a failure message.
-    pub(super) fn pending(&self) -> BTreeMap<(i32, Option<i16>), usize> {
+    pub(super) fn pending(&self) -> BTreeMap<PendingCause, usize> {
         let mut counts = BTreeMap::new();
         for partition in self
             .partitions
@@ -153,7 +162,11 @@ impl ProbeState {
             .filter(|partition| partition.is_pending)
         {
             let leader = partition.leader.map_or(-1, |(_, leader)| leader);
-            *counts.entry((leader, partition.error_code)).or_default() += 1;
+            let cause = PendingCause {
+                leader,
+                error_code: partition.error_code,
+            };
+            *counts.entry(cause).or_default() += 1;
         }
         counts
     }
@@ -196,7 +209,8 @@ mod tests {
         state.begin_check(10 * MS);
         state.handle_response(1, 0, 0, &(9 * MS..11 * MS));
         state.handle_response(2, 1, 6, &(10 * MS..11 * MS));
-        let expected = [((1, None), 1), ((2, Some(6)), 1)];
+        let cause = |leader, error_code| PendingCause { leader, error_code };
+        let expected = [(cause(1, None), 1), (cause(2, Some(6)), 1)];
         assert_eq!(state.pending(), BTreeMap::from(expected));
     }
 

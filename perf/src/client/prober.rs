@@ -17,7 +17,7 @@ use tailwater_client::code_name;
 use tailwater_record::{BatchBuilder, NewRecord};
 
 use super::probe_state::{ProbeState, RETRY_NS};
-use super::requests::BrokerClient;
+use super::requests::{BrokerClient, PartitionResult};
 use crate::clock::{now_ns, unix_ms};
 
 /// Produce connections per broker. The second serves new leaderships while the first waits for a
@@ -85,8 +85,9 @@ impl Prober {
             state = self.0.wait(state, METADATA_INTERVAL);
         }
 
-        let pending = state.pending().into_iter().map(|((leader, code), count)| {
-            let outcome = code.map_or("no response".to_owned(), code_name);
+        let pending = state.pending().into_iter().map(|(cause, count)| {
+            let leader = cause.leader;
+            let outcome = cause.error_code.map_or("no response".to_owned(), code_name);
             format!("{count} partitions with leader {leader}: {outcome}")
         });
         bail!(
@@ -155,12 +156,13 @@ impl Shared {
 
             // A failed request counts as a network error of all its partitions.
             let results = results.unwrap_or_else(|_| {
-                let code = ResponseError::NetworkException.code();
-                partitions.iter().map(|index| (*index, code)).collect()
+                let error_code = ResponseError::NetworkException.code();
+                let failed = |&index| PartitionResult { index, error_code };
+                partitions.iter().map(failed).collect()
             });
 
             let mut state = self.state();
-            for (index, error_code) in results {
+            for PartitionResult { index, error_code } in results {
                 state.handle_response(broker, index, error_code, &span_ns);
             }
         }

@@ -41,6 +41,13 @@ pub(crate) struct BrokerClient {
     connection: Option<Connection>,
 }
 
+/// The result of a Produce request for one partition.
+pub(crate) struct PartitionResult {
+    pub(crate) index: i32,
+    /// Kafka's error code, or 0.
+    pub(crate) error_code: i16,
+}
+
 impl BrokerClient {
     /// Creates a client whose timeout outlasts [`REQUEST_TIMEOUT_MS`].
     pub(crate) fn new(addr: SocketAddr) -> Self {
@@ -108,7 +115,7 @@ impl BrokerClient {
 
     pub(crate) fn send<Q: Request>(&mut self, version: i16, request: &Q) -> Result<()> {
         let client_id = StrBytes::from_static_str("tailwater-perf");
-        self.send_frame(&frame_of(version, 0, &client_id, request).map_err(anyhow::Error::msg)?)
+        self.send_frame(&frame_of(version, 0, &client_id, request)?)
     }
 
     /// Waits for the response to a request of type `Q`.
@@ -223,7 +230,7 @@ impl BrokerClient {
         topic: &str,
         partitions: &[i32],
         batch: &Bytes,
-    ) -> Result<Vec<(i32, i16)>> {
+    ) -> Result<Vec<PartitionResult>> {
         let partitions = partitions.iter().map(|index| {
             PartitionProduceData::default()
                 .with_index(*index)
@@ -237,10 +244,13 @@ impl BrokerClient {
             .with_timeout_ms(REQUEST_TIMEOUT_MS)
             .with_topic_data(vec![topic]);
 
-        let topics = self.call(PRODUCE.1, &request)?.responses;
+        let topics = self.call(PRODUCE.version, &request)?.responses;
         let results = topics.iter().flat_map(|topic| &topic.partition_responses);
         Ok(results
-            .map(|result| (result.index, result.error_code))
+            .map(|result| PartitionResult {
+                index: result.index,
+                error_code: result.error_code,
+            })
             .collect())
     }
 }

@@ -206,8 +206,7 @@ impl Deployment {
     /// its first response.
     pub(crate) fn restart(&mut self, signal: Signal) -> Result<f64> {
         self.process(1).stop(signal)?;
-        let (elapsed_ms, ()) = timed(|| self.start_nodes())?;
-        Ok(elapsed_ms)
+        Ok(timed(|| self.start_nodes())?.elapsed_ms)
     }
 
     /// Kills a standalone broker and removes its data. Returns the broker's command, so that the

@@ -12,10 +12,20 @@ use tailwater_record::{BatchBuilder, HEADER_BYTES, NewRecord, RecordIter, comput
 
 use crate::clock;
 
+/// One version of a Kafka API.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Api {
+    pub(crate) key: i16,
+    pub(crate) version: i16,
+}
+
 /// Produce API key and version, supported by both Kafka 4.x and older brokers.
-pub(crate) const PRODUCE: (i16, i16) = (0, 7);
+pub(crate) const PRODUCE: Api = Api { key: 0, version: 7 };
 /// Fetch API key and version, supported by both Kafka 4.x and older brokers.
-pub(crate) const FETCH: (i16, i16) = (1, 11);
+pub(crate) const FETCH: Api = Api {
+    key: 1,
+    version: 11,
+};
 
 /// Size of the timestamp at the start of each record value.
 pub(crate) const STAMP_BYTES: usize = 8;
@@ -36,8 +46,8 @@ pub(crate) struct RequestShape {
     pub(crate) batches: usize,
 }
 
-fn request((api_key, version): (i16, i16)) -> Frame {
-    Frame::request(api_key, version, "tailwater-perf")
+fn request(api: Api) -> Frame {
+    Frame::request(api.key, api.version, "tailwater-perf")
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {

@@ -56,7 +56,7 @@ impl BarChart {
         );
         text(
             &mut svg,
-            (MARGIN, 28.0),
+            Point::new(MARGIN, 28.0),
             "font-size=\"16\" font-weight=\"bold\"",
             &self.title,
         );
@@ -70,19 +70,34 @@ impl BarChart {
             .enumerate()
         {
             let x = MARGIN + system as f64 * WIDTH / 2.0;
-            bar(&mut svg, (x, 42.0), BAR_HEIGHT, system, name);
+            bar(&mut svg, Point::new(x, 42.0), BAR_HEIGHT, system, name);
         }
         for (column, [name, note]) in self.columns.iter().enumerate() {
             let x = self.column_x(column);
-            text(&mut svg, (x, ROWS_TOP - 26.0), "font-weight=\"bold\"", name);
-            text(&mut svg, (x, ROWS_TOP - 9.0), "fill=\"#555\"", note);
+            text(
+                &mut svg,
+                Point::new(x, ROWS_TOP - 26.0),
+                "font-weight=\"bold\"",
+                name,
+            );
+            text(
+                &mut svg,
+                Point::new(x, ROWS_TOP - 9.0),
+                "fill=\"#555\"",
+                note,
+            );
         }
         for (index, row) in self.rows.iter().enumerate() {
             self.draw(&mut svg, row, ROWS_TOP + index as f64 * ROW_HEIGHT);
         }
 
         let note = "Medians of the rounds. Each column has its own scale, from zero.";
-        text(&mut svg, (MARGIN, bottom + 16.0), "fill=\"#555\"", note);
+        text(
+            &mut svg,
+            Point::new(MARGIN, bottom + 16.0),
+            "fill=\"#555\"",
+            note,
+        );
         svg + "</svg>"
     }
 
@@ -101,7 +116,12 @@ impl BarChart {
             svg,
             format_args!("<path d=\"M{MARGIN} {top}H{right}\" stroke=\"#ddd\"/>"),
         );
-        text(svg, (MARGIN, top + ROW_HEIGHT / 2.0 + 4.0), "", &row.name);
+        text(
+            svg,
+            Point::new(MARGIN, top + ROW_HEIGHT / 2.0 + 4.0),
+            "",
+            &row.name,
+        );
         for (column, pair) in row.cells.iter().enumerate() {
             if *pair == [None; 2] {
                 continue;
@@ -115,14 +135,33 @@ impl BarChart {
                 let y = top + 8.0 + system as f64 * (BAR_HEIGHT + 2.0);
                 let label = value.map_or("no result".to_owned(), number);
                 let width = share * (self.column_width() - VALUE_WIDTH);
-                bar(svg, (self.column_x(column), y), width, system, &label);
+                bar(
+                    svg,
+                    Point::new(self.column_x(column), y),
+                    width,
+                    system,
+                    &label,
+                );
             }
         }
     }
 }
 
+/// A position in the image, in pixels from its top left corner.
+#[derive(Clone, Copy)]
+struct Point {
+    x: f64,
+    y: f64,
+}
+
+impl Point {
+    fn new(x: f64, y: f64) -> Self {
+        Self { x, y }
+    }
+}
+
 /// Draws a bar in the colour of `system`, followed by `label`.
-fn bar(svg: &mut String, (x, y): (f64, f64), width: f64, system: usize, label: &str) {
+fn bar(svg: &mut String, Point { x, y }: Point, width: f64, system: usize, label: &str) {
     let colour = COLOURS[system];
     put(
         svg,
@@ -131,10 +170,15 @@ fn bar(svg: &mut String, (x, y): (f64, f64), width: f64, system: usize, label: &
              fill=\"{colour}\"/>"
         ),
     );
-    text(svg, (x + width + 5.0, y + BAR_HEIGHT - 2.5), "", label);
+    text(
+        svg,
+        Point::new(x + width + 5.0, y + BAR_HEIGHT - 2.5),
+        "",
+        label,
+    );
 }
 
-fn text(svg: &mut String, (x, y): (f64, f64), attributes: &str, content: &str) {
+fn text(svg: &mut String, Point { x, y }: Point, attributes: &str, content: &str) {
     let content = escape(content);
     put(
         svg,

@@ -41,6 +41,19 @@ pub(super) const COLOURS: [&str; 8] = [
     "#0b6e99", "#d9730d", "#0f7b6c", "#ad1a72", "#6940a5", "#b8860b", "#e03e3e", "#64473a",
 ];
 
+/// The range of the vertical axis, from 10^`low` to 10^`high`.
+#[derive(Clone, Copy)]
+struct Decades {
+    low: i32,
+    high: i32,
+}
+
+/// A labelled position on the horizontal axis.
+struct Tick {
+    value: f64,
+    label: String,
+}
+
 impl Chart {
     /// Renders the chart as a standalone SVG document.
     pub(crate) fn svg(&self) -> String {
@@ -55,9 +68,9 @@ impl Chart {
         );
 
         // Draw the horizontal grid lines with their values.
-        let (low, high) = self.decades();
-        for value in grid_values(low, high) {
-            let y = y_of(value, low, high);
+        let decades = self.decades();
+        for value in grid_values(decades) {
+            let y = y_of(value, decades);
             let label = number(value);
             put(
                 &mut svg,
@@ -73,7 +86,7 @@ impl Chart {
         }
 
         // Label the horizontal axis.
-        for (value, label) in self.ticks() {
+        for Tick { value, label } in self.ticks() {
             let x = self.x_of(value);
             put(
                 &mut svg,
@@ -95,18 +108,18 @@ impl Chart {
         );
 
         for (index, line) in self.lines.iter().enumerate() {
-            self.draw(&mut svg, index, line, (low, high));
+            self.draw(&mut svg, index, line, decades);
         }
         svg.push_str("</svg>");
         svg
     }
 
-    /// Draws one series. `low` and `high` are the exponents that [`Chart::decades`] returned.
-    fn draw(&self, svg: &mut String, index: usize, line: &Line, (low, high): (i32, i32)) {
+    /// Draws one series.
+    fn draw(&self, svg: &mut String, index: usize, line: &Line, decades: Decades) {
         let colour = COLOURS[index % COLOURS.len()];
         let dashes = if index < COLOURS.len() { "none" } else { "6 3" };
 
-        let place = |(x, y): &(f64, f64)| (self.x_of(*x), y_of(*y, low, high));
+        let place = |(x, y): &(f64, f64)| (self.x_of(*x), y_of(*y, decades));
         let points: Vec<String> = line
             .points
             .iter()
@@ -155,7 +168,7 @@ impl Chart {
     }
 
     /// Returns the exponents of the powers of ten that enclose all points.
-    fn decades(&self) -> (i32, i32) {
+    fn decades(&self) -> Decades {
         let values = self
             .lines
             .iter()
@@ -165,26 +178,32 @@ impl Chart {
             (low.min(v), high.max(v))
         });
         if low.is_finite() {
-            (
-                low.floor() as i32,
-                (high.ceil() as i32).max(low.floor() as i32 + 1),
-            )
+            Decades {
+                low: low.floor() as i32,
+                high: (high.ceil() as i32).max(low.floor() as i32 + 1),
+            }
         } else {
-            (0, 1)
+            Decades { low: 0, high: 1 }
         }
     }
 
     /// Returns the values and labels of the horizontal axis.
-    fn ticks(&self) -> Vec<(f64, String)> {
+    fn ticks(&self) -> Vec<Tick> {
         match &self.x {
             Axis::Names(names) => names
                 .iter()
                 .enumerate()
-                .map(|(at, name)| (at as f64, name.clone()))
+                .map(|(at, name)| Tick {
+                    value: at as f64,
+                    label: name.clone(),
+                })
                 .collect(),
             Axis::Linear => (0..=5)
                 .map(|step| self.x_max() * f64::from(step) / 5.0)
-                .map(|value| (value, number(value)))
+                .map(|value| Tick {
+                    value,
+                    label: number(value),
+                })
                 .collect(),
         }
     }
@@ -212,7 +231,7 @@ impl Chart {
 
 /// Returns the values of the horizontal grid lines: the powers of ten, and steps between them if
 /// there are few.
-fn grid_values(low: i32, high: i32) -> Vec<f64> {
+fn grid_values(Decades { low, high }: Decades) -> Vec<f64> {
     let steps: &[f64] = match high - low {
         1 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
         2 | 3 => &[1.0, 2.0, 5.0],
@@ -226,7 +245,7 @@ fn grid_values(low: i32, high: i32) -> Vec<f64> {
 }
 
 /// Returns the vertical pixel position of a value, on an axis from 10^`low` to 10^`high`.
-fn y_of(us: f64, low: i32, high: i32) -> f64 {
+fn y_of(us: f64, Decades { low, high }: Decades) -> f64 {
     let part = (us.max(0.1).log10() - f64::from(low)) / f64::from(high - low);
     TOP + PLOT_HEIGHT * (1.0 - part.clamp(0.0, 1.0))
 }

@@ -85,24 +85,26 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
     let mut lines = Vec::new();
     for row in rows {
         for target in &row.targets {
-            let (result, verdict) = target.evaluate(row, table, store);
+            let evaluation = target.evaluate(row, table, store);
             let reference = target
                 .reference(row, table)
                 .map(|key| format!("{} ({})", key.id, label(store, key.system)));
             // The ratio between two measurements of the same broker shows the noise.
             let repeat_key = row.key(System::Repeat, target.metric);
             let own_key = row.key(row.systems[0], target.metric);
-            let (again, own) = store.paired(&repeat_key, Some(&own_key));
+            let noise = store.paired(&repeat_key, Some(&own_key));
 
             lines.push(vec![
                 row.id.clone(),
                 target.metric.to_owned(),
                 reference.unwrap_or_default(),
-                result.map(format_ratio).unwrap_or_default(),
-                result.map_or(0, |ratio| ratio.rounds).to_string(),
+                evaluation.ratio.map(format_ratio).unwrap_or_default(),
+                evaluation.ratio.map_or(0, |ratio| ratio.rounds).to_string(),
                 target.goal.map(|goal| goal.to_string()).unwrap_or_default(),
-                verdict,
-                ratio(&again, &own).map(format_ratio).unwrap_or_default(),
+                evaluation.verdict,
+                ratio(&noise.values, &noise.references)
+                    .map(format_ratio)
+                    .unwrap_or_default(),
             ]);
         }
     }
@@ -148,8 +150,8 @@ fn summary(values: &[f64]) -> String {
     if values.is_empty() {
         return String::new();
     }
-    let (least, most) = range(values);
-    let [middle, least, most] = [median(values), least, most].map(number);
+    let extremes = range(values);
+    let [middle, least, most] = [median(values), extremes.least, extremes.most].map(number);
     if least == most {
         middle
     } else {

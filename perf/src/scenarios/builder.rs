@@ -23,7 +23,7 @@ pub(super) struct Table<'a> {
 }
 
 fn plain_row(settings: &Settings) -> Scenario {
-    let (rounds, _) = settings.group.defaults(settings.is_full);
+    let rounds = settings.group.defaults(settings.is_full).rounds;
     Scenario {
         id: String::new(),
         workload: Workload::Traffic(Traffic::closed(1, 1)),

@@ -64,6 +64,13 @@ pub(crate) enum Group {
     Gateways,
 }
 
+/// The settings of a group that the command line can override.
+pub(crate) struct GroupDefaults {
+    pub(crate) rounds: usize,
+    /// The duration of one measurement.
+    pub(crate) duration: Duration,
+}
+
 impl Group {
     /// Returns the name on the command line.
     pub(crate) fn name(self) -> String {
@@ -71,7 +78,7 @@ impl Group {
     }
 
     /// Returns the default number of rounds and duration of a measurement.
-    pub(crate) fn defaults(self, is_full: bool) -> (usize, Duration) {
+    pub(crate) fn defaults(self, is_full: bool) -> GroupDefaults {
         let (rounds, ms) = match self {
             Self::Run if is_full => (1, 8000),
             Self::Run => (2, 2500),
@@ -83,7 +90,10 @@ impl Group {
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Links => (3, 10_000),
         };
-        (rounds, Duration::from_millis(ms))
+        GroupDefaults {
+            rounds,
+            duration: Duration::from_millis(ms),
+        }
     }
 }
 

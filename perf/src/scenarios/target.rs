@@ -8,7 +8,7 @@ use super::Scenario;
 use crate::deployment::System;
 use crate::sample::BACKGROUND_SHARE;
 use crate::statistics::{Goal, ROUNDS_MIN, Ratio, median, ratio};
-use crate::store::{MetricKey, ResultStore};
+use crate::store::{MetricKey, PairedValues, ResultStore};
 
 /// A target is missed if its background load reached less than this share of the intended rate.
 const BACKGROUND_SHARE_MIN: f64 = 0.9;
@@ -31,6 +31,14 @@ pub(super) fn metric(metric: &'static str) -> Target {
         metric,
         ..Target::default()
     }
+}
+
+/// The result of comparing the measurements with a target.
+pub(crate) struct Evaluation {
+    /// `None` if no round has both results.
+    pub(crate) ratio: Option<Ratio>,
+    /// The verdict as the report shows it, such as `met`.
+    pub(crate) verdict: String,
 }
 
 impl Target {
@@ -79,12 +87,15 @@ impl Target {
         row: &Scenario,
         table: &[Scenario],
         store: &ResultStore,
-    ) -> (Option<Ratio>, String) {
+    ) -> Evaluation {
         let own = row.key(row.systems[0], self.metric);
         let reference = self.reference(row, table);
-        let (values, references) = store.paired(&own, reference.as_ref());
+        let PairedValues { values, references } = store.paired(&own, reference.as_ref());
         let Some(ratio) = ratio(&values, &references) else {
-            return (None, "not measured".to_owned());
+            return Evaluation {
+                ratio: None,
+                verdict: "not measured".to_owned(),
+            };
         };
 
         // A failed round makes the verdict undecided. A background load that fell behind its rate
@@ -108,7 +119,10 @@ impl Target {
                 format!("{} (few rounds)", if is_met { "met" } else { "missed" })
             }
         };
-        (Some(ratio), verdict)
+        Evaluation {
+            ratio: Some(ratio),
+            verdict,
+        }
     }
 }
 
@@ -131,7 +145,7 @@ mod tests {
         let (_dir, mut store) = store_of(Group::Cluster);
         put_rounds(&mut store, &table[0].id, Tailwater, ours);
         put_rounds(&mut store, &table[0].id, Kafka, rounds(kafka));
-        target.evaluate(&table[0], &table, &store).1
+        target.evaluate(&table[0], &table, &store).verdict
     }
 
     #[test]

@@ -44,8 +44,17 @@ pub(crate) struct Stall {
 pub(crate) struct SinkLog {
     /// Start and end time of the stall.
     pub(crate) stalled: Option<(u64, u64)>,
-    /// For each record, its timestamp and the time at which the sink handled its request.
-    pub(crate) responded: Vec<(u64, u64)>,
+    pub(crate) responded: Vec<HandledRecord>,
+}
+
+/// The times of one record, on the clock of [`clock::now_ns`].
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(test), expect(dead_code, reason = "only tests inject a stall"))]
+pub(crate) struct HandledRecord {
+    /// The timestamp that the client put in the record.
+    pub(crate) stamp_ns: u64,
+    /// The time at which the sink handled the record's request.
+    pub(crate) handled_ns: u64,
 }
 
 /// A running sink, stopped on drop.

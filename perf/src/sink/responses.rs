@@ -26,6 +26,7 @@ use tailwater_wire::{
 };
 use uuid::Uuid;
 
+use super::HandledRecord;
 use crate::clock;
 use crate::load::frames;
 
@@ -71,7 +72,7 @@ impl Topics {
         &mut self,
         frame: Bytes,
         outbox: &mut Vec<u8>,
-        log: Option<&mut Vec<(u64, u64)>>,
+        log: Option<&mut Vec<HandledRecord>>,
     ) -> anyhow::Result<bool> {
         let RequestFrame {
             header,
@@ -237,11 +238,16 @@ fn versions() -> tailwater_wire::messages::ApiVersionsResponse {
     response
 }
 
-fn log_timestamps(request: &ProduceRequest, log: &mut Vec<(u64, u64)>) -> anyhow::Result<()> {
-    let now_ns = clock::now_ns();
+fn log_timestamps(request: &ProduceRequest, log: &mut Vec<HandledRecord>) -> anyhow::Result<()> {
+    let handled_ns = clock::now_ns();
     for partition in request.topics.iter().flat_map(|topic| &topic.partitions) {
         let records = partition.records.as_deref().unwrap_or_default();
-        frames::read_stamps(records, |stamp| log.push((stamp, now_ns)))?;
+        frames::read_stamps(records, |stamp_ns| {
+            log.push(HandledRecord {
+                stamp_ns,
+                handled_ns,
+            })
+        })?;
     }
     Ok(())
 }

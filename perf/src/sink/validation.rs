@@ -57,7 +57,7 @@ fn scheduled_during_stall(log: &SinkLog) -> u64 {
     let (began, ended) = log.stalled.unwrap();
     log.responded
         .iter()
-        .filter(|(stamp, _)| (began..ended).contains(stamp))
+        .filter(|record| (began..ended).contains(&record.stamp_ns))
         .count() as u64
 }
 
@@ -80,8 +80,8 @@ fn open_loop_reports_injected_stall_at_correct_percentile() {
     );
     // Compare with the latencies that the sink observed for the same requests.
     let mut truth = LatencyHistogram::default();
-    for (stamp, responded) in &log.responded {
-        truth.record(responded - stamp);
+    for record in &log.responded {
+        truth.record(record.handled_ns - record.stamp_ns);
     }
     for part in [0.5, 0.9, 0.99, 0.999, 1.0] {
         assert!(

@@ -20,7 +20,7 @@ use tailwater_record::{BatchBuilder, NewRecord};
 
 use super::services::native_produce;
 use crate::client::check;
-use crate::clock::{now_ns, retry, timed, unix_ms, wait_until};
+use crate::clock::{Timed, now_ns, retry, timed, unix_ms, wait_until};
 use crate::deployment::process::{Process, command, free_addr, output, script};
 use crate::deployment::{Deployment, s3_server};
 use crate::histogram::LatencyHistogram;
@@ -62,18 +62,26 @@ fn order(id: usize, noise: &mut SplitMix64) -> String {
     )
 }
 
-/// Produces one batch of records, each given by its key, timestamp and value.
+/// A record of the topic of orders.
+struct OrderRecord {
+    key: usize,
+    timestamp_ms: i64,
+    /// The order, as JSON.
+    value: String,
+}
+
+/// Produces one batch of records.
 fn produce(
     deployment: &Deployment,
     partition: usize,
-    records: impl IntoIterator<Item = (usize, i64, String)>,
+    records: impl IntoIterator<Item = OrderRecord>,
 ) -> Result<()> {
     let mut batch = BatchBuilder::new();
-    for (key, timestamp, value) in records {
+    for record in records {
         batch.push(NewRecord {
-            timestamp,
-            key: Some(key.to_string().as_bytes()),
-            value: Some(value.as_bytes()),
+            timestamp: record.timestamp_ms,
+            key: Some(record.key.to_string().as_bytes()),
+            value: Some(record.value.as_bytes()),
             headers: &[],
         });
     }
@@ -82,8 +90,8 @@ fn produce(
     let results = deployment
         .client()
         .produce(TOPIC, &[partition as i32], &batch)?;
-    for (_, code) in results {
-        check(code, "Produce")?;
+    for result in results {
+        check(result.error_code, "Produce")?;
     }
     Ok(())
 }
@@ -98,7 +106,11 @@ fn create_orders(deployment: &mut Deployment) -> Result<()> {
     for first in (0..records).step_by(STEP) {
         for partition in 0..PARTITIONS {
             let ids = (first + partition..records.min(first + STEP)).step_by(PARTITIONS);
-            let orders = ids.map(|id| (id, timestamp_ms(id, records), order(id, &mut noise)));
+            let orders = ids.map(|id| OrderRecord {
+                key: id,
+                timestamp_ms: timestamp_ms(id, records),
+                value: order(id, &mut noise),
+            });
             produce(deployment, partition, orders)?;
         }
     }
@@ -199,14 +211,16 @@ pub(super) fn driver(baseline: &str) -> Command {
 }
 
 /// Runs a baseline, and returns its milliseconds and its result.
-pub(super) fn run_driver(driver: &mut Command) -> Result<(f64, Value)> {
-    Ok(serde_json::from_str(&output(driver)?)?)
+pub(super) fn run_driver(driver: &mut Command) -> Result<Timed<Value>> {
+    // A driver prints the JSON array `[milliseconds, result]`.
+    let (elapsed_ms, value) = serde_json::from_str(&output(driver)?)?;
+    Ok(Timed { elapsed_ms, value })
 }
 
 /// Measures an aggregation of the whole topic.
 pub(crate) fn scan(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
-    let (ms, _) = timed(|| service.query(&aggregate(TOPIC)))?;
+    let ms = timed(|| service.query(&aggregate(TOPIC)))?.elapsed_ms;
     Ok(Sample::of(ELAPSED, ms))
 }
 
@@ -219,9 +233,9 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
     let addr = deployment.addrs[0];
     let mut consume = deployment.tailwater(&format!("consume {TOPIC} --decode never -b {addr}"));
     consume.stdout(File::create(dir.path().join("orders.jsonl"))?);
-    let (consume_ms, _) = timed(|| output(&mut consume))?;
+    let consume_ms = timed(|| output(&mut consume))?.elapsed_ms;
     let sql = aggregate("read_ndjson('orders.jsonl')");
-    let (query_ms, theirs) = run_driver(driver("duckdb").arg(sql).current_dir(&dir))?;
+    let query = run_driver(driver("duckdb").arg(sql).current_dir(&dir))?;
 
     // A row has an item, a count and an average, which may differ by rounding.
     let agree = |(a, b): (&Value, &Value)| {
@@ -229,12 +243,12 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
         a[0] == b[0] && a[1] == b[1] && averages.is_some_and(|(a, b)| (a / b - 1.0).abs() < 1e-9)
     };
     let ours = items(&ours["rows"]);
-    let theirs = items(&theirs);
+    let theirs = items(&query.value);
     ensure!(
         ours.len() == theirs.len() && ours.iter().zip(theirs).all(agree),
         "DuckDB has a different result"
     );
-    Ok(Sample::of(ELAPSED, consume_ms + query_ms).with("consuming alone, ms", consume_ms))
+    Ok(Sample::of(ELAPSED, consume_ms + query.elapsed_ms).with("consuming alone, ms", consume_ms))
 }
 
 /// Measures an aggregation of the last minute.
@@ -243,7 +257,10 @@ pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
 
     let since_ms = END_MS - 60_000;
     let source = format!("{TOPIC} WHERE _timestamp > to_timestamp_millis({since_ms})");
-    let (ms, result) = timed(|| service.query(&aggregate(&source)))?;
+    let Timed {
+        elapsed_ms,
+        value: result,
+    } = timed(|| service.query(&aggregate(&source)))?;
 
     let is_recent = |id: &usize| timestamp_ms(*id, service.records) > since_ms;
     let expected = (0..service.records).filter(is_recent).count() as f64;
@@ -253,7 +270,8 @@ pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
         .sum();
     ensure!(found == expected, "found {found} of {expected} records");
     let scanned = result["statistics"]["records_read"].as_f64();
-    Ok(Sample::of(ELAPSED, ms).with(READ_AMPLIFICATION, scanned.map(|count| count / expected)))
+    Ok(Sample::of(ELAPSED, elapsed_ms)
+        .with(READ_AMPLIFICATION, scanned.map(|count| count / expected)))
 }
 
 /// Measures `SELECT 1`, and a query of the last minute.
@@ -337,9 +355,10 @@ pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
     let rows = service.records.min(PYTHON_SINK_ROWS);
     let addr = deployment.addrs[0];
     let words = format!("{addr} {TOPIC} {} {table} {rows}", lake.catalog_url);
-    let (ms, written) = run_driver(driver("sink").args(words.split(' ')).envs(environment))?;
+    let python = run_driver(driver("sink").args(words.split(' ')).envs(environment))?;
+    let written = python.value;
     ensure!(written == service.records, "the sink wrote {written} rows");
-    Ok(Sample::of(RECORD_RATE, rate).with(PYTHON_RATE, rows as f64 * 1e3 / ms))
+    Ok(Sample::of(RECORD_RATE, rate).with(PYTHON_RATE, rows as f64 * 1e3 / python.elapsed_ms))
 }
 
 /// Measures produce latency during back-to-back scans.
@@ -376,16 +395,21 @@ pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
 
     // Check one search result against SQL.
     let sql = "SELECT count(*) FROM orders WHERE customer = 'user100'";
-    let (scan_ms, counted) = timed(|| service.query(sql))?;
+    let scan = timed(|| service.query(sql))?;
 
     let found = service.search("customer:user100")?;
-    ensure!(counted["rows"][0][0] == found, "SQL and search disagree");
+    ensure!(scan.value["rows"][0][0] == found, "SQL and search disagree");
     // Measure the time until a new record is found. Each record is produced just after a commit of
     // the index, which is the worst case.
     for number in 0..10 {
         let value = json!({"customer": format!("new{number}")}).to_string();
         visible.time(|| {
-            produce(deployment, 0, [(number, unix_ms(), value)])?;
+            let record = OrderRecord {
+                key: number,
+                timestamp_ms: unix_ms(),
+                value,
+            };
+            produce(deployment, 0, [record])?;
             wait_until("the record is found", || {
                 Ok(service.search(&format!("customer:new{number}"))? > 0)
             })
@@ -396,5 +420,5 @@ pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
         .with_histogram("query for a quarter of the topic", &common)
         .with_percentiles(END_TO_END, &visible)
         .with("indexed records/s", rate)
-        .with("the same query in SQL, ms", scan_ms))
+        .with("the same query in SQL, ms", scan.elapsed_ms))
 }

@@ -30,7 +30,7 @@ fn run<T: DeserializeOwned>(
     let service = Service::spawn(deployment)?;
     let dir = deployment.testbed.temp_dir()?;
 
-    let (_, result) = run_driver(
+    let run = run_driver(
         driver("cdc")
             .current_dir(&dir)
             .args([workload, system])
@@ -41,7 +41,7 @@ fn run<T: DeserializeOwned>(
                 service.process.pid()?.to_string(),
             ]),
     )?;
-    Ok(serde_json::from_value(result)?)
+    Ok(serde_json::from_value(run.value)?)
 }
 
 /// Measures the `snapshot` of a table, or `streaming` of transactions with 100 inserts.

@@ -161,8 +161,8 @@ fn repeat(topic: Topic, batches: Vec<Bytes>, per_second: u32) -> Background {
                 if began.elapsed() >= duration {
                     break;
                 }
-                for (_, code) in client.produce(&topic.name, &[0], batch)? {
-                    check(code, "Produce")?;
+                for result in client.produce(&topic.name, &[0], batch)? {
+                    check(result.error_code, "Produce")?;
                 }
                 std::thread::sleep(
                     (Duration::from_secs(sent) / per_second).saturating_sub(began.elapsed()),

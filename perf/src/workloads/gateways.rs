@@ -40,9 +40,14 @@ struct DriverResult {
     reconnect_ms: f64,
 }
 
-/// Replaces the broker with one that supervises a gateway. Returns the gateway's address and
-/// process ID.
-fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u32)> {
+/// The server under test.
+struct Server {
+    addr: SocketAddr,
+    pid: u32,
+}
+
+/// Replaces the broker with one that supervises a gateway, and returns the gateway.
+fn enable(deployment: &mut Deployment, protocol: &str) -> Result<Server> {
     let addr = free_addr()?;
 
     // `wipe` kills the broker, deletes its data and returns its command, which gets the new flags.
@@ -60,7 +65,8 @@ fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u3
     }
     let broker = deployment.process(1);
     broker.retry(|| http::get(&format!("http://{addr}/ready")))?;
-    Ok((addr, services::child_of(broker.pid()?)?))
+    let pid = services::child_of(broker.pid()?)?;
+    Ok(Server { addr, pid })
 }
 
 /// Runs the load generator. Fails if Tailwater has acknowledged more records than it has stored.
@@ -76,10 +82,13 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
     )?;
 
     // Find the server under test, and wait until it is ready.
-    let (addr, pid) = if deployment.system.is_tailwater() {
+    let Server { addr, pid } = if deployment.system.is_tailwater() {
         enable(deployment, protocol)?
     } else {
-        (deployment.addrs[0], deployment.process(1).pid()?)
+        Server {
+            addr: deployment.addrs[0],
+            pid: deployment.process(1).pid()?,
+        }
     };
     if deployment.system == System::RabbitMq {
         let server = deployment.process(1);

@@ -126,7 +126,9 @@ pub(crate) fn handshakes(deployment: &mut Deployment) -> Result<Sample> {
     };
 
     let (ms, usage) = deployment.usage_during(|| {
-        let (ms, ()) = deployment.as_client(|| timed(|| (0..CONNECTIONS).try_for_each(connect)))?;
+        let ms = deployment
+            .as_client(|| timed(|| (0..CONNECTIONS).try_for_each(connect)))?
+            .elapsed_ms;
         // Let the broker close the last connections, so that their cost is counted.
         sleep(Duration::from_millis(100));
         Ok(ms)

@@ -27,7 +27,8 @@ pub(crate) fn producer(deployment: &mut Deployment) -> Result<Sample> {
 pub(crate) fn consumer(deployment: &mut Deployment) -> Result<Sample> {
     let topic = deployment.create_assigned(&balanced_replicas(PARTITIONS), &[])?;
     produce(deployment, &topic)?;
-    let (printed, sample) = run_tool(deployment, &topic, "ConsumerPerformance --timeout 60000")?;
+    let ToolRun { printed, sample } =
+        run_tool(deployment, &topic, "ConsumerPerformance --timeout 60000")?;
     let rate = parse_consumer(&printed, records(deployment))?;
     Ok(sample.with(READ_RATE, megabytes(rate)))
 }
@@ -38,8 +39,8 @@ fn produce(deployment: &Deployment, topic: &str) -> Result<Sample> {
         "ProducerPerformance --warmup-records {warm_up} --record-size {RECORD_BYTES} --throughput \
          -1"
     );
-    let (printed, sample) = run_tool(deployment, topic, &tool)?;
-    let (rate, p99_ms) = parse_producer(&printed, records(deployment) - warm_up)?;
+    let ToolRun { printed, sample } = run_tool(deployment, topic, &tool)?;
+    let ProducerSummary { rate, p99_ms } = parse_producer(&printed, records(deployment) - warm_up)?;
     Ok(sample
         .with(WRITE_RATE, megabytes(rate))
         .with(P99, p99_ms * 1e3))
@@ -54,9 +55,16 @@ fn megabytes(records: f64) -> f64 {
     records * RECORD_BYTES as f64 / 1e6
 }
 
-/// Runs a class with its arguments on the clients' CPUs. Returns its output and the brokers' CPU
-/// time.
-fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String, Sample)> {
+/// The result of running one of Kafka's tools.
+struct ToolRun {
+    /// The tool's standard output.
+    printed: String,
+    /// The brokers' CPU time.
+    sample: Sample,
+}
+
+/// Runs a class with its arguments on the clients' CPUs.
+fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<ToolRun> {
     let addr = deployment.addrs[0];
     let records = records(deployment);
     let words = format!(
@@ -69,12 +77,19 @@ fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String,
 
     let (printed, usage) = deployment.usage_during(|| output(&mut tool))?;
     let cost = usage.cpu_seconds * 1e3 / megabytes(records as f64);
-    Ok((printed, Sample::of(GIGABYTE_CPU, cost)))
+    let sample = Sample::of(GIGABYTE_CPU, cost);
+    Ok(ToolRun { printed, sample })
 }
 
-/// Returns the records per second and the p99 in ms after the warm-up. Fails unless `records` were
-/// acknowledged.
-fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
+/// The results of `ProducerPerformance` after its warm-up.
+struct ProducerSummary {
+    /// Records per second.
+    rate: f64,
+    p99_ms: f64,
+}
+
+/// Parses the producer's output. Fails unless `records` were acknowledged.
+fn parse_producer(output: &str, records: u64) -> Result<ProducerSummary> {
     let field = |label: &str| {
         let summary = output
             .lines()
@@ -89,7 +104,10 @@ fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
         sent >= records as f64,
         "ProducerPerformance sent only {sent} of {records} records"
     );
-    Ok((field("records/sec")?, field("ms 99th")?))
+    Ok(ProducerSummary {
+        rate: field("records/sec")?,
+        p99_ms: field("ms 99th")?,
+    })
 }
 
 /// Returns the records per second, without the time to join the group. Fails unless `records` were
@@ -128,7 +146,9 @@ mod tests {
                       5 ms 50th, 70 ms 95th, 80 ms 99th, 90 ms 99.9th.\n\
                       300 steady state records sent, 20.5 records/sec (0.02 MB/sec), 4.00 ms avg latency, \
                       9.00 ms max latency, 3 ms 50th, 6 ms 95th, 7 ms 99th, 8 ms 99.9th.\n";
-        assert_eq!(parse_producer(output, 300).unwrap(), (20.5, 7.0));
+        let summary = parse_producer(output, 300).unwrap();
+        assert_eq!(summary.rate, 20.5);
+        assert_eq!(summary.p99_ms, 7.0);
         assert!(parse_producer(output, 301).is_err());
         assert!(parse_producer("", 0).is_err());
     }

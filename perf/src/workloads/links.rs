@@ -55,7 +55,8 @@ pub(crate) fn disk(deployment: &mut Deployment) -> Result<Sample> {
     let blocks = deployment.scaled(MEGABYTES) / 4;
     let words = format!("if=/dev/zero of=zeros bs=4000K count={blocks} oflag=direct,dsync");
     let dir = deployment.testbed.temp_dir()?;
-    let (ms, _) = timed(|| output(Command::new("dd").current_dir(&dir).args(words.split(' '))))?;
+    let ms =
+        timed(|| output(Command::new("dd").current_dir(&dir).args(words.split(' '))))?.elapsed_ms;
     Ok(Sample::of(WRITE_RATE, blocks as f64 * 4096.0 / ms))
 }
 
@@ -67,7 +68,7 @@ pub(crate) fn consumer(source: &mut Deployment) -> Result<Sample> {
     kcat.args(format!("-C -b {} -t {BULK} -c {count}", tail.leader).split(' '));
     kcat.args(["-f", "", "-X", "queued.max.messages.kbytes=2000000"]);
     kcat.args(["-X", "queued.min.messages=2000000"]);
-    let ((ms, _), usage) = source.usage_during(|| timed(|| output(&mut kcat)))?;
+    let (ms, usage) = source.usage_during(|| Ok(timed(|| output(&mut kcat))?.elapsed_ms))?;
     let bytes = (count * RECORD_BYTES) as f64;
     Ok(
         Sample::of_latency(&lag(&tail, tail.leader, source.duration)?)
@@ -131,7 +132,7 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
         }
         Ok(acknowledged)
     };
-    let switch = || Ok((timed(|| output(&mut command))?.0, Instant::now()));
+    let switch = || Ok((timed(|| output(&mut command))?.elapsed_ms, Instant::now()));
     let (acknowledged, (ms, finished)) = alongside(produce_until_rejected, switch)?;
 
     Ok(Sample::of(

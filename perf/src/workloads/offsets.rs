@@ -54,7 +54,7 @@ pub(crate) fn load_time(
     let listening_ms = deployment.restart(signal)?;
     let mut client = deployment.client();
     let wait = |group: &&String| retry(|| committed(&mut client, group, topic, 0)).map(drop);
-    let (loading_ms, ()) = timed(|| probes.values().try_for_each(wait))?;
+    let loading_ms = timed(|| probes.values().try_for_each(wait))?.elapsed_ms;
     let cpu_ms = deployment.total(machine::cpu_ns) / 1e6;
 
     // Check that the restart lost no commit.

@@ -204,12 +204,15 @@ pub(crate) fn wasm_copy(deployment: &mut Deployment) -> Result<Sample> {
 /// Measures the throughput of a Python client that copies records in transactions.
 pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
     let records = Service::start(deployment)?.records.min(PYTHON_RECORDS_MAX);
-    let (ms, _) = run_driver(driver("transactions").args([
+    let run = run_driver(driver("transactions").args([
         &deployment.addrs[0].to_string(),
         TOPIC,
         &records.to_string(),
     ]))?;
-    Ok(Sample::of(RECORD_RATE, records as f64 * 1e3 / ms))
+    Ok(Sample::of(
+        RECORD_RATE,
+        records as f64 * 1e3 / run.elapsed_ms,
+    ))
 }
 
 /// Measures the time from a produce request until a `read_committed` consumer has the result of a
@@ -225,8 +228,9 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
         &url,
         &json!({"name": name, "topic": name, "transform": {"jq": ".", "outputs": [copies]}}),
     )?;
-    let (_, delays_ns) =
-        run_driver(driver("delays").args([&deployment.addrs[0].to_string(), &name, &copies]))?;
+    let delays_ns =
+        run_driver(driver("delays").args([&deployment.addrs[0].to_string(), &name, &copies]))?
+            .value;
     http::send("DELETE", &format!("{url}/{name}"), &[], &[])?;
 
     let mut times = LatencyHistogram::default();

@@ -68,7 +68,8 @@ struct Member {
 impl Member {
     fn new(
         deployment: &Deployment,
-        (group, index): (&str, i32),
+        group: &str,
+        index: i32,
         topic_id: Uuid,
         partitions: impl Iterator<Item = i32>,
     ) -> Self {
@@ -175,8 +176,8 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     let mut client = deployment.client();
     for _ in 0..batches {
         let results = client.produce(topic, &Vec::from_iter(0..PARTITIONS), &batch)?;
-        for (_, code) in results {
-            check(code, "Produce")?;
+        for result in results {
+            check(result.error_code, "Produce")?;
         }
     }
 
@@ -186,7 +187,8 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     let all = Vec::from_iter((0..members).map(|index| {
         Member::new(
             deployment,
-            (topic, index),
+            topic,
+            index,
             id,
             (index % PARTITIONS..PARTITIONS).step_by(members as usize),
         )
@@ -221,7 +223,7 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let topic = &deployment.create_topics(1, &[])?[0];
     let id = create_group(deployment, &topic.name, &topic.name, 1)?;
     let mut producer = SyncProducer::new(topic, VALUE.len())?;
-    let mut member = Member::new(deployment, (&topic.name, 0), id, 0..1);
+    let mut member = Member::new(deployment, &topic.name, 0, id, 0..1);
     let mut times = LatencyHistogram::default();
     let count = deployment.scaled(500);
     member.next.0.max_wait_ms = 30_000;
@@ -248,7 +250,8 @@ pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
         let group = format!("{topic}-{index}");
         let mut member = Member::new(
             deployment,
-            (&group, 0),
+            &group,
+            0,
             create_group(deployment, &group, topic, PARTITIONS)?,
             0..PARTITIONS,
         );

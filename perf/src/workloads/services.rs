@@ -120,8 +120,8 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
                 headers: &[],
             });
         }
-        for (_, code) in client.produce(&topic.name, &[0], &batch.build().to_vec().into())? {
-            check(code, "Produce")?;
+        for result in client.produce(&topic.name, &[0], &batch.build().to_vec().into())? {
+            check(result.error_code, "Produce")?;
         }
     }
 
@@ -138,8 +138,8 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
     // Start the registry once without measuring, because its first startup also makes the broker
     // create internal topics. The returned process is dropped at once, which kills it.
     start()?;
-    let (ms, registry) = timed(start)?;
-    Ok(Sample::of(ELAPSED, ms).with(RESIDENT, resident_mb(registry.pid()?)))
+    let started = timed(start)?;
+    Ok(Sample::of(ELAPSED, started.elapsed_ms).with(RESIDENT, resident_mb(started.value.pid()?)))
 }
 
 fn resident_mb(pid: u32) -> f64 {

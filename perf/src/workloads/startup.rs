@@ -30,12 +30,12 @@ pub(crate) fn empty(deployment: &mut Deployment) -> Result<Sample> {
     // Kill the running broker and delete its data.
     deployment.wipe()?;
     deployment.testbed.sync()?;
-    let (first_ms, ()) = timed(|| deployment.start_nodes())?;
+    let first_ms = timed(|| deployment.start_nodes())?.elapsed_ms;
     std::thread::sleep(Duration::from_secs(1));
     let sample = memory(deployment).with(ELAPSED, first_ms);
 
-    let (shutdown_ms, ()) = timed(|| deployment.process(1).stop(Signal::TERM))?;
-    let (second_ms, ()) = timed(|| deployment.start_nodes())?;
+    let shutdown_ms = timed(|| deployment.process(1).stop(Signal::TERM))?.elapsed_ms;
+    let second_ms = timed(|| deployment.start_nodes())?.elapsed_ms;
     Ok(sample
         .with(SHUTDOWN, shutdown_ms)
         .with("second startup, ms", second_ms))
@@ -73,13 +73,13 @@ pub(crate) fn with_partitions(deployment: &mut Deployment, signal: Signal) -> Re
     topics.iter().try_for_each(touch)?;
 
     // Shut down cleanly once, so that only one record is new at the measured restart.
-    let (shutdown_ms, ()) = timed(|| deployment.process(1).stop(Signal::TERM))?;
+    let shutdown_ms = timed(|| deployment.process(1).stop(Signal::TERM))?.elapsed_ms;
     deployment.start_nodes()?;
     let first = deployment.topic(&topics[0].name, 1, 0);
     touch(&first)?;
 
     let responded_ms = deployment.restart(signal)?;
-    let (described_ms, _) = timed(|| deployment.client().partitions(&first.name))?;
+    let described_ms = timed(|| deployment.client().partitions(&first.name))?.elapsed_ms;
     // A responding broker must also accept records.
     touch(&first)?;
     Ok(Sample::of(ELAPSED, responded_ms + described_ms)

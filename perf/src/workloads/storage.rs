@@ -83,8 +83,8 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
     let mut client = deployment.client();
     let count = deployment.scaled(1 << 30) / batches[0].len();
     for batch in batches.iter().cycle().take(count) {
-        for (_, code) in client.produce(COMPACTED, &[0], batch)? {
-            check(code, "Produce")?;
+        for result in client.produce(COMPACTED, &[0], batch)? {
+            check(result.error_code, "Produce")?;
         }
     }
     // Wait until the broker has moved the records from its write-ahead log to the segments.

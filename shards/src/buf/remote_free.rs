@@ -21,6 +21,7 @@ use std::task::{Context, Poll, Waker};
 
 use glommio::io::{DmaBuffer, ReadResult};
 
+use super::Allocation;
 use crate::engine::thread_id::ShardThreadId;
 
 /// The list size, in bytes, at which the owning shard is woken to free it.
@@ -119,7 +120,7 @@ impl RemoteFreeList {
     }
 
     /// Returns the address and length of the registered allocation that contains `bytes`.
-    pub(crate) fn allocation_of(&self, bytes: &[u8]) -> Option<(usize, usize)> {
+    pub(crate) fn allocation_of(&self, bytes: &[u8]) -> Option<Allocation> {
         let registered = self.lock_registered();
 
         // Allocations do not overlap, so only the last one that starts at or before `bytes` can
@@ -127,7 +128,10 @@ impl RemoteFreeList {
         let address = bytes.as_ptr().addr();
         let (&start, &len) = registered.range(..=address).next_back()?;
         let is_contained = address + bytes.len() <= start + len;
-        is_contained.then_some((start, len))
+        is_contained.then_some(Allocation {
+            address: start,
+            bytes: len,
+        })
     }
 
     /// Frees the queued payloads. Cheap when there are none.

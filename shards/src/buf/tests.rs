@@ -5,7 +5,7 @@ use std::thread;
 
 use glommio::io::DmaBuffer;
 
-use super::{Arena, BufferPool, DmaBuf, SharedBuf, allocation_of};
+use super::{Allocation, Arena, BufferPool, DmaBuf, SharedBuf, allocation_of};
 use super::{BLOCK_BYTES, COPY_STEP_BYTES};
 use crate::engine::current_free_list;
 use crate::{RunConfig, run, usable_cpus};
@@ -89,7 +89,12 @@ fn allocation_of_finds_buffer_while_a_slice_lives() {
     on_a_shard(|| {
         let first = DmaBuf::zeroed(8192).freeze();
         let second = DmaBuf::zeroed(4096).freeze();
-        let of = |buf: &SharedBuf| Some((buf.as_ptr().addr(), buf.len()));
+        let of = |buf: &SharedBuf| {
+            Some(Allocation {
+                address: buf.as_ptr().addr(),
+                bytes: buf.len(),
+            })
+        };
         let slice = first.bytes().slice(8000..8100);
         assert_eq!(allocation_of(&slice), of(&first));
         assert_eq!(allocation_of(&second), of(&second));
@@ -127,7 +132,13 @@ fn arena_slices_map_to_their_chunk_until_dropped() {
         assert_eq!(firsts, parts.len());
         for chunk in &parts {
             let of = allocation_of(&chunk[0].1).unwrap();
-            assert_eq!(of, (chunk[0].1.as_ptr().addr(), 1000));
+            assert_eq!(
+                of,
+                Allocation {
+                    address: chunk[0].1.as_ptr().addr(),
+                    bytes: 1000
+                }
+            );
             for (source, bytes) in chunk {
                 assert_eq!((&bytes[..], allocation_of(bytes)), (&source[..], Some(of)));
             }

@@ -10,9 +10,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use super::EngineHandle;
-use crate::context;
 use crate::dir::Entry;
 use crate::task::panic_message;
+use crate::{Space, context};
 
 /// Runs `call` on the blocking thread. A shard's calls run in order, and still run if the future is
 /// dropped.
@@ -104,7 +104,7 @@ pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
 }
 
 /// Returns the free bytes and the total bytes; see [`crate::dir::free_bytes`].
-pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
+pub(crate) async fn free_bytes(path: &Path) -> io::Result<Space> {
     let path = path.to_owned();
     let quota = context::with(|context| context.tmpfs.get().cloned());
     run_blocking(move || {
@@ -115,9 +115,18 @@ pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
 
         Ok(match quota {
             // A tmpfs without a size limit reports no blocks at all.
-            Some(quota) if total == 0 => (quota.free_bytes(), quota.bytes_max),
-            Some(quota) => (quota.free_bytes().min(free), quota.bytes_max),
-            None => (free, total),
+            Some(quota) if total == 0 => Space {
+                total_bytes: quota.bytes_max,
+                free_bytes: quota.free_bytes(),
+            },
+            Some(quota) => Space {
+                total_bytes: quota.bytes_max,
+                free_bytes: quota.free_bytes().min(free),
+            },
+            None => Space {
+                total_bytes: total,
+                free_bytes: free,
+            },
         })
     })
     .await

@@ -282,7 +282,7 @@ impl Shard {
     /// exits with its shards. On an embedded shard, the operation therefore gets its own task,
     /// which cannot be cancelled.
     async fn file_operation<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
-        let in_flight = self.in_flight();
+        let in_flight = self.track_operation();
 
         // The parker puts this thread to sleep when it is idle. Report the operation's requests to
         // the parker, so that the thread stays awake until glommio has submitted them.
@@ -306,7 +306,7 @@ impl Shard {
     }
 
     /// Returns a guard that tracks one file operation; see [`InFlight`].
-    fn in_flight(&self) -> InFlight {
+    fn track_operation(&self) -> InFlight {
         let count = &self.inner.in_flight;
         count.set(count.get() + 1);
         InFlight {

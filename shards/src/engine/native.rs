@@ -74,7 +74,7 @@ struct Inner {
     /// The buffers that other threads have dropped, and that only this thread may free.
     free_list: Arc<RemoteFreeList>,
     /// Times each task poll, and reports the polls that stall the event loop.
-    watch: StallDetector,
+    stall_detector: StallDetector,
     /// The scheduling delay of the task being polled, if it is a client task.
     scheduling_delay_nanos: Cell<u64>,
     /// Whether the shard sleeps or busy-polls when idle.
@@ -148,12 +148,12 @@ impl Shard {
 
     /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(crate) fn mark_idle_poll(&self) {
-        self.inner.watch.mark_idle_poll();
+        self.inner.stall_detector.mark_idle_poll();
     }
 
     /// Returns the shard's cached clock reading, in nanoseconds. See [`crate::poll_began`].
     pub(crate) fn poll_began_nanos(&self) -> u64 {
-        self.inner.watch.last_poll_end_nanos()
+        self.inner.stall_detector.last_poll_end_nanos()
     }
 
     /// Returns how long the current task waited between becoming ready and being polled. See

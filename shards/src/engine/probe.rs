@@ -1,8 +1,8 @@
 //! Checks of the kernel and the data directories that run before any executor starts.
 //!
-//! [`rings`] creates a throwaway io_uring and [`direct_io`] opens a throwaway file. Each turns a
-//! failure into a [`BootError`] that names the cause, so that startup can explain it or fall back
-//! to another engine.
+//! [`check_io_uring`] creates a throwaway io_uring and [`check_direct_io`] opens a throwaway file.
+//! Each turns a failure into a [`BootError`] that names the cause, so that startup can explain it
+//! or fall back to another engine.
 
 use std::fs;
 use std::io;
@@ -14,20 +14,24 @@ use rustix::io::Errno;
 use rustix::io_uring::{io_uring_params, io_uring_setup};
 
 use super::memlock;
-use crate::boot::{BootError, Engine};
+use crate::boot::{BootError, Engine, Release};
 
 /// The temporary name of a probe file on file systems without O_TMPFILE.
 const PROBE_NAME: &str = ".probe";
 
 /// The minimum kernel version that glommio supports.
-const KERNEL_MIN: (u32, u32) = (5, 8);
+const KERNEL_MIN: Release = Release::new(5, 8);
 
 /// The queue size of the ring that is created only to test io_uring.
 const PROBE_RING_ENTRIES: u32 = 8;
 
 /// Checks that this process can create the io_uring instances of `engine` for `shards` shards.
 /// Raises the locked memory limit if necessary, unless the shards are embedded in another program.
-pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<(), BootError> {
+pub(crate) fn check_io_uring(
+    engine: Engine,
+    shards: usize,
+    is_embedded: bool,
+) -> Result<(), BootError> {
     let needed_bytes = memlock::needed_bytes(engine, shards);
     if is_embedded {
         memlock::check(needed_bytes)?;
@@ -36,7 +40,8 @@ pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<
     }
 
     let mut params = io_uring_params::default();
-    // SAFETY: `params` is valid and zeroed but for what the call sets; no memory is mapped.
+    // SAFETY: `params` is valid and all zeros, so it passes no pointers or descriptors to the
+    // kernel, which only fills it in. No memory is mapped.
     let ring = unsafe { io_uring_setup(PROBE_RING_ENTRIES, &mut params) };
     match ring {
         Ok(ring) => drop::<OwnedFd>(ring),
@@ -80,13 +85,13 @@ pub(crate) fn release() -> String {
 }
 
 /// Parses the major and minor version of a kernel release.
-pub(super) fn version(release: &str) -> Option<(u32, u32)> {
+pub(super) fn version(release: &str) -> Option<Release> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
     let major = numbers.next()?;
     let minor = numbers.next()?;
-    Some((major, minor))
+    Some(Release { major, minor })
 }
 
 /// Returns an error for a kernel that is too old, on which glommio would terminate the process. An
@@ -101,7 +106,7 @@ fn check_kernel_release(release: &str) -> Result<(), BootError> {
 }
 
 /// Checks that files in `dir` can be opened for direct I/O. Leaves no files behind.
-pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
+pub(crate) fn check_direct_io(dir: &Path) -> Result<(), BootError> {
     let supports_direct_io = match try_open_unnamed(dir) {
         Ok(()) => Ok(true),
         Err(Errno::INVAL) => Ok(false),

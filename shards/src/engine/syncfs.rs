@@ -8,12 +8,13 @@ use std::path::PathBuf;
 
 use super::fs_ops::run_blocking;
 use super::probe;
+use crate::boot::Release;
 
 /// statfs(2) magic numbers of ext4 and XFS. Some other file systems, such as FUSE, ignore syncfs.
 const SUPPORTED_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 
 /// The first Linux version in which syncfs reports a failed journal commit.
-const KERNEL_MIN: (u32, u32) = (5, 17);
+const KERNEL_MIN: Release = Release::new(5, 17);
 
 /// The most dirty page cache with which syncfs is used, because it also waits for other processes'
 /// data.

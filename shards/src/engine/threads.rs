@@ -23,7 +23,7 @@ use crate::context::ShardContext;
 use crate::embedded::{self, Embedded, Failure};
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
-use crate::task::panic_message;
+use crate::task::{TaskPanicked, panic_message};
 
 /// The main function of each shard. Type-erased, so that each engine is compiled only once.
 pub(crate) type Main = Arc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()> + Send + Sync>;
@@ -37,13 +37,13 @@ pub(crate) trait ThreadEngine: 'static {
     fn prepare(cfg: &RunConfig) -> Result<Self::Prepared, BootError>;
 
     /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits
-    /// for the other shards, and runs `main`. Returns the panic message if `main` panics. After a
+    /// for the other shards, and runs `main`. Returns an error if `main` panics. After a
     /// startup failure, which it reports through `thread`, it returns `Ok(())`.
     fn run_shard(
         thread: &ShardThread,
         prepared: Arc<Self::Prepared>,
         main: &Main,
-    ) -> Result<(), String>;
+    ) -> Result<(), TaskPanicked>;
 }
 
 /// The running threads.
@@ -167,7 +167,7 @@ fn check(cfg: &RunConfig) -> Result<(), BootError> {
         }
     }
     for dir in &cfg.probe_dirs {
-        probe::direct_io(dir)?;
+        probe::check_direct_io(dir)?;
     }
     Ok(())
 }
@@ -287,7 +287,7 @@ impl ShardThread {
 
         let outcome = catch_unwind(AssertUnwindSafe(|| E::run_shard(&self, prepared, main)));
         let result = match outcome {
-            Ok(result) => result,
+            Ok(result) => result.map_err(|panicked| panicked.message),
             Err(payload) => Err(panic_message(&*payload)),
         };
 

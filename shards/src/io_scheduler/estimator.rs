@@ -82,10 +82,10 @@ const SUSPECT_FROM: f64 = 0.8;
 /// fraction of the refuted resource's utilization.
 const AFTER_REFUTATION_FRACTION: f64 = 0.5;
 
-/// A limit is *doubtful* if the other resource may have been the one that ran out. A doubtful limit
-/// is probed at once. Two conditions must hold. At saturation, the other resource was above the
-/// first fraction of its [`TYPICAL`] limit. Since then, it has fallen below the second fraction of
-/// that rate.
+/// A limit is *doubtful*, and is probed at once, if the other resource may have been the one that
+/// ran out. That requires two things. At saturation, the other resource's rate was above this
+/// fraction of its [`TYPICAL`] limit. Since then, it has fallen below
+/// [`DOUBT_REMAINING_FRACTION_MAX`] of its rate at saturation.
 const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
 const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
 
@@ -143,7 +143,7 @@ struct Estimate {
     /// The number of throttled windows that precede a probe.
     hold_windows: u32,
     /// How many of the `hold_windows` are left.
-    windows_left: u32,
+    hold_windows_left: u32,
 }
 
 /// The phase after a limit has been measured, in which the resource is used less until the device's
@@ -182,12 +182,12 @@ pub(super) struct Estimator {
 impl Estimator {
     /// Returns the device's limit per second, as measured or configured.
     pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
-        self.bounded(resource, |estimate| estimate.saturated_at[resource])
+        self.capped_by_configured(resource, |estimate| estimate.saturated_at[resource])
     }
 
     /// Returns the rate per second at which to use the resource.
     pub(super) fn rate(&self, resource: IoResource) -> Option<u64> {
-        let limit = self.bounded(resource, |estimate| estimate.limit)?;
+        let limit = self.capped_by_configured(resource, |estimate| estimate.limit)?;
         let is_draining = self.drain.is_some_and(|drain| drain.resource == resource);
         let utilization = if is_draining {
             DRAIN_UTILIZATION
@@ -199,7 +199,11 @@ impl Estimator {
 
     /// Returns the lower of the configured limit and the `value` of the estimate, as far as they
     /// exist.
-    fn bounded(&self, resource: IoResource, value: impl Fn(Estimate) -> f64) -> Option<u64> {
+    fn capped_by_configured(
+        &self,
+        resource: IoResource,
+        value: impl Fn(Estimate) -> f64,
+    ) -> Option<u64> {
         let estimated = self.estimates[resource].map(|estimate| value(estimate) as u64);
         match (estimated, self.configured[resource]) {
             (Some(estimated), Some(configured)) => Some(estimated.min(configured)),
@@ -308,7 +312,7 @@ impl Estimator {
             limit,
             probe_step: PROBE_STEP,
             hold_windows,
-            windows_left: hold_windows,
+            hold_windows_left: hold_windows,
         });
         self.drain = Some(Drain {
             resource,
@@ -390,13 +394,13 @@ impl Estimator {
         let other_at_saturation = estimate.saturated_at[other];
         let is_doubtful = other_at_saturation > TYPICAL[other] * DOUBT_TYPICAL_FRACTION_MIN
             && window.rates[other] < other_at_saturation * DOUBT_REMAINING_FRACTION_MAX;
-        if estimate.windows_left > 0 && !is_doubtful {
-            estimate.windows_left -= 1;
+        if estimate.hold_windows_left > 0 && !is_doubtful {
+            estimate.hold_windows_left -= 1;
             return;
         }
 
         // Raise the limit, by more in each window.
-        estimate.windows_left = 0;
+        estimate.hold_windows_left = 0;
         estimate.limit *= 1.0 + estimate.probe_step;
         estimate.probe_step *= PROBE_ACCELERATION;
         if estimate.limit > PROBE_FACTOR_MAX * estimate.saturated_at[resource] {

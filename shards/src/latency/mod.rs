@@ -218,15 +218,18 @@ impl Histogram {
         self.counts.iter().take(last + 1).sum()
     }
 
-    /// Returns the lower bound, upper bound (both in nanoseconds) and count of each non-empty
-    /// bucket.
-    pub fn buckets(&self) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
+    /// Iterates over the non-empty buckets.
+    pub fn buckets(&self) -> impl Iterator<Item = BucketCount> + '_ {
         let nonempty = self
             .counts
             .iter()
             .enumerate()
             .filter(|(_, count)| **count > 0);
-        nonempty.map(|(bucket, count)| (bucket_starts_at(bucket), bucket_ends_at(bucket), *count))
+        nonempty.map(|(bucket, count)| BucketCount {
+            start_nanos: bucket_starts_at(bucket),
+            end_nanos: bucket_ends_at(bucket),
+            count: *count,
+        })
     }
 
     fn merge(&mut self, other: &Histogram) {
@@ -240,6 +243,17 @@ fn merge(into: &mut [u64], from: &[u64]) {
     for (into, from) in into.iter_mut().zip(from) {
         *into = into.wrapping_add(*from);
     }
+}
+
+/// One bucket of a histogram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BucketCount {
+    /// The lower bound, in nanoseconds.
+    pub start_nanos: u64,
+    /// The upper bound, in nanoseconds.
+    pub end_nanos: u64,
+    /// The number of samples between the bounds.
+    pub count: u64,
 }
 
 /// A point-in-time copy of one request kind's histograms.

@@ -22,6 +22,14 @@ pub(super) struct Inbox {
     active: Box<[CacheLine<AtomicU64>]>,
 }
 
+/// The place of one sender's bit in the bitmap of active senders.
+struct SenderBit<'a> {
+    /// The word that holds the bit.
+    word: &'a AtomicU64,
+    /// The mask of the bit within that word.
+    bit: u64,
+}
+
 impl Inbox {
     /// Creates an inbox without active senders, for a mesh of `shards` shards.
     pub(super) fn new(shards: u16) -> Inbox {
@@ -35,7 +43,7 @@ impl Inbox {
     /// Activates `sender` and wakes the receiver if it is asleep. Returns true if this call woke
     /// it. Call this after pushing to the ring or closing it.
     pub(super) fn notify(&self, sender: ShardId) -> bool {
-        let (word, bit) = self.bit_of(sender);
+        let SenderBit { word, bit } = self.bit_of(sender);
         fence(Ordering::SeqCst);
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::Relaxed);
@@ -48,7 +56,7 @@ impl Inbox {
     /// Deactivates `sender`, unless `has_work` then finds something in its ring. Only the receiver
     /// may call this.
     pub(super) fn deactivate(&self, sender: ShardId, has_work: impl FnOnce() -> bool) {
-        let (word, bit) = self.bit_of(sender);
+        let SenderBit { word, bit } = self.bit_of(sender);
         word.fetch_and(!bit, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if has_work() {
@@ -78,8 +86,11 @@ impl Inbox {
     }
 
     /// Returns the word that holds the sender's bit, and the mask of that bit.
-    fn bit_of(&self, sender: ShardId) -> (&AtomicU64, u64) {
+    fn bit_of(&self, sender: ShardId) -> SenderBit<'_> {
         let word = &self.active[usize::from(sender.0 / 64)];
-        (word, 1 << (sender.0 % 64))
+        SenderBit {
+            word,
+            bit: 1 << (sender.0 % 64),
+        }
     }
 }

@@ -96,7 +96,7 @@ struct InFlight {
     /// Whether its process has exited.
     orphaned: bool,
     /// Whether its future was dropped.
-    forgotten: bool,
+    is_future_dropped: bool,
     /// Whether it came due during a stall, and so has no completion event.
     held: bool,
 }
@@ -222,7 +222,7 @@ impl World {
             fault: effect.errno,
             nth,
             orphaned: false,
-            forgotten: false,
+            is_future_dropped: false,
             held: false,
         };
         self.machine(machine).ios.in_flight.insert(id, in_flight);
@@ -288,7 +288,7 @@ impl World {
             fault,
             nth,
             orphaned,
-            forgotten,
+            is_future_dropped,
             ..
         } = in_flight;
         let now = self.now();
@@ -297,7 +297,7 @@ impl World {
         // An orphaned operation takes effect, but no task is left to receive its result.
         if orphaned {
             self.io_perform_orphaned(machine, &op);
-            self.io_release(machine, &op);
+            self.io_release_descriptor(machine, &op);
             return;
         }
 
@@ -326,18 +326,18 @@ impl World {
             if self.cut.is_none() {
                 self.io_start(machine, id, process, Op::Sync { fd, covers, only }, waker);
                 if let Some(sync) = self.machine(machine).ios.in_flight.get_mut(&id) {
-                    sync.forgotten = forgotten;
+                    sync.is_future_dropped = is_future_dropped;
                 }
             } else {
-                self.io_release(machine, &op);
+                self.io_release_descriptor(machine, &op);
             }
             return;
         }
 
         // Hand the result to the task, unless its future has been dropped.
-        self.io_release(machine, &op);
+        self.io_release_descriptor(machine, &op);
         self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
-        if forgotten {
+        if is_future_dropped {
             self.io_discard(machine, result);
         } else {
             self.machine(machine).ios.done.insert(id, result);
@@ -444,7 +444,7 @@ impl World {
     }
 
     /// Releases the operation's reference to its descriptor.
-    fn io_release(&mut self, machine: MachineId, op: &Op) {
+    fn io_release_descriptor(&mut self, machine: MachineId, op: &Op) {
         if let Some(fd) = op.fd() {
             self.machine(machine).disk.end(fd);
         }
@@ -472,7 +472,7 @@ impl World {
     pub(crate) fn io_forget(&mut self, machine: MachineId, id: u64) {
         if let Some(in_flight) = self.machine(machine).ios.in_flight.get_mut(&id) {
             in_flight.waker = None;
-            in_flight.forgotten = true;
+            in_flight.is_future_dropped = true;
         }
         if let Some(result) = self.machine(machine).ios.done.remove(&id) {
             self.io_discard(machine, result);
@@ -515,13 +515,13 @@ impl World {
                 // A directory operation is a synchronous system call, so it finishes before the
                 // process releases its descriptors and locks.
                 self.io_perform_orphaned(machine, &in_flight.op);
-                self.io_release(machine, &in_flight.op);
+                self.io_release_descriptor(machine, &in_flight.op);
             } else if is_applied {
                 let delay = orphan_delay(&mut self.rng.disk);
                 in_flight.event = self.after(delay, Event::Io(machine, id));
                 self.machine(machine).ios.in_flight.insert(id, in_flight);
             } else {
-                self.io_release(machine, &in_flight.op);
+                self.io_release_descriptor(machine, &in_flight.op);
             }
         }
 

@@ -262,11 +262,11 @@ impl Simulation {
         // Choose at random between an event that is due and a ready task. With neither, jump to the
         // next event.
         let kind = if is_event_due && (!has_ready || self.shared.ready().coin()) {
-            self.event()
+            self.fire_event()
         } else if has_ready {
-            self.poll()
+            self.poll_task()
         } else if next_event_at.is_some_and(|at| at <= horizon) {
-            self.event()
+            self.fire_event()
         } else {
             return false;
         };
@@ -280,14 +280,14 @@ impl Simulation {
     }
 
     /// Fires the next event.
-    fn event(&mut self) -> StepKind {
+    fn fire_event(&mut self) -> StepKind {
         self.polls_this_instant = 0;
         self.shared.world(|world| world.next_event());
         StepKind::Event
     }
 
     /// Polls one ready task in its shard's context.
-    fn poll(&mut self) -> StepKind {
+    fn poll_task(&mut self) -> StepKind {
         let (key, runnable) = self.shared.ready().next().expect("there is a ready task");
         let task = *runnable.metadata();
 
@@ -392,7 +392,8 @@ impl Simulation {
 
                     // The first machine gets its power back at once. Any other machine stays off
                     // until the test powers it on.
-                    self.lose_power(machine, machine != MachineId::FIRST);
+                    let stays_off = machine != MachineId::FIRST;
+                    self.lose_power(machine, stays_off);
                 }
             }
         }

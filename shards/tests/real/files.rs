@@ -209,8 +209,8 @@ fn creates_lists_and_removes_directories() {
         assert!(!dir::exists(&path.join("a")).await.unwrap());
         let missing = dir::list(&path.join("a")).await.unwrap_err();
         assert_eq!(missing.kind(), ErrorKind::NotFound);
-        let (free, total) = dir::free_bytes(&path).await.unwrap();
-        assert!(free > 0 && free <= total);
+        let space = dir::free_bytes(&path).await.unwrap();
+        assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
     });
 }
 

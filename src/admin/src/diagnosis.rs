@@ -24,7 +24,7 @@ use tailwater_wire::ApiKey;
 
 use crate::broker_state::{BrokerState, ServingState};
 use crate::history::kind_of;
-use crate::latency::LatencyQuery;
+use crate::latency::{LatencyQuery, QueryError};
 use crate::pressure::{PAUSE_MIN, Shortage, Shortages};
 use crate::rates::{self, RateSubject};
 
@@ -86,20 +86,19 @@ impl Finding {
 struct Evidence {
     api: ApiKey,
     /// The histogram bucket of the percentile, with the average stage times of its requests.
-    at: PercentileBucket,
+    percentile_bucket: PercentileBucket,
     /// The shortages that lasted long enough to affect the percentile.
     shortages: Shortages,
     /// The slowest requests that ended in the period.
     slow: Vec<SlowRequest>,
 }
 
-/// Builds the JSON response. Blocks for two seconds if a shard is overloaded. The error is a
-/// one-line message.
+/// Builds the JSON response. Blocks for two seconds if a shard is overloaded.
 pub(crate) fn response(
     state: &BrokerState,
     serving: &ServingState,
     query: &LatencyQuery,
-) -> Result<Value, String> {
+) -> Result<Value, QueryError> {
     let evidence = Evidence::collect(serving, query, &query.shards(serving)?);
     let findings = evidence
         .map(|evidence| evidence.diagnose(state, serving))
@@ -113,7 +112,7 @@ impl Evidence {
     fn collect(serving: &ServingState, query: &LatencyQuery, shards: &[ShardId]) -> Option<Self> {
         let api = *query.apis.first()?;
         let percentile = *query.percentiles.last()?;
-        let (requests, _) = query.snapshot(serving, api, shards)?;
+        let requests = query.snapshot(serving, api, shards)?.snapshot;
         let (mut shortages, period) = serving.history.shortages(serving, query.last);
 
         // Keep the shortages that lasted long enough to explain the percentile. At p99, 1% of the
@@ -135,14 +134,13 @@ impl Evidence {
         let began_ms = since_epoch.saturating_sub(period).as_millis();
         let mut slow = Vec::new();
         for shard in shards {
-            let (slowest, _) = serving.metrics.slowest.of_shard(*shard);
-            slow.extend(slowest);
+            slow.extend(serving.metrics.slowest.of_shard(*shard).slow);
         }
         slow.retain(|request| u128::from(request.ended_ms.unsigned_abs()) >= began_ms);
 
         Some(Self {
             api,
-            at: requests.at_percentile(percentile)?,
+            percentile_bucket: requests.at_percentile(percentile)?,
             shortages,
             slow,
         })
@@ -152,8 +150,8 @@ impl Evidence {
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
         // Look for waits that the stages show directly: for new records, for followers and for
         // object storage.
-        let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
-        findings.extend(self.journal());
+        let mut findings = Vec::from_iter(self.long_poll().or_else(|| self.replication_wait()));
+        findings.extend(self.journal_wait());
 
         // Look for resources that were short.
         findings.extend(self.disk_limits(serving));
@@ -180,11 +178,12 @@ impl Evidence {
         // Fall back to the longest stages if nothing explains the latency. A pause lasts at least
         // `PAUSE_MIN`, so it cannot explain a percentile that is faster than that.
         let pause = self.pause();
-        let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
+        let may_be_paused =
+            pause.is_some() && Duration::from_nanos(self.percentile_bucket.below_ns) > PAUSE_MIN;
         let is_throttled = self.share(&[Stage::Throttle]) >= MAIN_SHARE_MIN;
         let is_explained = !findings.is_empty() || may_be_paused || is_throttled;
 
-        if let Some(quota) = self.quota() {
+        if let Some(quota) = self.throttling() {
             findings.insert(0, quota);
         }
         findings.extend(pause);
@@ -198,9 +197,9 @@ impl Evidence {
     fn share(&self, stages: &[Stage]) -> f64 {
         let part: u64 = stages
             .iter()
-            .map(|stage| self.at.stages_ns[*stage as usize])
+            .map(|stage| self.percentile_bucket.stages_ns[*stage as usize])
             .sum();
-        part as f64 / self.at.stages_ns.iter().sum::<u64>().max(1) as f64
+        part as f64 / self.percentile_bucket.stages_ns.iter().sum::<u64>().max(1) as f64
     }
 
     /// Returns the percentage of the latency that is spent in `stage`, if its share is at least
@@ -232,7 +231,7 @@ impl Evidence {
             .iter()
             .filter(|slow| Some(slow.kind) == kind_of(self.api))
             .filter_map(|slow| slow.times.of(Stage::SocketQueue));
-        let typical_wait_ns = self.at.stages_ns[Stage::SocketQueue as usize];
+        let typical_wait_ns = self.percentile_bucket.stages_ns[Stage::SocketQueue as usize];
         let wait = Duration::from_nanos(slow_waits_ns.fold(typical_wait_ns, u64::max));
 
         let summary = if wait >= PAUSE_MIN {
@@ -256,7 +255,7 @@ impl Evidence {
     }
 
     /// Explains the latency of an API whose requests wait by design.
-    fn requested_wait(&self) -> Option<Finding> {
+    fn long_poll(&self) -> Option<Finding> {
         let (event, setting) = match self.api {
             ApiKey::Fetch => (
                 "new records",
@@ -282,7 +281,7 @@ impl Evidence {
     /// Since KIP-219, the broker responds at once and a throttled client pauses by itself. That
     /// pause is in no request's latency, so throttled responses are reported even without time in
     /// the throttle stage.
-    fn quota(&self) -> Option<Finding> {
+    fn throttling(&self) -> Option<Finding> {
         let summary = if let Some(percent) =
             self.percent_if_at_least(Stage::Throttle, NOTABLE_SHARE_MIN)
         {
@@ -304,7 +303,7 @@ impl Evidence {
 
     /// Reports waits of *diskless* topics, which acknowledge records only once they are in object
     /// storage. The objects with the newest records are called the *journal*.
-    fn journal(&self) -> Option<Finding> {
+    fn journal_wait(&self) -> Option<Finding> {
         let percent = self.percent_if_at_least(Stage::Journal, MAIN_SHARE_MIN)?;
         Some(Finding::new(
             "journal",
@@ -317,7 +316,7 @@ impl Evidence {
     }
 
     /// Reports waits for replication, and names the follower if mostly the same one is last.
-    fn follower(&self) -> Option<Finding> {
+    fn replication_wait(&self) -> Option<Finding> {
         let percent = self.percent_if_at_least(Stage::Replication, MAIN_SHARE_MIN)?;
 
         // Add up how long each follower was waited for. Merely counting the waits would mislead,
@@ -333,7 +332,7 @@ impl Evidence {
 
         let summary = format!("{percent:.0}% of the time is spent waiting for followers");
         Some(match dominant(waits_ns, SLOW_FOLLOWER_SHARE_MIN) {
-            Some((id, _)) => Finding::new(
+            Some(Dominant { key: id, .. }) => Finding::new(
                 "slow_follower",
                 format!("{summary}, mostly for broker {id}"),
                 format!("check the disk and CPUs of broker {id}, and the network to it"),
@@ -456,17 +455,24 @@ fn disk_limit(
     )
 }
 
+/// The key that accounts for most of a total.
+struct Dominant<K> {
+    key: K,
+    /// The key's part of the total, from 0 to 1.
+    share: f64,
+}
+
 /// Returns the key with at least `share_min` of the total, and its share.
-fn dominant<K>(counts: BTreeMap<K, u64>, share_min: f64) -> Option<(K, f64)> {
+fn dominant<K>(counts: BTreeMap<K, u64>, share_min: f64) -> Option<Dominant<K>> {
     let total: u64 = counts.values().sum();
     let (key, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     let share = count as f64 / total.max(1) as f64;
-    (share >= share_min).then_some((key, share))
+    (share >= share_min).then_some(Dominant { key, share })
 }
 
 /// Groups `rows` by their field `key`, and adds up their per-second field `rate`. Returns the name
-/// and the percentage of the group that causes most of that load, if there is one.
-fn main_source(rows: &[Value], key: &str, rate: &str) -> Option<(String, f64)> {
+/// and the share of the group that causes most of that load, if there is one.
+fn main_source(rows: &[Value], key: &str, rate: &str) -> Option<Dominant<String>> {
     let mut totals: BTreeMap<String, u64> = BTreeMap::new();
     for row in rows {
         let name = row[key]
@@ -477,8 +483,7 @@ fn main_source(rows: &[Value], key: &str, rate: &str) -> Option<(String, f64)> {
         *totals.entry(name).or_default() += row["per_second"][rate].as_u64().unwrap_or(0);
     }
 
-    let (name, share) = dominant(totals, LOAD_SOURCE_SHARE_MIN)?;
-    Some((name, 100.0 * share))
+    dominant(totals, LOAD_SOURCE_SHARE_MIN)
 }
 
 /// Measures which partition and which client keep a shard busy, if the shard is still busy.
@@ -494,9 +499,10 @@ fn sources_of_load(state: &BrokerState, serving: &ServingState, shard: ShardId) 
             .iter()
             .any(|row| row["partition"] == name && row["shard"] == shard.0)
     };
-    if let Some((name, percent)) =
-        main_source(&partitions, "partition", "bytes_in").filter(|(name, _)| is_on_shard(name))
+    if let Some(Dominant { key: name, share }) =
+        main_source(&partitions, "partition", "bytes_in").filter(|source| is_on_shard(&source.key))
     {
+        let percent = 100.0 * share;
         findings.push(Finding::new(
             "hot_partition",
             format!("its partition {name} now receives {percent:.0}% of this broker's bytes"),
@@ -505,7 +511,8 @@ fn sources_of_load(state: &BrokerState, serving: &ServingState, shard: ShardId) 
     }
 
     let connections = rates::measure(state, RateSubject::Connections).unwrap_or_default();
-    if let Some((name, percent)) = main_source(&connections, "client", "requests") {
+    if let Some(Dominant { key: name, share }) = main_source(&connections, "client", "requests") {
+        let percent = 100.0 * share;
         findings.push(Finding::new(
             "noisy_client",
             format!("client `{name}` now sends {percent:.0}% of this broker's requests"),

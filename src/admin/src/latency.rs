@@ -38,9 +38,36 @@ pub(crate) fn name_of(api: ApiKey) -> String {
     format!("{api:?}")
 }
 
+/// The reason why a query string is rejected. The message is one line.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error("unknown parameter `{0}`: expected api, percentile, shard or last")]
+    UnknownParameter(String),
+    #[error("unknown API `{0}`: use a Kafka API name such as Produce")]
+    UnknownApi(String),
+    #[error("invalid percentile `{0}`: expected 0 to 100")]
+    InvalidPercentile(String),
+    #[error("too many percentiles: the limit is {PERCENTILES_MAX}")]
+    TooManyPercentiles,
+    #[error("invalid shard `{0}`: expected a number")]
+    InvalidShard(String),
+    #[error("shard {} does not exist", .0.0)]
+    NoSuchShard(ShardId),
+    #[error("invalid value `{0}` for `last`: expected a number of seconds")]
+    InvalidPeriod(String),
+}
+
+/// The requests of one API in the period that a query selects.
+pub(crate) struct PeriodRequests {
+    /// Their histograms, merged across the selected shards.
+    pub(crate) snapshot: Snapshot,
+    /// The period's actual length, or `None` if the period began at startup.
+    pub(crate) covered: Option<Duration>,
+}
+
 impl LatencyQuery {
-    /// Parses a query string. The error is a one-line message.
-    pub(crate) fn parse(query: &str) -> Result<Self, String> {
+    /// Parses a query string.
+    pub(crate) fn parse(query: &str) -> Result<Self, QueryError> {
         let mut requested = Self {
             apis: ApiKey::ALL.to_vec(),
             percentiles: PERCENTILES_DEFAULT.to_vec(),
@@ -55,82 +82,88 @@ impl LatencyQuery {
                 "percentile" => requested.percentiles = percentiles(value)?,
                 "shard" => {
                     let shard = value.parse();
-                    requested.shard = Some(
-                        shard.map_err(|_| format!("invalid shard `{value}`: expected a number"))?,
-                    );
+                    requested.shard =
+                        Some(shard.map_err(|_| QueryError::InvalidShard(value.to_owned()))?);
                 }
                 "last" => {
                     let seconds = value.parse().map(Duration::from_secs);
-                    requested.last = Some(seconds.map_err(|_| {
-                        format!("invalid value `{value}` for `last`: expected a number of seconds")
-                    })?);
+                    requested.last =
+                        Some(seconds.map_err(|_| QueryError::InvalidPeriod(value.to_owned()))?);
                 }
                 _ => {
-                    return Err(format!(
-                        "unknown parameter `{name}`: expected api, percentile, shard or last"
-                    ));
+                    return Err(QueryError::UnknownParameter(name.to_owned()));
                 }
             }
         }
         Ok(requested)
     }
 
-    /// Returns the selected shards. The error is a one-line message.
-    pub(crate) fn shards(&self, serving: &ServingState) -> Result<Vec<ShardId>, String> {
+    /// Returns the selected shards.
+    pub(crate) fn shards(&self, serving: &ServingState) -> Result<Vec<ShardId>, QueryError> {
         match self.shard {
             None => Ok(serving.shards().collect()),
             Some(shard) if serving.shards().any(|known| known.0 == shard) => {
                 Ok(vec![ShardId(shard)])
             }
-            Some(shard) => Err(format!("shard {shard} does not exist")),
+            Some(shard) => Err(QueryError::NoSuchShard(ShardId(shard))),
         }
     }
 
-    /// Returns the histograms of the selected period, or `None` if it had no requests. The second
-    /// value is the period's actual length, or `None` if the period began at startup.
+    /// Returns the histograms of the selected period, or `None` if it had no requests.
     pub(crate) fn snapshot(
         &self,
         serving: &ServingState,
         api: ApiKey,
         shards: &[ShardId],
-    ) -> Option<(Snapshot, Option<Duration>)> {
+    ) -> Option<PeriodRequests> {
         let Some(last) = self.last else {
-            return Some((snapshot(serving, api, shards)?, None));
+            return Some(PeriodRequests {
+                snapshot: snapshot(serving, api, shards)?,
+                covered: None,
+            });
         };
         let (all, covered) = serving.history.since(serving, api, shards, last)?;
-        Some((all, Some(covered)))
+        Some(PeriodRequests {
+            snapshot: all,
+            covered: Some(covered),
+        })
     }
 }
 
-pub(crate) fn api(name: &str) -> Result<ApiKey, String> {
+pub(crate) fn api(name: &str) -> Result<ApiKey, QueryError> {
     let mut all = ApiKey::ALL.iter().copied();
     all.find(|api| name_of(*api).eq_ignore_ascii_case(name))
-        .ok_or_else(|| format!("unknown API `{name}`: use a Kafka API name such as Produce"))
+        .ok_or_else(|| QueryError::UnknownApi(name.to_owned()))
 }
 
-fn percentiles(text: &str) -> Result<Vec<f64>, String> {
+fn percentiles(text: &str) -> Result<Vec<f64>, QueryError> {
     let parse_percentile = |word: &str| match word.parse::<f64>() {
         Ok(percent) if (0.0..=100.0).contains(&percent) => Ok(percent),
-        _ => Err(format!("invalid percentile `{word}`: expected 0 to 100")),
+        _ => Err(QueryError::InvalidPercentile(word.to_owned())),
     };
 
     let all: Vec<_> = text.split(',').take(PERCENTILES_MAX + 1).collect();
     if all.len() > PERCENTILES_MAX {
-        return Err(format!(
-            "too many percentiles: the limit is {PERCENTILES_MAX}"
-        ));
+        return Err(QueryError::TooManyPercentiles);
     }
     all.into_iter().map(parse_percentile).collect()
 }
 
-/// Builds the JSON response. The error is a one-line message.
-pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Result<Value, String> {
+/// Builds the JSON response.
+pub(crate) fn response(
+    serving: &ServingState,
+    requested: &LatencyQuery,
+) -> Result<Value, QueryError> {
     let shards = requested.shards(serving)?;
 
     let mut apis = Vec::new();
     let mut covered_seconds = None;
     for api in &requested.apis {
-        let Some((all, covered)) = requested.snapshot(serving, *api, &shards) else {
+        let Some(PeriodRequests {
+            snapshot: all,
+            covered,
+        }) = requested.snapshot(serving, *api, &shards)
+        else {
             continue;
         };
         covered_seconds = covered_seconds.or(covered.map(|covered| covered.as_secs().max(1)));

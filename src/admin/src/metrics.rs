@@ -164,11 +164,11 @@ impl Collector for BrokerState {
         // These metrics exist even while the broker is starting.
         let optimized = if IS_OPTIMIZED { "true" } else { "false" };
         let info = Info::new([("version", self.version), ("optimized", optimized)]);
-        single(out, "tailwater", "Build information.", &info)?;
+        encode_single(out, "tailwater", "Build information.", &info)?;
 
         let help = "1 if the broker is ready to serve clients, otherwise 0.";
         let ready = u32::from(self.readiness() == Readiness::Ready);
-        single(out, "tailwater_ready", help, &ConstGauge::new(ready))?;
+        encode_single(out, "tailwater_ready", help, &ConstGauge::new(ready))?;
         for family in process::metrics() {
             family.encode(out)?;
         }
@@ -185,14 +185,14 @@ impl Collector for BrokerState {
         counters(out, serving)?;
         links(out, self)?;
         cluster(out, self)?;
-        queried(out, self)?;
+        queried_from_shards(out, self)?;
         requests(out, serving)?;
         stages(out, serving)
     }
 }
 
 /// Encodes a metric with one sample.
-fn single(
+fn encode_single(
     out: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -272,12 +272,12 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
 
     let name = "tailwater_latency_target_seconds";
     let help = "Configured p99.9 latency target for durable acknowledgements, in seconds.";
-    single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
+    encode_single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
 
     let name = "tailwater_latency_error_budget_remaining_ratio";
     let help = "Unspent fraction of the last hour's error budget, which allows one durable \
                 acknowledgement in 1,000 to exceed --latency-target. Negative if overspent.";
-    single(
+    encode_single(
         out,
         name,
         help,
@@ -340,7 +340,7 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
 
 /// Encodes the metrics that require a query to the shards, such as those of topics and groups. They
 /// are left out during shutdown, because the shards no longer respond.
-fn queried(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
+fn queried_from_shards(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     if state.readiness() == Readiness::Stopping {
         return Ok(());
     }
@@ -361,7 +361,7 @@ fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result 
     for (name, help) in CLUSTER_GAUGES {
         if let Some(value) = gauges[name].as_i64() {
             let name = format!("tailwater_{name}");
-            single(out, &name, help, &ConstGauge::new(value))?;
+            encode_single(out, &name, help, &ConstGauge::new(value))?;
         }
     }
     Ok(())

@@ -64,7 +64,7 @@ pub(crate) async fn history(
     let name = query.strip_prefix("api=").unwrap_or("Produce");
     let api = match latency::api(name) {
         Ok(api) => api,
-        Err(message) => return (StatusCode::BAD_REQUEST, message + "\n").into_response(),
+        Err(message) => return (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response(),
     };
 
     let intervals = serving.history.chart_points(api);
@@ -75,7 +75,9 @@ pub(crate) async fn history(
         json!({
             "age_s": interval.ago.as_secs(),
             "duration_s": interval.lasted.as_secs(),
-            "buckets": interval.requests.buckets().collect::<Vec<_>>(),
+            "buckets": interval.requests.buckets()
+                .map(|bucket| [bucket.start_nanos, bucket.end_nanos, bucket.count])
+                .collect::<Vec<_>>(),
             "events": events.collect::<serde_json::Map<_, _>>(),
         })
     });

@@ -19,12 +19,13 @@ pub(crate) fn response(serving: &ServingState) -> Value {
     let mut slowest = Vec::new();
     let mut explained = Vec::new();
     for shard in serving.shards() {
-        let (slow, requested) = serving.metrics.slowest.of_shard(shard);
+        let kept = serving.metrics.slowest.of_shard(shard);
         slowest.extend(
-            slow.into_iter()
+            kept.slow
+                .into_iter()
                 .map(|slow| (slow.times.total(), row(shard, &slow))),
         );
-        explained.extend(requested.iter().map(|slow| row(shard, slow)));
+        explained.extend(kept.explained.iter().map(|slow| row(shard, slow)));
     }
 
     slowest.sort_by_key(|(total, _)| std::cmp::Reverse(*total));

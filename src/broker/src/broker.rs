@@ -14,7 +14,7 @@ use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::link::Links;
 use crate::metrics::TopicTraffic;
-use crate::produce::{Produce, ProduceParams};
+use crate::produce::{PartitionBatch, Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::remote::RemoteStorage;
 use crate::remote::backup::format::BackupContents;
@@ -26,14 +26,13 @@ use crate::schema_ids::SchemaIds;
 use crate::share::Shares;
 use crate::transaction::TransactionChannel;
 use crate::{BrokerError, ControlPlane, fetch};
-use bytes::Bytes;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget};
+use tailwater_metadata::{MetadataImage, MetadataState, Nodes, PartitionState, Topic};
 use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
@@ -168,13 +167,13 @@ pub(crate) struct BrokerShard {
     /// shard 0, which sees every metadata change first.
     pub(crate) clamp_warning: ClampWarning,
     /// Limits the metadata changes in flight to the controller.
-    pub(crate) changes: Semaphore,
+    pub(crate) metadata_changes: Semaphore,
     /// Limits the cross-shard requests in flight that may wait for disk I/O.
     pub(crate) disk_requests: Semaphore,
     /// Limits the offset lookups in flight that wait for the bucket.
     pub(crate) remote_lookups: Semaphore,
-    /// Limits the requests for a producer ID block in flight, which must not wait behind this
-    /// shard's other changes.
+    /// Limits the requests for a producer ID block in flight. They have their own limit, so that
+    /// they do not wait behind this shard's other metadata changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
     /// The state of the links, which mirror topics from other clusters.
@@ -183,7 +182,7 @@ pub(crate) struct BrokerShard {
     pub(crate) schema_ids: Box<SchemaIds>,
     pub(crate) is_cluster_node: bool,
     pub(crate) replica_manager: Box<ReplicaManager>,
-    /// The way to the controller. Present on shard 0 only.
+    /// The route by which requests reach the controller. Present on shard 0 only.
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
     /// The newest copy of the cluster metadata in the bucket. `None` until there is a copy, and
     /// once another cluster has taken over the bucket.
@@ -207,14 +206,14 @@ impl Broker {
     /// # Errors
     /// `StoredMetadata` if stored producer state cannot be decoded.
     pub fn start(
-        seed: RecoveredMetadata,
+        recovered: RecoveredMetadata,
         storage: Storage,
         mesh: BrokerMesh,
         config: &BrokerConfig,
     ) -> Result<Self, BrokerError> {
         let shard = mesh.shard();
         let shards = mesh.shards();
-        let image = Arc::new(seed.metadata.image().clone());
+        let image = Arc::new(recovered.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
         // Only a cluster node replicates, so only its table gets the replication context.
@@ -224,8 +223,8 @@ impl Broker {
             shard,
             shards,
             nodes: config.nodes.clone(),
-            cluster_id: seed.cluster_id,
-            generation: seed.generation,
+            cluster_id: recovered.cluster_id,
+            generation: recovered.generation,
             data_dir: config.data_dir.clone(),
             mesh,
             partitions: RefCell::new(partitions),
@@ -241,7 +240,7 @@ impl Broker {
             yielding_workspaces: Default::default(),
             append_queue: Default::default(),
             clamp_warning: ClampWarning::default(),
-            changes: Semaphore::new(CHANGES_MAX),
+            metadata_changes: Semaphore::new(CHANGES_MAX),
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
             remote_lookups: Semaphore::new(REMOTE_LOOKUPS_MAX),
             producer_id_requests: Semaphore::new(1),
@@ -265,7 +264,7 @@ impl Broker {
             inner.mesh.reserve_credits(CONTROL_CREDITS);
             inner.replica_manager.start_replication(&inner);
         } else if shard == ShardId(0) {
-            LocalControlPlane::start(&inner, seed.metadata);
+            LocalControlPlane::start(&inner, recovered.metadata);
         }
 
         // Open the logs before serving other shards, whose requests may already be queued.
@@ -329,7 +328,7 @@ impl Broker {
     #[cfg(test)]
     pub(crate) fn coordinator(&self, group: &str) -> Option<ShardId> {
         let found = coordinator::coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok();
-        found.map(|(_, shard)| shard)
+        found.map(|location| location.owner)
     }
 
     /// Returns the leader, leader epoch, replicas and ISR of a partition. Does not allocate.
@@ -348,10 +347,15 @@ impl Broker {
     pub async fn submit_produce(
         &self,
         params: ProduceParams,
-        batches: impl IntoIterator<Item = (TopicTarget, i32, Bytes)>,
+        batches: impl IntoIterator<Item = PartitionBatch>,
     ) -> Produce {
         let mut produce = self.produce(params);
-        for (topic, partition, batch) in batches {
+        for PartitionBatch {
+            topic,
+            partition,
+            batch,
+        } in batches
+        {
             produce.add(topic, partition, batch);
         }
         if !produce.try_submit() {
@@ -364,8 +368,8 @@ impl Broker {
     /// partition has an error. Dropping the future cancels the fetch. For versions without fetch
     /// sessions (below 7), pass session ID 0 and epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
-        // The closure says that the client has read all its earlier responses.
-        self.fetch_with_reservation(request, &|| false).await.0
+        let never_lags = || false;
+        self.fetch_with_reservation(request, &never_lags).await.0
     }
 
     /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which
@@ -493,12 +497,12 @@ impl BrokerShard {
         PartitionState::unreplicated(topic, partition, self.generation.0, self.nodes.id(owner))
     }
 
-    /// Unregisters the watches (requests to be notified of new records) that the fetch with watch
-    /// set ID `set` has on the given partitions.
-    pub(crate) fn unwatch(&self, set: u64, tps: &[TopicPartition]) {
+    /// Unregisters the watches (requests to be notified of new records) that one fetch has on the
+    /// given partitions. `watch_set` identifies that fetch.
+    pub(crate) fn unwatch(&self, watch_set: u64, tps: &[TopicPartition]) {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {
-            partition.unwatch(set);
+            partition.unwatch(watch_set);
         }
     }
 }

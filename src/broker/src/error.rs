@@ -7,6 +7,19 @@ use tailwater_storage::StorageError;
 use tailwater_transaction::TransactionError;
 use uuid::Uuid;
 
+/// The reason why a call to another node has failed. The cluster crate makes these calls for the
+/// broker and provides the error inside.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct PeerCallError(Box<dyn std::error::Error + Send + Sync>);
+
+impl PeerCallError {
+    /// Wraps the transport's error, and keeps its message.
+    pub fn new(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self(Box::new(error))
+    }
+}
+
 /// The reason why a request, or a part of one, was rejected or failed.
 ///
 /// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.

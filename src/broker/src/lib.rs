@@ -41,7 +41,6 @@ mod state_log;
 mod tests;
 pub mod transaction;
 
-pub use admin::{ConfigOutcome, CreateTopicOutcome};
 pub use broker::{
     Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, WeakBroker, broker_mesh,
     recovery_topics,
@@ -49,7 +48,7 @@ pub use broker::{
 pub use cluster::BrokerHealth;
 pub use control_plane::ControlPlane;
 pub use cross_shard::{ShardReply, ShardRequest};
-pub use error::{BrokerError, code_of};
+pub use error::{BrokerError, PeerCallError, code_of};
 pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
 pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;

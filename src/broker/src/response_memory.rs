@@ -25,7 +25,7 @@ use bytes::Bytes;
 use std::cell::Cell;
 use std::rc::Rc;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
-use tailwater_shards::{Counter, count, count_many};
+use tailwater_shards::{Allocation, Counter, count, count_many};
 
 /// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first
 /// and last chunk of a read from disk.
@@ -46,6 +46,15 @@ pub const FETCH_BYTES_FREE: usize = 4 << 10;
 /// A fetch reserves at most 1/`FETCH_DIVISOR` of its half of the response memory budget, to leave
 /// memory for others. A single larger batch may take the whole half.
 const FETCH_DIVISOR: u64 = 4;
+
+/// The requests that wait for one pool of memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MemoryWaiters {
+    /// The number of requests.
+    pub requests: usize,
+    /// The bytes that they need in total.
+    pub bytes: u64,
+}
 
 /// A shard's response memory budget. Clones share the same budget.
 #[derive(Clone, Debug)]
@@ -100,17 +109,17 @@ impl ResponseMemory {
     /// the budget for lagging clients if `lags` is set, or else in the other half. Queued requests
     /// are included only while at least one request is waiting for memory.
     #[must_use]
-    pub fn waiters(&self, lags: bool) -> (usize, u64) {
+    pub fn waiters(&self, lags: bool) -> MemoryWaiters {
         let half = usize::from(lags);
         let queue = &self.queued[half];
         let waiting = self.budget.waiters(half);
         if waiting == 0 {
-            return (0, 0);
+            return MemoryWaiters::default();
         }
 
         let requests = waiting + queue.count.get();
         let bytes = self.budget.wanted(half) + queue.bytes.get();
-        (requests, bytes)
+        MemoryWaiters { requests, bytes }
     }
 
     /// Registers a queued request that will later reserve about `bytes`.
@@ -224,8 +233,8 @@ impl ResponseReservation {
 /// Invariant: the allocations total at most `bytes_max + slack_max`, apart from a first batch that
 /// exceeds `bytes_max`.
 pub(crate) struct RetainedBuffers {
-    /// The address and size of each allocation that has been charged in full.
-    allocations: Parts<(usize, usize)>,
+    /// The allocations that have been charged in full.
+    allocations: Parts<Allocation>,
     /// The limit on record bytes.
     bytes_max: usize,
     /// The memory that may be retained in addition to the record bytes.
@@ -283,7 +292,7 @@ impl RetainedBuffers {
     pub(crate) fn keep(
         &mut self,
         mut slices: Parts<Bytes>,
-        allocation_of: impl Fn(&[u8]) -> Option<(usize, usize)>,
+        allocation_of: impl Fn(&[u8]) -> Option<Allocation>,
     ) -> Parts<Bytes> {
         // Charge the records themselves, which are retained whether or not they are copied.
         let bytes: usize = slices.iter().map(Bytes::len).sum();
@@ -308,8 +317,7 @@ impl RetainedBuffers {
             let is_first_or_last = index == 0 || index + 1 == count;
             let compared_bytes = if is_first_or_last { bytes } else { slice.len() };
             let is_large = compared_bytes >= LARGE_READ_BYTES;
-            let (_, allocation_bytes) = allocation;
-            let slack = allocation_bytes - slice.len();
+            let slack = allocation.bytes - slice.len();
             let fits = self.retained_bytes + slack <= retained_max
                 && (is_large || slack <= self.slack_left);
             if !fits {
@@ -370,13 +378,22 @@ mod tests {
             memory.is_waited_for().await;
             sleep(Duration::from_millis(100)).await;
             assert_eq!(*order.borrow(), ["prompt", "prompt, behind"]);
-            assert_eq!(memory.waiters(true), (2, 3 * MIB + 1));
-            assert_eq!(memory.waiters(false), (0, 0));
+            assert_eq!(
+                memory.waiters(true),
+                MemoryWaiters {
+                    requests: 2,
+                    bytes: 3 * MIB + 1
+                }
+            );
+            assert_eq!(memory.waiters(false), MemoryWaiters::default());
             drop(stuck);
             sleep(Duration::from_millis(100)).await;
             let served = order.borrow().clone();
             assert_eq!(served[2..], ["lags, large", "lags, small"]);
-            assert_eq!((memory.held(), memory.waiters(true)), (0, (0, 0)));
+            assert_eq!(
+                (memory.held(), memory.waiters(true)),
+                (0, MemoryWaiters::default())
+            );
         });
     }
 
@@ -401,7 +418,10 @@ mod tests {
                 (begin..begin + buffer.len()).contains(&at)
             };
             let buffer = buffers.iter().find(of)?;
-            Some((buffer.as_ptr().addr(), buffer.len()))
+            Some(Allocation {
+                address: buffer.as_ptr().addr(),
+                bytes: buffer.len(),
+            })
         };
         let mut kept = RetainedBuffers::new(1 << 20, SLACK_BYTES);
         let of_one = (0..10)
@@ -430,7 +450,10 @@ mod tests {
         let mut buffers = Vec::new();
         while kept.bytes_left() >= LARGE_READ_BYTES {
             let buffer = Bytes::from(vec![7; BUFFER_BYTES]);
-            let allocation = (buffer.as_ptr().addr(), BUFFER_BYTES);
+            let allocation = Allocation {
+                address: buffer.as_ptr().addr(),
+                bytes: BUFFER_BYTES,
+            };
             let slices = [buffer.slice(..LARGE_READ_BYTES)].into();
             let slices = kept.keep(slices, |_| Some(allocation));
             assert_eq!(slices[0].as_ptr(), buffer.as_ptr());

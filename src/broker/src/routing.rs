@@ -1,4 +1,5 @@
-//! Decides whether a request may be forwarded to other shards, and groups its partitions by shard.
+//! Routes a request's partitions: checks that each exists, decides whether its work may be
+//! forwarded to another shard, and groups the partitions by shard.
 //!
 //! Each partition is owned by one shard (a thread pinned to a CPU). A request normally arrives on
 //! any shard, which forwards the work to the owners. With shard-direct routing, clients see each

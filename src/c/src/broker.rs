@@ -23,6 +23,13 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of idle clients of each kind. Any further client is closed after its call.
 const IDLE_MAX: usize = 8;
 
+/// The result of one fetch.
+pub(crate) struct FetchedRecords {
+    pub(crate) records: Vec<Record>,
+    /// The offset to fetch next.
+    pub(crate) next_offset: i64,
+}
+
 /// A running broker. Any number of threads may use it at once.
 pub struct TailwaterBroker {
     broker: Broker,
@@ -85,7 +92,7 @@ impl TailwaterBroker {
         partition: i32,
         offset: i64,
         wait: Duration,
-    ) -> Result<(Vec<Record>, i64), CallError> {
+    ) -> Result<FetchedRecords, CallError> {
         self.with_client(&self.consumers, Consumer::new, |consumer| {
             // Look the topic up first, because a poll would retry a missing topic until the
             // timeout.
@@ -95,9 +102,16 @@ impl TailwaterBroker {
             consumer.clear();
             consumer.assign(&topic.into(), partition, offset);
             let fetched = block_on(consumer.poll(wait))?.pop();
-            Ok(fetched.map_or((Vec::new(), offset), |fetched| {
-                (fetched.records, fetched.next_offset)
-            }))
+            Ok(match fetched {
+                Some(fetched) => FetchedRecords {
+                    records: fetched.records,
+                    next_offset: fetched.next_offset,
+                },
+                None => FetchedRecords {
+                    records: Vec::new(),
+                    next_offset: offset,
+                },
+            })
         })
     }
 

@@ -159,8 +159,8 @@ pub unsafe extern "C" fn tailwater_fetch(
         let topic = unsafe { text(topic, "topic") }?;
 
         let wait = Duration::from_millis(wait_ms.into());
-        let (fetched, next_offset) = broker.fetch(topic, partition, offset, wait)?;
-        *out = OwnedRecords::into_raw(fetched, next_offset);
+        let fetched = broker.fetch(topic, partition, offset, wait)?;
+        *out = OwnedRecords::into_raw(fetched.records, fetched.next_offset);
         Ok(())
     })
 }

@@ -11,6 +11,7 @@ use anyhow::bail;
 use clap::Args;
 use serde_json::Value;
 use tailwater_client::Config;
+use tailwater_client::security::http::{HttpError, TextResponse};
 use tailwater_settings::client::credentials;
 use tailwater_terminal::Usage;
 
@@ -38,6 +39,12 @@ pub(crate) struct AdminApiClient {
     kafka: Option<Arc<Config>>,
 }
 
+/// An HTTP response of the admin API.
+pub(crate) struct AdminResponse {
+    pub(crate) status: i32,
+    pub(crate) body: String,
+}
+
 impl AdminApiClient {
     pub(crate) fn at(address: &str, kafka: &Config) -> Self {
         Self {
@@ -54,7 +61,7 @@ impl AdminApiClient {
     }
 
     /// Sends a GET request and returns the status and body.
-    pub(crate) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
+    pub(crate) fn get(&self, path: &str) -> anyhow::Result<AdminResponse> {
         let address = self.address();
 
         // The path may contain user input. Replace spaces, control characters and non-ASCII
@@ -65,9 +72,9 @@ impl AdminApiClient {
             .collect();
 
         // Send the request with the token, if one is set, and the Kafka client's TLS settings.
-        let no_response = |error: String| {
+        let no_response = |error: HttpError| {
             // Only a refused connection shows that nothing listens at the address.
-            let step = if error.contains("Connection refused") {
+            let step = if error.to_string().contains("Connection refused") {
                 format!(
                     "enable it with `tailwater serve --admin {address}`, or select another broker \
                      with --admin HOST:PORT"
@@ -94,26 +101,29 @@ impl AdminApiClient {
             REQUEST_TIMEOUT,
         );
 
-        let (status, text) = requested.map_err(no_response)?;
+        let TextResponse { status, body: text } = requested.map_err(no_response)?;
 
         if status == UNAUTHORIZED {
             let message =
                 format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");
             return Err(anyhow::Error::msg(message));
         }
-        Ok((status.into(), text))
+        Ok(AdminResponse {
+            status: status.into(),
+            body: text,
+        })
     }
 
     /// Sends a GET request and parses the JSON response. Status 400 means that the user's arguments
     /// were invalid, so it becomes a usage error.
     pub(crate) fn json(&self, path: &str) -> anyhow::Result<Value> {
-        match self.get(path)? {
-            (200, text) => Ok(serde_json::from_str(&text)?),
-            (400, message) if !message.trim().is_empty() => {
-                Err(Usage(message.trim().to_owned()).into())
-            }
-            (_, message) if !message.trim().is_empty() => bail!("{}", message.trim()),
-            (status, _) => bail!(
+        let AdminResponse { status, body } = self.get(path)?;
+        let message = body.trim();
+        match status {
+            200 => Ok(serde_json::from_str(&body)?),
+            400 if !message.is_empty() => Err(Usage(message.to_owned()).into()),
+            _ if !message.is_empty() => bail!("{message}"),
+            _ => bail!(
                 "unexpected HTTP status {status} from {}; check that this is a Tailwater admin API",
                 self.address()
             ),

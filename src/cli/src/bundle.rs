@@ -66,7 +66,10 @@ impl Parts {
 
         let mut parts = Self::default();
         for (name, path) in TEXTS {
-            parts.add(name, node.api.get(path).map(|(_, text)| text.into()));
+            parts.add(
+                name,
+                node.api.get(path).map(|response| response.body.into()),
+            );
         }
         for (name, path) in OBJECTS {
             parts.add(name, node.api.json(path));

@@ -8,7 +8,7 @@
 use std::io::Write as _;
 
 use clap::{Args, Subcommand};
-use tailwater_client::block_on;
+use tailwater_client::{DiskUsage, block_on};
 use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
@@ -19,6 +19,22 @@ use crate::latency::seconds;
 use crate::nodes::NodeArgs;
 use crate::output::Output;
 use crate::unoptimized;
+
+/// The result of a check, or of one part of it.
+pub(crate) struct Finding {
+    /// The exit code that the finding calls for. [`OK`] marks a finding that is only informative.
+    pub(crate) code: u8,
+    pub(crate) text: String,
+}
+
+impl Finding {
+    pub(crate) fn new(code: u8, text: impl Into<String>) -> Self {
+        Self {
+            code,
+            text: text.into(),
+        }
+    }
+}
 
 /// The `check` subcommands.
 #[derive(Debug, Subcommand)]
@@ -136,9 +152,9 @@ impl Check {
             return output.print(&COLUMNS, Vec::new()).map_or(UNKNOWN, |()| OK);
         }
 
-        let (code, line) = self
+        let Finding { code, text: line } = self
             .evaluate()
-            .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
+            .unwrap_or_else(|error| Finding::new(UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
 
         let printed = if output.is_non_default() {
@@ -155,7 +171,7 @@ impl Check {
     }
 
     /// Returns the exit code and the message of the check.
-    fn evaluate(&self) -> anyhow::Result<(u8, String)> {
+    fn evaluate(&self) -> anyhow::Result<Finding> {
         match self {
             Check::Lag {
                 group,
@@ -179,7 +195,7 @@ impl Check {
 }
 
 /// Compares a group's total lag with the thresholds.
-fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result<(u8, String)> {
+fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result<Finding> {
     let mut client = target.connect()?;
     let lags = block_on(client.lag(group))?;
     if lags.is_empty() {
@@ -194,13 +210,13 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
         .find_map(|partition| partition.status?.dead_letter_error);
     if let Some(error) = dead_letter_error {
         let message = format!("group {group} cannot write its dead letters: {error}");
-        return Ok((CRITICAL, message));
+        return Ok(Finding::new(CRITICAL, message));
     }
 
     let lag: i64 = lags.values().map(|lag| lag.offsets()).sum();
     let records = counted(lag, "record");
     let message = format!("group {group} has a lag of {records} | lag={lag}");
-    Ok((bounds.exit_code(lag as f64), message))
+    Ok(Finding::new(bounds.exit_code(lag as f64), message))
 }
 
 /// Compares the slowest broker's latency at `percentile` with the thresholds.
@@ -211,7 +227,7 @@ fn check_latency(
     bounds: Thresholds,
     node_args: &NodeArgs,
     target: &Target,
-) -> anyhow::Result<(u8, String)> {
+) -> anyhow::Result<Finding> {
     let percentile = percentile.trim_start_matches('p');
     let last = seconds(last)?;
     let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
@@ -231,47 +247,54 @@ fn check_latency(
         format!(" (partial data: {})", latencies.missing.join("; "))
     };
     let Some(nanos) = latencies.found.into_iter().flatten().max() else {
-        return Ok((OK, format!("no {api} requests in this period{partial}")));
+        return Ok(Finding::new(
+            OK,
+            format!("no {api} requests in this period{partial}"),
+        ));
     };
 
     let ms = nanos as f64 / 1e6;
     let shown = duration(nanos);
     let message =
         format!("p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms");
-    Ok((bounds.exit_code(ms), message))
+    Ok(Finding::new(bounds.exit_code(ms), message))
 }
 
 /// Compares the usage of the fullest disk, in percent, with the thresholds.
-fn check_disk(bounds: Thresholds, target: &Target) -> anyhow::Result<(u8, String)> {
+fn check_disk(bounds: Thresholds, target: &Target) -> anyhow::Result<Finding> {
     let mut client = target.connect()?;
     let fullest = block_on(client.fullest_disk())?;
     let missing = match block_on(client.fenced_brokers())?.len() {
         0 => String::new(),
         fenced => format!(", not counting {}", counted(fenced, "fenced broker")),
     };
-    let Some((broker, used_fraction)) = fullest else {
+    let Some(DiskUsage {
+        broker_id: broker,
+        used_fraction,
+    }) = fullest
+    else {
         anyhow::bail!("the brokers do not report their disk sizes");
     };
 
     let percent = (used_fraction * 100.0).round();
     let message = format!("disk of broker {broker} is {percent}% full{missing} | used={percent}%");
-    Ok((bounds.exit_code(percent), message))
+    Ok(Finding::new(bounds.exit_code(percent), message))
 }
 
 /// Queries the readiness endpoint of the admin API.
-fn check_ready(in_sync: bool, admin_api: &AdminApiClient) -> anyhow::Result<(u8, String)> {
+fn check_ready(in_sync: bool, admin_api: &AdminApiClient) -> anyhow::Result<Finding> {
     let path = if in_sync {
         "/readyz/in-sync"
     } else {
         "/readyz"
     };
-    let (status, text) = admin_api.get(path)?;
-
-    let code = match status {
+    let response = admin_api.get(path)?;
+    let text = response.body.trim();
+    let code = match response.status {
         200 => OK,
         // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
-        503 if !text.trim().is_empty() => CRITICAL,
+        503 if !text.is_empty() => CRITICAL,
         _ => anyhow::bail!("unexpected response: this address is not a Tailwater admin API"),
     };
-    Ok((code, text.trim().to_owned()))
+    Ok(Finding::new(code, text))
 }

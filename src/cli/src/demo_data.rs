@@ -56,8 +56,8 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     }
 
     let mut producer = Producer::new(client, ProducerConfig::default());
-    let orders = ValueTemplate::parse(ORDER).map_err(anyhow::Error::msg)?;
-    let customers = ValueTemplate::parse(CUSTOMER).map_err(anyhow::Error::msg)?;
+    let orders = ValueTemplate::parse(ORDER)?;
+    let customers = ValueTemplate::parse(CUSTOMER)?;
     let topic: Arc<str> = Arc::from("orders");
 
     let mut number = 0;

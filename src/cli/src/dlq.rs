@@ -15,7 +15,6 @@
 //! select records, and the destination always follows from the arguments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -24,7 +23,7 @@ use serde_json::json;
 use tailwater_analytics_api::dead_letter;
 use tailwater_client::{
     Client, Codec, Committed, Compression, Config, GroupMetadata, Record, Tokio, Topic,
-    TransactionConfig, TransactionalProducer, now_ms,
+    TopicPartition, TransactionConfig, TransactionalProducer, now_ms,
 };
 use tailwater_settings::client::Target;
 use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
@@ -301,7 +300,7 @@ impl Replay {
         chunk: &mut RecordChunk,
         selection: &mut Selection,
     ) -> anyhow::Result<BTreeSet<Source>> {
-        let partition = (Arc::from(&*self.topic), chunk.partition);
+        let partition = TopicPartition::new(&*self.topic, chunk.partition);
         let mut sources = BTreeSet::new();
         for record in std::mem::take(&mut chunk.records) {
             // Apply `--job` and the origin. Records of other jobs are not reported as ignored.
@@ -378,7 +377,7 @@ impl Replay {
 
         // Commit the end of the chunk as the progress of every source that had records in it.
         let offsets = Committed::from([(
-            (Arc::from(&*self.topic), chunk.partition),
+            TopicPartition::new(&*self.topic, chunk.partition),
             chunk.next_offset,
         )]);
         for source in sources {

@@ -23,6 +23,7 @@ use tailwater_terminal::table::Column;
 use tailwater_terminal::{Progress, TerminalSafe, Usage, counted, notice, shell_word};
 
 use crate::dry_run::Execute;
+use crate::json::InputRecord;
 use crate::offset_range::RangeReader;
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
@@ -38,6 +39,13 @@ pub(crate) struct Export {
     output: Option<PathBuf>,
     #[command(flatten)]
     cluster_args: ClusterArgs,
+}
+
+/// What the first line of an imported file says.
+struct FirstLine {
+    topic: NewTopic,
+    /// Whether the line is an export's header, and not a record.
+    is_export: bool,
 }
 
 #[derive(Debug, Args)]
@@ -170,9 +178,10 @@ impl Export {
         let definition = json!({"topic": self.topic, "partitions": partitions, "configs": configs});
         let definition = json!({ "export": definition });
 
-        // Export everything up to the current end of each partition. The empty list selects all
-        // partitions, and `false` means not to wait for new records.
-        let mut reader = RangeReader::begin(client, &self.topic, &[], false)?;
+        // Export everything up to the current end of each partition.
+        let follows = false;
+        let mut reader =
+            RangeReader::begin(client, &self.topic, RangeReader::ALL_PARTITIONS, follows)?;
         reader.limit_to(Range {
             from: OffsetSpec::Start,
             to: None,
@@ -227,8 +236,7 @@ impl Import {
     }
 
     /// Parses the first line, which is an export header or a record from `consume --format jsonl`.
-    /// Returns the topic, and whether the line is a header.
-    fn definition(&self, line: &str) -> anyhow::Result<(NewTopic, bool)> {
+    fn parse_first_line(&self, line: &str) -> anyhow::Result<FirstLine> {
         let first: Value = serde_json::from_str(line).unwrap_or_default();
         let is_export = first["export"].is_object();
         let description = if is_export { &first["export"] } else { &first };
@@ -248,12 +256,15 @@ impl Import {
             replicas: None,
             configs: configs.collect(),
         };
-        Ok((topic, is_export))
+        Ok(FirstLine { topic, is_export })
     }
 
     /// Returns the topic's partition count, or `None` if the topic does not exist. Fails if the
     /// topic has fewer partitions than the exported one.
-    fn partitions(client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
+    fn existing_partition_count(
+        client: &mut BlockingClient,
+        topic: &NewTopic,
+    ) -> anyhow::Result<Option<usize>> {
         let count = match block_on(client.topic(&topic.name)) {
             Ok(existing) => existing.partitions.len(),
             Err(error) if error.code() == Some(TOPIC_UNKNOWN) => return Ok(None),
@@ -279,12 +290,12 @@ impl Import {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let mut lines = self.open()?.lines();
         let first = lines.next().transpose()?.unwrap_or_default();
-        let (topic, is_export) = self.definition(&first)?;
+        let FirstLine { topic, is_export } = self.parse_first_line(&first)?;
 
         // Show the destination topic, and stop there unless `--execute` is given.
         let mut partitions = None;
         let row = |client: &mut BlockingClient| {
-            partitions = Self::partitions(client, &topic)?;
+            partitions = Self::existing_partition_count(client, &topic)?;
             let configs = topic.configs.iter();
             let configs = configs.map(|(name, value)| format!("{name}={value}"));
             Ok(vec![vec![
@@ -302,7 +313,8 @@ impl Import {
         }
 
         if partitions.is_none() {
-            block_on(client.create_topic(&topic, false))?;
+            let validate_only = false;
+            block_on(client.create_topic(&topic, validate_only))?;
         }
         let mut producer = Producer::new(client, ProducerConfig::default());
         let file = self.file.metadata().ok().filter(std::fs::Metadata::is_file);
@@ -366,7 +378,7 @@ fn send(
             return Ok(());
         }
 
-        let (partition, record) =
+        let InputRecord { partition, record } =
             json::to_record(&line).with_context(|| format!("line {number}"))?;
         block_on(producer.send(&topic, partition, &record))?;
         *records += 1;

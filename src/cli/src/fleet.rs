@@ -18,8 +18,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tailwater_client::block_on;
 use tailwater_fleet::{
-    Enrollment, FleetAdmin, FleetError, Labels, Site, SiteFile, SiteName, SiteUpdate,
-    format_labels, list_sites, parse_labels, read_config, select_sites,
+    Enrollment, FleetAdmin, FleetError, Labels, RevisedConfig, Site, SiteFile, SiteName,
+    SiteUpdate, format_labels, list_sites, parse_labels, read_config, select_sites,
 };
 use tailwater_security::tls::Keystore;
 use tailwater_settings::client::Target;
@@ -200,7 +200,7 @@ impl Fleet {
             Self::Configure(configure) => configure.run(),
             Self::Export { name, cluster_args } if cluster_args.has_non_default_format() => {
                 cluster_args.show(&EXPORT_COLUMNS, |client| {
-                    let (revision, config) = call(read_config(client, name))?;
+                    let RevisedConfig { revision, config } = call(read_config(client, name))?;
                     Ok(vec![vec![
                         json!(name.to_string()),
                         json!(revision),
@@ -209,7 +209,7 @@ impl Fleet {
                 })
             }
             Self::Export { name, cluster_args } => {
-                let (_, config) = call(read_config(&mut cluster_args.target.connect()?, name))?;
+                let config = call(read_config(&mut cluster_args.target.connect()?, name))?.config;
                 Ok(TerminalSafe::stdout(std::io::stdout().lock())
                     .write_all(config.file.as_bytes())?)
             }

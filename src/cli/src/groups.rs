@@ -12,7 +12,9 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, Position, block_on, now_ms};
+use tailwater_client::{
+    Committed, Consumer, Group, Lag, OffsetLookup, OffsetQuery, TopicPartition, block_on, now_ms,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
@@ -199,10 +201,13 @@ const DELETED: [Column; 3] = [
     Column("partitions", "number of partitions with committed offsets"),
 ];
 
+/// The offset of a partition in which the group has not committed.
+const NO_OFFSET: i64 = -1;
+
 /// The planned reset of one partition.
 struct OffsetChange {
     /// The topic's name and the partition's index.
-    partition: Position,
+    partition: TopicPartition,
     /// The committed offset, or -1 if the group has not committed one.
     current_offset: i64,
     new_offset: i64,
@@ -217,7 +222,7 @@ fn offsets(
 ) -> anyhow::Result<Committed> {
     let wanted: Vec<_> = partitions
         .keys()
-        .map(|(topic, index)| (Arc::clone(topic), *index, when))
+        .map(|name| OffsetLookup::new(Arc::clone(&name.topic), name.partition, when))
         .collect();
     let found = block_on(client.offsets_or_end(&wanted))?;
     Ok(partitions.keys().cloned().zip(found).collect())
@@ -226,8 +231,8 @@ fn offsets(
 /// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
 pub(crate) fn lag_seconds(
     client: BlockingClient,
-    lag: &BTreeMap<(Arc<str>, i32), Lag>,
-) -> anyhow::Result<BTreeMap<(Arc<str>, i32), f64>> {
+    lag: &BTreeMap<TopicPartition, Lag>,
+) -> anyhow::Result<BTreeMap<TopicPartition, f64>> {
     let times = timestamps_at(client, &lagging(lag))?.into_iter();
     let now_ms = now_ms();
     Ok(times
@@ -236,7 +241,7 @@ pub(crate) fn lag_seconds(
 }
 
 /// Returns the committed offsets of the partitions that have a lag.
-pub(crate) fn lagging(lag: &BTreeMap<Position, Lag>) -> Committed {
+pub(crate) fn lagging(lag: &BTreeMap<TopicPartition, Lag>) -> Committed {
     let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
     lagging
         .map(|(partition, lag)| (partition.clone(), lag.committed))
@@ -248,7 +253,7 @@ pub(crate) fn lagging(lag: &BTreeMap<Position, Lag>) -> Committed {
 pub(crate) fn timestamps_at(
     client: BlockingClient,
     offsets: &Committed,
-) -> anyhow::Result<BTreeMap<Position, i64>> {
+) -> anyhow::Result<BTreeMap<TopicPartition, i64>> {
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
     let mut consumer = Consumer::new(client);
     consumer.reset = Some(OffsetQuery::Earliest);
@@ -302,7 +307,7 @@ fn rows_of_all_groups(
 fn member_rows(group: &Group) -> Vec<Row> {
     let rows = group.members.iter().map(|member| {
         let partitions = member.assigned.iter();
-        let partitions = partitions.map(|(topic, index)| format!("{topic}-{index}"));
+        let partitions = partitions.map(TopicPartition::to_string);
         vec![
             json!(group.group),
             json!(member.id),
@@ -331,13 +336,17 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     }
 
     // Find the member that each partition is assigned to, and include assigned partitions that have
-    // no committed offset yet. Only the keys of `partitions` are used, so the -1 is a placeholder.
+    // no committed offset yet. Only the keys of `partitions` are used.
     let mut owners = BTreeMap::new();
     for member in &group.members {
         owners.extend(member.assigned.iter().map(|partition| (partition, member)));
     }
     let mut partitions = committed.clone();
-    partitions.extend(owners.keys().map(|partition| ((*partition).clone(), -1)));
+    partitions.extend(
+        owners
+            .keys()
+            .map(|partition| ((*partition).clone(), NO_OFFSET)),
+    );
 
     let mut rows = Vec::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
@@ -355,8 +364,8 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
         rows.push(vec![
             json!(group.group),
             json!(group.state),
-            json!(&*partition.0),
-            json!(partition.1),
+            json!(&*partition.topic),
+            json!(partition.partition),
             json!(committed),
             json!(end),
             json!(lag.map(|lag| lag.offsets())),
@@ -466,8 +475,8 @@ impl ShowLag {
         let rows = lag.iter().map(|(topic_partition, lag)| {
             let group = self.group.is_none().then(|| json!(name));
             let cells = [
-                json!(&*topic_partition.0),
-                json!(topic_partition.1),
+                json!(&*topic_partition.topic),
+                json!(topic_partition.partition),
                 json!(lag.committed),
                 json!(lag.end),
                 json!(lag.offsets()),
@@ -528,12 +537,13 @@ impl Reset {
 
         // Select every partition of the named topics, including partitions without a committed
         // offset.
-        committed.retain(|(topic, _), _| self.topic.iter().any(|wanted| **wanted == **topic));
+        committed
+            .retain(|partition, _| self.topic.iter().any(|wanted| **wanted == *partition.topic));
         for name in &self.topic {
             let topic = block_on(client.topic(name))?;
             for partition in &topic.partitions {
-                let topic_partition = (Arc::clone(&topic.name), partition.index);
-                committed.entry(topic_partition).or_insert(-1);
+                let topic_partition = TopicPartition::new(Arc::clone(&topic.name), partition.index);
+                committed.entry(topic_partition).or_insert(NO_OFFSET);
             }
         }
         Ok(committed)
@@ -555,7 +565,7 @@ impl Reset {
             _ => Committed::new(),
         };
 
-        let change = |(partition, current_offset): (Position, i64)| {
+        let change = |(partition, current_offset): (TopicPartition, i64)| {
             let first = first[&partition];
             let end = end[&partition];
 
@@ -588,11 +598,10 @@ impl Reset {
         let rows = |client: &mut BlockingClient| {
             changes = self.changes(client)?;
             let rows = changes.iter().map(|change| {
-                let (topic, index) = &change.partition;
                 let current_offset = (change.current_offset >= 0).then_some(change.current_offset);
                 vec![
-                    json!(&**topic),
-                    json!(index),
+                    json!(&*change.partition.topic),
+                    json!(change.partition.partition),
                     json!(current_offset),
                     json!(change.new_offset),
                 ]

@@ -71,8 +71,15 @@ fn to_bytes(json: &RawValue) -> anyhow::Result<Option<Option<Bytes>>> {
     })
 }
 
+/// A record to send.
+pub(crate) struct InputRecord {
+    /// The partition, if the input specifies one.
+    pub(crate) partition: Option<i32>,
+    pub(crate) record: Record,
+}
+
 /// Parses a line into a record and its partition, if it specifies one.
-pub(crate) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
+pub(crate) fn to_record(line: &str) -> anyhow::Result<InputRecord> {
     let parsed: InputLine<'_> = serde_json::from_str(line)?;
     let plain = |json: &RawValue, what: &str| {
         let bytes = to_bytes(json)?;
@@ -102,7 +109,10 @@ pub(crate) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
         value: to_bytes(parsed.value)?.unwrap_or_else(own_text),
         headers: headers.collect::<anyhow::Result<_>>()?,
     };
-    Ok((parsed.partition, record))
+    Ok(InputRecord {
+        partition: parsed.partition,
+        record,
+    })
 }
 
 #[cfg(test)]
@@ -131,7 +141,10 @@ mod tests {
         let mut line = Vec::new();
         write_record(&mut line, "t", 3, &record).unwrap();
         let line = String::from_utf8(line).unwrap();
-        let (partition, back) = to_record(&line).unwrap();
+        let InputRecord {
+            partition,
+            record: back,
+        } = to_record(&line).unwrap();
         assert_eq!(
             (partition, back),
             (
@@ -142,7 +155,10 @@ mod tests {
                 }
             )
         );
-        let (partition, bare) = to_record(r#"{"value": {"a": 1.10}}"#).unwrap();
+        let InputRecord {
+            partition,
+            record: bare,
+        } = to_record(r#"{"value": {"a": 1.10}}"#).unwrap();
         assert_eq!(
             (partition, bare.value.as_deref()),
             (None, Some(&br#"{"a": 1.10}"#[..]))

@@ -157,10 +157,18 @@ pub(crate) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result
     output.print(&STAGES, waterfall(stages))
 }
 
-/// Returns the follower with the largest total of `replication` time in a `/v1/slow` response, and
-/// that total in nanoseconds. Counting requests instead would mislead, because some follower is
-/// last even when all followers are fast.
-fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
+/// The time that a node's recent slow requests waited for one follower.
+#[derive(Debug, PartialEq, Eq)]
+struct FollowerWait {
+    /// The follower's broker ID.
+    follower: i64,
+    total_ns: u64,
+}
+
+/// Returns the follower with the largest total of `replication` time in a `/v1/slow` response.
+/// Counting requests instead would mislead, because some follower is last even when all followers
+/// are fast.
+fn slowest_follower(response: &Value) -> Option<FollowerWait> {
     let mut totals_ns: BTreeMap<i64, u64> = BTreeMap::new();
     for slow in response["slowest"].as_array()? {
         if let Some(follower) = slow["slowest_follower"].as_i64() {
@@ -168,13 +176,15 @@ fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
             *total = total.saturating_add(slow["stages"]["replication"].as_u64().unwrap_or(0));
         }
     }
-    totals_ns.into_iter().max_by_key(|(_, ns)| *ns)
+    let (follower, total_ns) = totals_ns.into_iter().max_by_key(|(_, ns)| *ns)?;
+    Some(FollowerWait { follower, total_ns })
 }
 
 /// Prints the follower for which a node's recent slow requests waited longest.
-fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
-    if let Some((follower, ns)) = slowest_follower(&node.api.json("/v1/slow")?) {
-        let total = duration(ns);
+fn print_slowest_follower(node: &Node) -> anyhow::Result<()> {
+    if let Some(wait) = slowest_follower(&node.api.json("/v1/slow")?) {
+        let follower = wait.follower;
+        let total = duration(wait.total_ns);
         notice!(
             "the slowest follower was broker {follower}: recent slow requests waited {total} for \
              it in total"
@@ -282,7 +292,8 @@ impl Latency {
         let percentiles = responses
             .iter()
             .map(|(node, response)| (node, &response["apis"][0]["percentiles"][0]));
-        let Some((node, at)) = percentiles.max_by_key(|(_, at)| at["upper_bound_ns"].as_u64())
+        let Some((node, slowest)) =
+            percentiles.max_by_key(|(_, entry)| entry["upper_bound_ns"].as_u64())
         else {
             anyhow::bail!("no {api_name} requests in this period");
         };
@@ -292,13 +303,13 @@ impl Latency {
         }
 
         // If the requests waited for replication, name the follower that they waited for.
-        if at["stages"]["replication"]
+        if slowest["stages"]["replication"]
             .as_u64()
             .is_some_and(|ns| ns > 0)
         {
-            name_slowest_follower(node)?;
+            print_slowest_follower(node)?;
         }
-        print_waterfall(&self.output, &at["stages"])?;
+        print_waterfall(&self.output, &slowest["stages"])?;
 
         for (other, _) in &responses {
             let label = if is_cluster {
@@ -435,6 +446,12 @@ mod tests {
     fn slowest_follower_is_chosen_by_time_and_not_by_count() {
         let slow = |id, ns| json!({"slowest_follower": id, "stages": {"replication": ns}});
         let response = json!({"slowest": [slow(2, 900), slow(3, 5), slow(3, 7)]});
-        assert_eq!(slowest_follower(&response), Some((2, 900)));
+        assert_eq!(
+            slowest_follower(&response),
+            Some(FollowerWait {
+                follower: 2,
+                total_ns: 900
+            })
+        );
     }
 }

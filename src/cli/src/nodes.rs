@@ -75,7 +75,7 @@ impl NodeArgs {
 impl Node {
     fn connect(address: &str, kafka: &Config) -> anyhow::Result<Self> {
         let api = AdminApiClient::at(address, kafka);
-        let (_, body) = api.get("/v1/node")?;
+        let body = api.get("/v1/node")?.body;
         let identity = serde_json::from_str(&body).unwrap_or_default();
         Ok(Self { identity, api })
     }

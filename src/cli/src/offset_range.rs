@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Consumer, Fetched, OffsetQuery, OffsetReset, Thread, block_on};
+use tailwater_client::{
+    Consumer, Fetched, OffsetLookup, OffsetQuery, OffsetReset, Thread, TopicPartition, block_on,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{Usage, counted, notice};
 
@@ -22,7 +24,10 @@ pub(crate) const WAIT: Duration = Duration::from_millis(500);
 
 /// Tells the user that reading continues at another offset.
 pub(crate) fn report_reset(reset: &OffsetReset) {
-    let (topic, index) = &reset.partition;
+    let TopicPartition {
+        topic,
+        partition: index,
+    } = &reset.partition;
     let from = reset.from;
     let to = reset.to;
     if from < to {
@@ -72,6 +77,9 @@ pub(crate) struct RangeReader {
 }
 
 impl RangeReader {
+    /// The value of `requested` that selects all partitions.
+    pub(crate) const ALL_PARTITIONS: &[i32] = &[];
+
     /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is
     /// empty.
     pub(crate) fn begin(
@@ -128,7 +136,7 @@ impl RangeReader {
         let mut resolve_offsets = |when| {
             let requested: Vec<_> = indexes
                 .iter()
-                .map(|index| (Arc::clone(&topic), *index, when))
+                .map(|index| OffsetLookup::new(Arc::clone(&topic), *index, when))
                 .collect();
             block_on(client.offsets(&requested))
         };
@@ -258,7 +266,11 @@ impl RangeReader {
             OffsetSpec::End => end,
             OffsetSpec::Offset(offset) => offset,
             OffsetSpec::At(ms) => {
-                let requested = [(Arc::clone(&self.topic), index, OffsetQuery::At(ms))];
+                let requested = [OffsetLookup::new(
+                    Arc::clone(&self.topic),
+                    index,
+                    OffsetQuery::At(ms),
+                )];
                 block_on(self.consumer.client().offsets(&requested))?[0].unwrap_or(end)
             }
             OffsetSpec::BeforeEnd(count) => self.before_end(index, count)?,
@@ -270,12 +282,12 @@ impl RangeReader {
     fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
         let Bounds { first, end } = self.bounds[&index];
         let count = usize::try_from(count).unwrap_or(usize::MAX);
-        let mut back = i64::try_from(count).unwrap_or(i64::MAX);
+        let mut window = i64::try_from(count).unwrap_or(i64::MAX);
 
-        // Scan the last `back` offsets, and keep the offsets of the last `count` records. If those
-        // offsets hold too few records, scan a range that is four times as long.
+        // Scan the last `window` offsets, and keep the offsets of the last `count` records. If the
+        // window holds too few records, scan one that is four times as long.
         loop {
-            let from = end.saturating_sub(back).max(first);
+            let from = end.saturating_sub(window).max(first);
             let mut found: VecDeque<i64> = VecDeque::new();
             self.consumer.assign(&self.topic, index, from);
             while count > 0 && self.position(index) < end {
@@ -294,13 +306,13 @@ impl RangeReader {
             if found.len() == count || from == first {
                 return Ok(found.front().copied().unwrap_or(end));
             }
-            back = back.saturating_mul(4);
+            window = window.saturating_mul(4);
         }
     }
 
     /// Returns the next offset to fetch, or `i64::MAX` for a partition that is no longer assigned.
     fn position(&self, index: i32) -> i64 {
-        let topic_partition = (Arc::clone(&self.topic), index);
+        let topic_partition = TopicPartition::new(Arc::clone(&self.topic), index);
         self.consumer
             .positions()
             .get(&topic_partition)
@@ -312,7 +324,10 @@ impl RangeReader {
     pub(crate) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
         let fetched = block_on(self.consumer.poll(WAIT))?;
         for reset in self.consumer.resets() {
-            let (topic, index) = &reset.partition;
+            let TopicPartition {
+                topic,
+                partition: index,
+            } = &reset.partition;
             // A reset to a higher offset has only skipped deleted records. A reset to a lower
             // offset means that the log was truncated. The stop offset might then never be reached,
             // so fail unless following.

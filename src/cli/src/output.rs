@@ -33,7 +33,8 @@ pub(crate) struct Output {
     format: Format,
 }
 
-const CHANGED: [Column; 2] = [
+/// The columns that a command prints for a change.
+pub(crate) const CHANGED: [Column; 2] = [
     Column("name", "name of the affected resource"),
     Column("changed", "whether the command changed it"),
 ];
@@ -189,6 +190,13 @@ impl JsonStream {
     }
 }
 
+/// A named table that follows a summary.
+pub(crate) struct Section<'a> {
+    pub(crate) name: &'static str,
+    pub(crate) columns: &'a [Column],
+    pub(crate) rows: Vec<Row>,
+}
+
 impl Output {
     /// Returns whether the output must be a single JSON value.
     pub(crate) fn is_json(&self) -> bool {
@@ -240,20 +248,22 @@ impl Output {
     /// of objects.
     pub(crate) fn print_sections<'a>(
         &self,
-        (columns, summary): (&[Column], Vec<Row>),
-        sections: impl IntoIterator<Item = (&'static str, &'a [Column], Vec<Row>)>,
+        columns: &[Column],
+        summary: Vec<Row>,
+        sections: impl IntoIterator<Item = Section<'a>>,
         rows_max: impl Fn(&str) -> Option<usize>,
     ) -> anyhow::Result<()> {
         // In JSON, each table becomes one more field of the summary object.
         if self.is_non_default() && !self.is_help() {
             let mut columns = columns.to_vec();
             let mut row = summary.concat();
-            for (name, fields, rows) in sections {
-                let names = || fields.iter().map(|Column(name, _)| *name);
-                let objects = rows
+            for section in sections {
+                let names = || section.columns.iter().map(|Column(name, _)| *name);
+                let objects = section
+                    .rows
                     .into_iter()
                     .map(|row| Value::from_iter(names().zip(row)));
-                columns.push(Column(name, ""));
+                columns.push(Column(section.name, ""));
                 row.push(objects.collect());
             }
             return self.print(&columns, vec![row]);
@@ -261,7 +271,12 @@ impl Output {
 
         // Otherwise, print the tables one after another, each under its name.
         self.print(columns, summary)?;
-        for (name, columns, mut rows) in sections {
+        for Section {
+            name,
+            columns,
+            mut rows,
+        } in sections
+        {
             if rows.is_empty() && !self.is_help() {
                 continue;
             }

@@ -67,7 +67,7 @@ pub(crate) fn format_entity(entity: &QuotaEntity) -> String {
 }
 
 /// Parses `NAME=VALUE` into Kafka's name for the quota and its value, which is `None` to remove it.
-pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
+pub(crate) fn parse_quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let invalid = || {
         Usage(format!(
             "invalid quota `{text}`: expected NAME=VALUE, such as produce=10MB or fetch=none"
@@ -79,7 +79,7 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let known = NAMES
         .iter()
         .find(|(short_name, quota_key, _)| *short_name == name || quota_key.name() == name);
-    let (_, name, _) = known.ok_or_else(|| {
+    let (_, key, _) = known.ok_or_else(|| {
         let known: Vec<&str> = NAMES.iter().map(|(short_name, ..)| *short_name).collect();
         Usage(format!(
             "unknown quota `{name}`: expected one of {}",
@@ -95,7 +95,7 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
             Some(value.parse().ok().or_else(size).ok_or_else(invalid)?)
         }
     };
-    Ok((name.name().to_owned(), value))
+    Ok((key.name().to_owned(), value))
 }
 
 /// Returns the short name of a quota, given Kafka's name.
@@ -145,7 +145,7 @@ impl Quotas {
             Quotas::Set(set) => {
                 let entity = set.entity()?;
                 let quotas: Result<Vec<_>, Usage> =
-                    set.quotas.iter().map(|text| quota(text)).collect();
+                    set.quotas.iter().map(|text| parse_quota(text)).collect();
                 let quotas = quotas?;
                 set.cluster_args.change(&format_entity(&entity), |target| {
                     block_on(target.connect()?.set_quotas(&entity, &quotas))?;
@@ -183,14 +183,17 @@ mod tests {
     #[test]
     fn parses_quota_names_and_values() {
         let produce = || "producer_byte_rate".to_owned();
-        assert_eq!(quota("produce=10MB").unwrap(), (produce(), Some(10e6)));
         assert_eq!(
-            quota("producer_byte_rate=1.5").unwrap(),
+            parse_quota("produce=10MB").unwrap(),
+            (produce(), Some(10e6))
+        );
+        assert_eq!(
+            parse_quota("producer_byte_rate=1.5").unwrap(),
             (produce(), Some(1.5))
         );
-        assert_eq!(quota("produce=none").unwrap(), (produce(), None));
+        assert_eq!(parse_quota("produce=none").unwrap(), (produce(), None));
         for invalid in ["produce", "produce=", "records=5"] {
-            assert!(quota(invalid).is_err(), "{invalid}");
+            assert!(parse_quota(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -17,7 +17,7 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
 
-use crate::output::Output;
+use crate::output::{CHANGED, Output};
 use crate::registry::RegistryArgs;
 
 /// Arguments of `schemas`.
@@ -103,10 +103,10 @@ const SCHEMA_COLUMNS: [Column; 2] = [
 ];
 const CHECK_COLUMNS: [Column; 1] = [Column("incompatibility", "what is incompatible, and where")];
 
-fn parse_reference(text: &str) -> Result<Reference, String> {
+fn parse_reference(text: &str) -> anyhow::Result<Reference> {
     let (name, subject) = text
         .split_once('=')
-        .ok_or("expected NAME=SUBJECT[:VERSION]")?;
+        .context("expected NAME=SUBJECT[:VERSION]")?;
 
     // A subject may contain colons, so only a numeric suffix is a version. Version -1 is the
     // latest.
@@ -200,8 +200,7 @@ impl Schemas {
             Action::List { .. } | Action::Register { .. } => VERSION_COLUMNS.to_vec(),
             Action::Get { .. } => [&VERSION_COLUMNS[..], &SCHEMA_COLUMNS].concat(),
             Action::Check(_) => CHECK_COLUMNS.to_vec(),
-            // With `--format help`, `change` prints its own columns and never calls the closure.
-            Action::Delete { .. } => return self.output.change("", || Ok(false)),
+            Action::Delete { .. } => CHANGED.to_vec(),
         };
         self.output.print(&columns, Vec::new())
     }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use tailwater_client::PORT;
 use tailwater_schema::rest::{authorization, is_confidential};
 use tailwater_security::tls::{Keystore, Secret};
-use tailwater_settings::client::{Target, client_config};
+use tailwater_settings::client::{ResolvedTarget, Target, client_config};
 use tailwater_terminal::notice;
 
 /// The sources of a service's URL, in their order of precedence.
@@ -43,7 +43,10 @@ impl ServiceUrl<'_> {
     /// Returns the endpoint, or `None` if no URL is named and the broker is not at the default
     /// address.
     pub(crate) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
-        let (bootstrap, settings) = target.resolved()?;
+        let ResolvedTarget {
+            bootstrap,
+            settings,
+        } = target.resolved()?;
         let Some(url) = self.named() else {
             // Any local user could be listening on the default port, so send no credentials to it.
             return Ok(is_default_broker(&bootstrap)?.then(|| Endpoint {

@@ -5,7 +5,7 @@
 //! group's dead-letter topic. It is *pending* until that copy is written.
 
 use serde_json::json;
-use tailwater_client::{Group, block_on};
+use tailwater_client::{Group, TopicPartition, block_on};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
@@ -39,7 +39,11 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
     let group_cells = || vec![json!(group.group), json!(group.state)];
 
     let mut rows = Vec::new();
-    for ((topic, index), partition) in block_on(client.share_offsets(&group.group))? {
+    for (name, partition) in block_on(client.share_offsets(&group.group))? {
+        let TopicPartition {
+            topic,
+            partition: index,
+        } = name;
         if partition.lag < 0 && partition.start_offset >= 0 {
             notice!("warning: the leader of {topic}-{index} did not respond");
         }
@@ -75,10 +79,10 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
 /// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have
 /// none.
 pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str) {
-    for ((topic, index), partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
+    for (name, partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
         if let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
             notice!(
-                "warning: group {group} has {} in {topic}-{index}; resetting or deleting that \
+                "warning: group {group} has {} in {name}; resetting or deleting that \
                  offset discards them",
                 tailwater_terminal::counted(count, "pending dead letter")
             );

@@ -19,7 +19,7 @@ use rustyline::{Config, Context, Editor, Helper};
 use tailwater_terminal::{Usage, is_color_allowed, notice};
 
 use crate::USAGE_ERROR;
-use crate::shell_history::{HistoryFile, LINES_MAX, may_have_secret};
+use crate::shell_history::{HistoryFile, LINES_MAX, OpenedHistory, may_have_secret};
 
 /// Arguments of `shell`.
 #[derive(Debug, Args)]
@@ -77,9 +77,12 @@ impl Shell {
     ) -> anyhow::Result<()> {
         let config = Config::builder().max_history_size(LINES_MAX)?.build();
         let mut editor: Editor<ShellHelper, _> = Editor::with_config(config)?;
-        let (history, earlier) = self.open_history().unzip();
-        for line in earlier.unwrap_or_default() {
-            editor.add_history_entry(line)?;
+        let mut history = None;
+        if let Some(opened) = self.open_history() {
+            for line in opened.lines {
+                editor.add_history_entry(line)?;
+            }
+            history = Some(opened.file);
         }
 
         let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
@@ -114,7 +117,7 @@ impl Shell {
     }
 
     /// Opens the history file, unless the input is a script. A failure is only a warning.
-    fn open_history(&self) -> Option<(HistoryFile, Vec<String>)> {
+    fn open_history(&self) -> Option<OpenedHistory> {
         if self.no_history || !std::io::stdin().is_terminal() {
             return None;
         }

@@ -37,9 +37,16 @@ const FREE_FORM_FLAGS: [&str; 3] = ["--env", "--header", "-H"];
 /// it at once.
 pub(crate) struct HistoryFile(File);
 
+/// A history file that has just been opened.
+pub(crate) struct OpenedHistory {
+    pub(crate) file: HistoryFile,
+    /// The lines of earlier sessions, oldest first.
+    pub(crate) lines: Vec<String>,
+}
+
 impl HistoryFile {
-    /// Opens the file, or creates it for its owner only. Also returns its lines, oldest first.
-    pub(crate) fn open() -> anyhow::Result<(Self, Vec<String>)> {
+    /// Opens the file, or creates it for its owner only.
+    pub(crate) fn open() -> anyhow::Result<OpenedHistory> {
         let variable = |name| {
             std::env::var_os(name)
                 .filter(|value| !value.is_empty())
@@ -53,7 +60,7 @@ impl HistoryFile {
         Self::open_in(&dir).with_context(|| format!("cannot use {}/history", dir.display()))
     }
 
-    fn open_in(dir: &Path) -> io::Result<(Self, Vec<String>)> {
+    fn open_in(dir: &Path) -> io::Result<OpenedHistory> {
         fs::create_dir_all(dir)?;
         let mut file = File::options()
             .read(true)
@@ -71,7 +78,10 @@ impl HistoryFile {
             file.set_len(0)?;
             file.write_all((lines.join("\n") + "\n").as_bytes())?;
         }
-        Ok((Self(file), lines))
+        Ok(OpenedHistory {
+            file: Self(file),
+            lines,
+        })
     }
 
     pub(crate) fn append(&self, line: &str) -> anyhow::Result<()> {

@@ -76,9 +76,10 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
     );
 
     // Keep the user's connection settings, and replace the SASL settings with the token.
-    let (bootstrap, others) = target.resolved()?;
+    let resolved = target.resolved()?;
+    let bootstrap = resolved.bootstrap;
     let is_sasl = |setting: &&String| setting.starts_with("sasl.");
-    let others = others.iter().filter(|setting| !is_sasl(setting));
+    let others = resolved.settings.iter().filter(|setting| !is_sasl(setting));
     let others: String = others
         .map(|setting| properties::escape(setting) + "\n")
         .collect();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{HotKey, Topic, block_on};
+use tailwater_client::{HotKey, Topic, TopicPartition, block_on};
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
@@ -255,9 +255,12 @@ impl Describe {
                 json!(partition.leader_epoch),
                 json!(partition.replicas),
                 json!(partition.isr),
-                json!(bounds.map(|(first, _)| first)),
-                json!(bounds.map(|(_, next)| next)),
-                json!(sizes.get(&(Arc::clone(&topic.name), partition.index))),
+                json!(bounds.map(|offsets| offsets.start)),
+                json!(bounds.map(|offsets| offsets.end)),
+                json!(sizes.get(&TopicPartition::new(
+                    Arc::clone(&topic.name),
+                    partition.index
+                ))),
             ];
             if !statuses.is_empty() {
                 let remote = statuses.get(&partition.index);

@@ -368,7 +368,7 @@ impl Delete {
             let row = |name: &String| {
                 let topic = block_on(client.topic(name))?;
                 let bounds = block_on(client.bounds(&topic))?;
-                let records = bounds.values().map(|(first, next)| next - first);
+                let records = bounds.values().map(|offsets| offsets.end - offsets.start);
                 Ok(vec![
                     json!(name),
                     json!(topic.partitions.len()),
@@ -451,7 +451,8 @@ impl Trim {
         let client = self.cluster_args.target.connect()?;
 
         // The reader is used only to resolve the position in each partition.
-        let mut reader = RangeReader::begin(client, &self.topic, &requested, false)?;
+        let follows = false;
+        let mut reader = RangeReader::begin(client, &self.topic, &requested, follows)?;
         let mut changes = reader.resolve_offsets(spec)?;
         changes.retain(|change| change.offset > change.log_start_offset);
         Ok(changes)
@@ -509,7 +510,7 @@ impl Watch {
             let bounds = block_on(client.bounds(topic))?;
             Ok((
                 Arc::clone(&topic.name),
-                bounds.values().map(|(_, next)| next).sum(),
+                bounds.values().map(|offsets| offsets.end).sum(),
             ))
         };
         topics.map(end).collect()

@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
 use tailwater_client::{
-    Cluster, ErrorCode, OpenTransaction, Position, TransactionDescription, block_on,
+    Cluster, ErrorCode, OpenTransaction, TopicPartition, TransactionDescription, block_on,
 };
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
@@ -152,7 +152,7 @@ fn seconds_since(unix_ms: i64) -> i64 {
 
 fn described_row(id: &str, found: &TransactionDescription) -> Row {
     let partitions = found.partitions.iter();
-    let partitions = partitions.map(|(topic, index)| format!("{topic}-{index}"));
+    let partitions = partitions.map(TopicPartition::to_string);
     let started_ms = found.started_ms.filter(|_| found.state == ONGOING);
     vec![
         json!(id),
@@ -167,8 +167,8 @@ fn described_row(id: &str, found: &TransactionDescription) -> Row {
 
 fn open_row(open: &OpenTransaction) -> Row {
     vec![
-        json!(&*open.partition.0),
-        json!(open.partition.1),
+        json!(&*open.partition.topic),
+        json!(open.partition.partition),
         json!(open.start_offset),
         json!(open.producer_id),
         json!(open.producer_epoch),
@@ -240,7 +240,7 @@ fn still_open(
     client: &mut BlockingClient,
     mut open: Vec<OpenTransaction>,
 ) -> anyhow::Result<Vec<OpenTransaction>> {
-    let mut partitions: Vec<Position> = open
+    let mut partitions: Vec<TopicPartition> = open
         .iter()
         .map(|transaction| transaction.partition.clone())
         .collect();
@@ -287,7 +287,7 @@ impl Transactions {
                 match (&abort.transactional_id, &abort.topic, abort.partition) {
                     (Some(id), ..) => abort.fence(id),
                     (None, Some(topic), Some(index)) => {
-                        abort.write_marker(&(Arc::from(&**topic), index))
+                        abort.write_marker(&TopicPartition::new(&**topic, index))
                     }
                     _ => unreachable!("clap requires an ID, or a topic and a partition"),
                 }
@@ -315,7 +315,10 @@ impl FindHanging {
         for topic in &topics {
             for partition in &topic.partitions {
                 match partition.leader {
-                    Some(_) => partitions.push((Arc::clone(&topic.name), partition.index)),
+                    Some(_) => partitions.push(TopicPartition::new(
+                        Arc::clone(&topic.name),
+                        partition.index,
+                    )),
                     None => notice!(
                         "warning: skipping {}-{}, which has no leader",
                         topic.name,
@@ -356,8 +359,8 @@ impl FindHanging {
                 "found {}; abort the first with `tailwater transactions abort --topic {} \
                  --partition {} --start-offset {}`",
                 counted(hanging.len(), "hanging transaction"),
-                shell_word(&first.partition.0),
-                first.partition.1,
+                shell_word(&first.partition.topic),
+                first.partition.partition,
                 first.start_offset
             );
         }
@@ -412,9 +415,12 @@ impl Abort {
     fn find(
         &self,
         client: &mut BlockingClient,
-        partition: &Position,
+        partition: &TopicPartition,
     ) -> anyhow::Result<OpenTransaction> {
-        let (topic, index) = partition;
+        let TopicPartition {
+            topic,
+            partition: index,
+        } = partition;
         if block_on(client.topic(topic))?.partition(*index).is_none() {
             bail!("topic {topic} has no partition {index}");
         }
@@ -457,7 +463,7 @@ impl Abort {
     }
 
     /// Aborts a hanging transaction by writing an abort marker to its partition.
-    fn write_marker(&self, partition: &Position) -> anyhow::Result<()> {
+    fn write_marker(&self, partition: &TopicPartition) -> anyhow::Result<()> {
         let mut found = None;
         let client = self.cluster_args.query(&OPEN, |client| {
             Ok(vec![open_row(found.insert(self.find(client, partition)?))])
@@ -468,9 +474,8 @@ impl Abort {
             && self.execute.is_confirmed()
         {
             block_on(client.write_abort_marker(&open))?;
-            let (topic, index) = partition;
             let offset = open.start_offset;
-            notice!("aborted the transaction that starts at offset {offset} of {topic}-{index}");
+            notice!("aborted the transaction that starts at offset {offset} of {partition}");
         }
         Ok(())
     }

@@ -25,13 +25,21 @@ impl Address {
     }
 }
 
+/// Text that is not an [`Address`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}")]
+pub struct InvalidAddress {
+    /// The text that was parsed.
+    pub text: String,
+}
+
 impl FromStr for Address {
-    type Err = String;
+    type Err = InvalidAddress;
 
     /// Parses `HOST`, `HOST:PORT`, `[IPV6]:PORT` or a bare `IPV6`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            format!("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}")
+    fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let invalid = || InvalidAddress {
+            text: text.to_owned(),
         };
 
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {

@@ -9,7 +9,6 @@
 //! the request for the version that was negotiated.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
@@ -30,7 +29,7 @@ use tailwater_security::Operation;
 
 use crate::client::{text, topic_name};
 use crate::retry::retry;
-use crate::{Client, Error, Runtime};
+use crate::{Client, Error, Runtime, TopicPartition};
 
 /// The config resource type of a topic.
 pub(crate) const TOPIC: i8 = 2;
@@ -41,6 +40,15 @@ pub(crate) const BROKER: i8 = 4;
 const SOURCE_DYNAMIC_TOPIC: i8 = 1;
 /// The config source `DEFAULT_CONFIG`.
 const SOURCE_DEFAULT: i8 = 5;
+
+/// How full the disk of a broker's log directory is.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct DiskUsage {
+    /// The broker that has the directory.
+    pub broker_id: i32,
+    /// The fraction of the disk that is in use, from 0 to 1.
+    pub used_fraction: f64,
+}
 
 /// The specification of a topic to create.
 #[derive(Debug, Clone, Default)]
@@ -148,7 +156,6 @@ impl<R: Runtime> Client<R> {
         highest: i16,
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
-        // An empty topic list fetches only the brokers and the controller's ID.
         match self.describe_brokers().await?.controller {
             Some(controller) => self.request_node(controller, highest, request).await,
             None => self.request_any(highest, request).await,
@@ -476,14 +483,14 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Returns the ID of the broker with the fullest log directory and the fraction in use. Returns
-    /// `None` if no broker reports disk space, as before Kafka 3.3.
+    /// Returns the usage of the fullest log directory, or `None` if no broker reports disk space,
+    /// as before Kafka 3.3.
     ///
     /// # Errors
     /// Fails if a broker does not respond.
-    pub async fn fullest_disk(&mut self) -> Result<Option<(i32, f64)>, Error> {
+    pub async fn fullest_disk(&mut self) -> Result<Option<DiskUsage>, Error> {
         let brokers = self.brokers().await?;
-        let mut fullest = None;
+        let mut fullest: Option<DiskUsage> = None;
         for node in brokers {
             // An empty topic list requests the directories without their partitions.
             let request = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
@@ -491,8 +498,11 @@ impl<R: Runtime> Client<R> {
             for dir in response.await?.results {
                 // A broker that does not report disk space leaves `total_bytes` at -1.
                 let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
-                if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
-                    fullest = Some((node, used));
+                if dir.total_bytes > 0 && fullest.is_none_or(|most| used > most.used_fraction) {
+                    fullest = Some(DiskUsage {
+                        broker_id: node,
+                        used_fraction: used,
+                    });
                 }
             }
         }
@@ -504,7 +514,7 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if a broker does not respond.
-    pub async fn sizes(&mut self) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
+    pub async fn sizes(&mut self) -> Result<BTreeMap<TopicPartition, i64>, Error> {
         retry!(self, |client| {
             let mut sizes = BTreeMap::new();
             for broker in client.brokers().await? {

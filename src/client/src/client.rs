@@ -9,6 +9,7 @@
 //! after a retriable error, and tries again with backoff until [`Config::timeout`].
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use tailwater_security::Operation;
 
 use crate::cluster::{Cluster, Topic};
 use crate::retry::retry;
-use crate::{AclHosts, Address, Config, Connection, Error, ErrorCode, Runtime};
+use crate::{AclHosts, Address, Config, Connection, Error, ErrorCode, Runtime, TopicPartition};
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
@@ -40,6 +41,28 @@ pub enum OffsetQuery {
     HighWatermark,
     /// The first record with a timestamp at or after this Unix time in milliseconds.
     At(i64),
+}
+
+/// An [`OffsetQuery`] for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffsetLookup {
+    /// The topic's name.
+    pub topic: Arc<str>,
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset to look up.
+    pub query: OffsetQuery,
+}
+
+impl OffsetLookup {
+    /// Creates the lookup of `query` in one partition of `topic`.
+    pub fn new(topic: Arc<str>, partition: i32, query: OffsetQuery) -> Self {
+        Self {
+            topic,
+            partition,
+            query,
+        }
+    }
 }
 
 impl OffsetQuery {
@@ -117,7 +140,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if no broker is reachable, with the error of each address.
     pub async fn connect(runtime: R, config: Config) -> Result<Self, Error> {
         let mut client = Self::unconnected(runtime, config);
-        client.any().await?;
+        client.any_connection().await?;
         Ok(client)
     }
 
@@ -156,7 +179,7 @@ impl<R: Runtime> Client<R> {
 
     /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from
     /// metadata.
-    pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
+    pub(crate) async fn any_connection(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
         // Discard a connection that a cancelled call has left in use.
         self.bootstrap.take_if(|connection| !connection.is_idle());
         if self.bootstrap.is_none() {
@@ -211,12 +234,15 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker is reachable.
     pub async fn supports_api(&mut self, api_key: i16, version: i16) -> Result<bool, Error> {
-        Ok(self.any().await?.supports_api(api_key, version))
+        Ok(self.any_connection().await?.supports_api(api_key, version))
     }
 
     /// Returns an idle connection to broker `id`. Replaces a connection that a cancelled call has
     /// left in use.
-    pub(crate) async fn node(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
+    pub(crate) async fn connection_to(
+        &mut self,
+        id: i32,
+    ) -> Result<&mut Connection<R::Stream>, Error> {
         if !self.connections.get(&id).is_some_and(Connection::is_idle) {
             // Refresh the list of brokers if the broker's address is not cached.
             if !self.cluster.brokers.contains_key(&id) {
@@ -246,7 +272,10 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Returns the connection on which a request to broker `id` awaits its response.
-    pub(crate) fn awaited(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
+    pub(crate) fn awaited_connection(
+        &mut self,
+        id: i32,
+    ) -> Result<&mut Connection<R::Stream>, Error> {
         let connection = self.connections.get_mut(&id);
         connection.ok_or(Error::UnknownBroker(id))
     }
@@ -256,7 +285,7 @@ impl<R: Runtime> Client<R> {
         &mut self,
         id: i32,
     ) -> Result<Connection<R::Stream>, Error> {
-        self.node(id).await?;
+        self.connection_to(id).await?;
         self.connections.remove(&id).ok_or(Error::UnknownBroker(id))
     }
 
@@ -311,7 +340,7 @@ impl<R: Runtime> Client<R> {
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         let response = async {
-            let connection = self.any().await?;
+            let connection = self.any_connection().await?;
             let version = connection.version::<Q>(highest)?;
             let response = connection.call(version, &request(version)).await;
 
@@ -359,7 +388,7 @@ impl<R: Runtime> Client<R> {
         request: impl Fn(i16) -> Q,
     ) -> Result<Q::Response, Error> {
         let response = async {
-            let connection = self.node(node).await?;
+            let connection = self.connection_to(node).await?;
             let version = connection.version::<Q>(highest)?;
             connection.call(version, &request(version)).await
         };
@@ -378,7 +407,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Q::Response, Error> {
         let node = self.find_coordinator(CoordinatorKind::Group, group).await?;
         let response = async {
-            let connection = self.node(node).await?;
+            let connection = self.connection_to(node).await?;
             let version = connection.version::<Q>(highest)?;
             connection.send(version, &request(version), waits).await?;
             connection.receive::<Q>().await
@@ -563,14 +592,16 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Returns the first error of any partition.
-    pub async fn offsets(
-        &mut self,
-        requested: &[(Arc<str>, i32, OffsetQuery)],
-    ) -> Result<Vec<Option<i64>>, Error> {
+    pub async fn offsets(&mut self, requested: &[OffsetLookup]) -> Result<Vec<Option<i64>>, Error> {
         let found = retry!(self, |client| client.offsets_once(requested).await).await?;
-        let offset_of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
+        let offset_of = |lookup: &OffsetLookup| {
             // A broker returns the offset -1 if no record is at or after the timestamp.
-            let offset = found.get(&(Arc::clone(topic), *partition)).copied();
+            let offset = found
+                .get(&TopicPartition::new(
+                    Arc::clone(&lookup.topic),
+                    lookup.partition,
+                ))
+                .copied();
             offset.filter(|offset| *offset >= 0)
         };
         Ok(requested.iter().map(offset_of).collect())
@@ -581,17 +612,17 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Returns the first error of any partition.
-    pub async fn offsets_or_end(
-        &mut self,
-        requested: &[(Arc<str>, i32, OffsetQuery)],
-    ) -> Result<Vec<i64>, Error> {
+    pub async fn offsets_or_end(&mut self, requested: &[OffsetLookup]) -> Result<Vec<i64>, Error> {
         let found = self.offsets(requested).await?;
 
         // Look up the end of each partition that has no record at or after its timestamp.
         let mut end_queries = Vec::new();
-        for ((topic, partition, _), offset) in requested.iter().zip(&found) {
+        for (lookup, offset) in requested.iter().zip(&found) {
             if offset.is_none() {
-                end_queries.push((Arc::clone(topic), *partition, OffsetQuery::Latest));
+                end_queries.push(OffsetLookup {
+                    query: OffsetQuery::Latest,
+                    ..lookup.clone()
+                });
             }
         }
         let ends = if end_queries.is_empty() {
@@ -606,11 +637,12 @@ impl<R: Runtime> Client<R> {
         Ok(found.into_iter().map(or_end).collect())
     }
 
-    /// Returns the log start offset and the high watermark of each partition that has a leader.
+    /// Returns the range from the log start offset to the high watermark of each partition that has
+    /// a leader.
     ///
     /// # Errors
     /// Returns the first error of any partition.
-    pub async fn bounds(&mut self, topic: &Topic) -> Result<BTreeMap<i32, (i64, i64)>, Error> {
+    pub async fn bounds(&mut self, topic: &Topic) -> Result<BTreeMap<i32, Range<i64>>, Error> {
         let with_leader = topic
             .partitions
             .iter()
@@ -619,7 +651,7 @@ impl<R: Runtime> Client<R> {
         let queries = |query| -> Vec<_> {
             indexes
                 .iter()
-                .map(|index| (Arc::clone(&topic.name), *index, query))
+                .map(|index| OffsetLookup::new(Arc::clone(&topic.name), *index, query))
                 .collect()
         };
 
@@ -628,7 +660,7 @@ impl<R: Runtime> Client<R> {
             .offsets_or_end(&queries(OffsetQuery::HighWatermark))
             .await?;
 
-        let bounds = starts.into_iter().zip(ends);
+        let bounds = starts.into_iter().zip(ends).map(|(start, end)| start..end);
         Ok(indexes.into_iter().zip(bounds).collect())
     }
 
@@ -647,24 +679,29 @@ impl<R: Runtime> Client<R> {
     /// Makes one attempt of [`Client::offsets`].
     async fn offsets_once(
         &mut self,
-        requested: &[(Arc<str>, i32, OffsetQuery)],
-    ) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
+        requested: &[OffsetLookup],
+    ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
         // Group the queries by leader and isolation level, because a request has only one level.
         let mut by_leader: BTreeMap<_, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
             BTreeMap::new();
-        for (topic, partition, position) in requested {
+        for OffsetLookup {
+            topic,
+            partition,
+            query: position,
+        } in requested
+        {
             let leader = self.leader(topic, *partition).await?;
             let query = ListOffsetsPartition::default()
                 .with_partition_index(*partition)
                 .with_timestamp(position.timestamp());
-            let committed =
+            let reads_committed =
                 !self.config.reads_uncommitted && *position != OffsetQuery::HighWatermark;
-            let topics = by_leader.entry((leader, committed)).or_default();
+            let topics = by_leader.entry((leader, reads_committed)).or_default();
             topics.entry(topic).or_default().push(query);
         }
 
         let mut found = BTreeMap::new();
-        for ((leader, committed), topics) in by_leader {
+        for ((leader, reads_committed), topics) in by_leader {
             let topics = topics.into_iter().map(|(topic, partitions)| {
                 ListOffsetsTopic::default()
                     .with_name(topic_name(topic))
@@ -677,7 +714,7 @@ impl<R: Runtime> Client<R> {
             let request = |version| {
                 ListOffsetsRequest::default()
                     .with_replica_id(BrokerId(-1))
-                    .with_isolation_level(i8::from(committed && version >= 2))
+                    .with_isolation_level(i8::from(reads_committed && version >= 2))
                     .with_topics(topics.clone())
             };
 
@@ -689,14 +726,20 @@ impl<R: Runtime> Client<R> {
                         format!("listing offsets of {name}-{index}")
                     })
                     .map_err(|error| error.on_topic(Operation::Describe, &name))?;
-                    found.insert((Arc::clone(&name), index), partition.offset);
+                    found.insert(
+                        TopicPartition::new(Arc::clone(&name), index),
+                        partition.offset,
+                    );
                 }
             }
         }
 
         // Every requested partition must be in a response.
-        for (topic, partition, _) in requested {
-            let topic_partition = (Arc::clone(topic), *partition);
+        for OffsetLookup {
+            topic, partition, ..
+        } in requested
+        {
+            let topic_partition = TopicPartition::new(Arc::clone(topic), *partition);
             if !found.contains_key(&topic_partition) {
                 return Err(self.missing_from_response(&format!("{topic}-{partition}")));
             }

@@ -23,7 +23,7 @@ use crate::{Address, Config, Error, Runtime, SaslCredentials, Stream};
 
 /// Above this size, a response buffer grows with the bytes received rather than with the declared
 /// length.
-const STEP_BYTES: usize = 16 << 20;
+const UPFRONT_BYTES_MAX: usize = 16 << 20;
 /// Large response buffers are rounded up to a multiple of this size, so that they can usually be
 /// reused.
 const LARGE_BYTES: usize = 1 << 20;
@@ -42,16 +42,16 @@ pub struct Connection<S> {
     response_bytes_max: usize,
     request_timeout: Duration,
     /// The APIs that the broker supports. Empty until the ApiVersions response has arrived.
-    served: Vec<ServedApi>,
+    supported_apis: Vec<SupportedApi>,
     /// The correlation ID of the last request that was sent.
     correlation: i32,
     /// The correlation ID of the last request of the handshake.
     handshake_correlation: i32,
     /// The requests in flight, oldest first.
-    sent: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightRequest>,
     /// Whether a frame is partly sent or received. It stays set if that call fails or is cancelled.
     is_mid_frame: bool,
-    /// The buffer of the last large response, kept for reuse. At most [`STEP_BYTES`].
+    /// The buffer of the last large response, kept for reuse. At most [`UPFRONT_BYTES_MAX`].
     spare: Bytes,
     length_prefix: LengthPrefix,
 
@@ -65,16 +65,16 @@ pub struct Connection<S> {
 
 /// A request that awaits its response.
 #[derive(Debug)]
-struct Sent {
+struct InFlightRequest {
     correlation: i32,
     version: i16,
     /// The timeout of each read of the response.
-    at_most: Duration,
+    timeout: Duration,
 }
 
 /// The versions of one API that the broker supports.
 #[derive(Debug)]
-struct ServedApi {
+struct SupportedApi {
     key: i16,
     min_version: i16,
     max_version: i16,
@@ -96,6 +96,17 @@ struct SaslSession {
     reauthenticate_at: Option<Duration>,
 }
 
+/// The reason why a request cannot be encoded.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// The protocol library rejects the request's fields in the chosen version.
+    #[error("{0}")]
+    Fields(Box<dyn std::error::Error + Send + Sync>),
+    /// The frame's length does not fit into its prefix.
+    #[error("{0}")]
+    TooLarge(std::num::TryFromIntError),
+}
+
 /// Encodes a request as a length-prefixed frame.
 ///
 /// # Errors
@@ -105,7 +116,7 @@ pub fn frame_of<Q: Request>(
     correlation: i32,
     client_id: &StrBytes,
     request: &Q,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, EncodeError> {
     let header = RequestHeader::default()
         .with_request_api_key(Q::KEY)
         .with_request_api_version(version)
@@ -117,9 +128,9 @@ pub fn frame_of<Q: Request>(
     let encoded = header
         .encode(&mut frame, Q::header_version(version))
         .and_then(|()| request.encode(&mut frame, version));
-    encoded.map_err(|error| error.to_string())?;
+    encoded.map_err(|error| EncodeError::Fields(error.into()))?;
 
-    let length = i32::try_from(frame.len() - 4).map_err(|error| error.to_string())?;
+    let length = i32::try_from(frame.len() - 4).map_err(EncodeError::TooLarge)?;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     Ok(frame.freeze())
 }
@@ -160,12 +171,12 @@ impl<S: Stream> Connection<S> {
             client_id: StrBytes::from_string(config.client_id.clone()),
             response_bytes_max: config.response_bytes_max.min(HANDSHAKE_BYTES_MAX),
             request_timeout: config.request_timeout,
-            served: Vec::new(),
+            supported_apis: Vec::new(),
             spare: Bytes::new(),
             length_prefix: LengthPrefix::default(),
             correlation: 0,
             handshake_correlation: 0,
-            sent: VecDeque::new(),
+            in_flight: VecDeque::new(),
             is_mid_frame: false,
             sasl: None,
             token_owner: None,
@@ -175,12 +186,12 @@ impl<S: Stream> Connection<S> {
         // Negotiate the API versions. Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
         let versions = versions.map_err(|error| connection.classify_first_error(error))?;
-        let served_api = |api: &ApiVersion| ServedApi {
+        let supported_api = |api: &ApiVersion| SupportedApi {
             key: api.api_key,
             min_version: api.min_version,
             max_version: api.max_version,
         };
-        connection.served = versions.api_keys.iter().map(served_api).collect();
+        connection.supported_apis = versions.api_keys.iter().map(supported_api).collect();
 
         if let Some(sasl) = &config.sasl {
             connection
@@ -227,7 +238,7 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// Fails like [`Connection::call`], or if authentication is rejected.
     pub async fn reauthenticate_if_due(&mut self, now: Duration) -> Result<(), Error> {
-        let is_due = self.is_reauthentication_due(now) && self.sent.is_empty();
+        let is_due = self.is_reauthentication_due(now) && self.in_flight.is_empty();
         if is_due && let Some(session) = &self.sasl {
             let credentials = session.credentials.clone();
             self.start_sasl_session(credentials, now).await?;
@@ -245,7 +256,7 @@ impl<S: Stream> Connection<S> {
 
     /// Returns whether the next response would belong to the next request.
     pub(crate) fn is_idle(&self) -> bool {
-        self.sent.is_empty() && !self.is_mid_frame
+        self.in_flight.is_empty() && !self.is_mid_frame
     }
 
     /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed
@@ -266,7 +277,10 @@ impl<S: Stream> Connection<S> {
     pub fn into_parts(self) -> (S, Option<rustls::ClientConnection>) {
         match self.stream {
             Transport::Plain(stream) => (stream, None),
-            Transport::Tls(tls) => tls.into_parts(),
+            Transport::Tls(tls) => {
+                let (stream, tls_state) = tls.into_parts();
+                (stream, Some(tls_state))
+            }
         }
     }
 
@@ -282,7 +296,7 @@ impl<S: Stream> Connection<S> {
 
     /// Returns whether the broker supports this version of an API.
     pub fn supports_api(&self, api_key: i16, version: i16) -> bool {
-        self.served
+        self.supported_apis
             .iter()
             .any(|api| api.key == api_key && (api.min_version..=api.max_version).contains(&version))
     }
@@ -292,7 +306,7 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// Fails if there is no common version.
     pub fn version<Q: Request>(&self, highest: i16) -> Result<i16, Error> {
-        if let Some(api) = self.served.iter().find(|api| api.key == Q::KEY) {
+        if let Some(api) = self.supported_apis.iter().find(|api| api.key == Q::KEY) {
             let version = highest.min(api.max_version).min(Q::VERSIONS.max);
             if version >= api.min_version.max(Q::VERSIONS.min) {
                 return Ok(version);
@@ -322,23 +336,23 @@ impl<S: Stream> Connection<S> {
             Error::Usage(format!("cannot encode {api} version {version}: {reason}"))
         })?;
 
-        let at_most = self.request_timeout + waits;
+        let timeout = self.request_timeout + waits;
         self.is_mid_frame = true;
-        let sent = self.stream.send(&frame, at_most).await;
-        sent.map_err(|reason| self.broken(reason, at_most))?;
+        let sent = self.stream.send(&frame, timeout).await;
+        sent.map_err(|reason| self.broken(reason, timeout))?;
         self.is_mid_frame = false;
 
-        self.sent.push_back(Sent {
+        self.in_flight.push_back(InFlightRequest {
             correlation: self.correlation,
             version,
-            at_most,
+            timeout,
         });
         Ok(())
     }
 
     /// Marks the last request sent as having no response, as with `acks=0`.
     pub(crate) fn expect_no_response(&mut self) {
-        self.sent.pop_back();
+        self.in_flight.pop_back();
     }
 
     /// Replaces [`Config::response_bytes_max`] for the following responses.
@@ -351,9 +365,9 @@ impl<S: Stream> Connection<S> {
     ///
     /// # Errors
     /// After an error, or if the future is dropped, the connection must not be used again.
-    pub async fn next_response_bytes(&mut self, at_most: Duration) -> Result<usize, Error> {
+    pub async fn next_response_bytes(&mut self, timeout: Duration) -> Result<usize, Error> {
         let mut prefix = self.length_prefix;
-        self.fill(&mut prefix.bytes[prefix.arrived..], at_most)
+        self.fill(&mut prefix.bytes[prefix.arrived..], timeout)
             .await?;
         prefix.arrived = prefix.bytes.len();
         self.length_prefix = prefix;
@@ -365,17 +379,17 @@ impl<S: Stream> Connection<S> {
     ///
     /// # Errors
     /// After an error the connection must not be used again.
-    pub async fn wait_for_response(&mut self, at_most: Duration) -> Result<(), Error> {
+    pub async fn wait_for_response(&mut self, timeout: Duration) -> Result<(), Error> {
         if self.length_prefix.arrived == 0 {
             let received = match self
                 .stream
-                .receive(&mut self.length_prefix.bytes, at_most)
+                .receive(&mut self.length_prefix.bytes, timeout)
                 .await
             {
                 Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
                 received => received,
             };
-            self.length_prefix.arrived = received.map_err(|reason| self.broken(reason, at_most))?;
+            self.length_prefix.arrived = received.map_err(|reason| self.broken(reason, timeout))?;
         }
         Ok(())
     }
@@ -385,10 +399,12 @@ impl<S: Stream> Connection<S> {
     /// # Errors
     /// After an error the connection must not be used again.
     pub async fn receive<Q: Request>(&mut self) -> Result<Q::Response, Error> {
-        let sent = self.sent.pop_front();
+        let sent = self.in_flight.pop_front();
         let sent = sent.expect("receive() requires a request in flight");
         self.is_mid_frame = true;
-        let frame = self.frame(self.response_bytes_max, sent.at_most).await?;
+        let frame = self
+            .receive_frame(self.response_bytes_max, sent.timeout)
+            .await?;
         self.is_mid_frame = false;
 
         let malformed = |reason: String| Error::Malformed {
@@ -397,7 +413,7 @@ impl<S: Stream> Connection<S> {
         };
         // This is the only place where the client decodes a response.
         match response::decode::<Q>(sent.version, &frame) {
-            Ok((correlation_id, response)) if correlation_id == sent.correlation => Ok(response),
+            Ok(decoded) if decoded.correlation_id == sent.correlation => Ok(decoded.body),
             Ok(_) => Err(malformed("correlation ID mismatch".to_owned())),
             Err(error) => Err(malformed(error.to_string())),
         }
@@ -417,7 +433,7 @@ impl<S: Stream> Connection<S> {
     }
 
     /// Sends a ClusterRpc request, which only the cluster listener of a Tailwater node serves, and
-    /// returns the payload of its response. `at_most` limits each write and read. No other request
+    /// returns the payload of its response. `timeout` limits each write and read. No other request
     /// may be in flight.
     ///
     /// # Errors
@@ -426,7 +442,7 @@ impl<S: Stream> Connection<S> {
     pub async fn call_cluster_rpc(
         &mut self,
         payload: &[u8],
-        at_most: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, Error> {
         let bytes = payload.len();
         let limit = cluster_rpc::PAYLOAD_BYTES_MAX;
@@ -438,15 +454,17 @@ impl<S: Stream> Connection<S> {
 
         self.correlation = self.correlation.wrapping_add(1);
         let request = cluster_rpc::encode_request(self.correlation, payload);
-        let sent = self.stream.send(&request, at_most).await;
-        sent.map_err(|reason| self.broken(reason, at_most))?;
+        let sent = self.stream.send(&request, timeout).await;
+        sent.map_err(|reason| self.broken(reason, timeout))?;
         drop(request);
 
-        let frame = self.frame(cluster_rpc::FRAME_BYTES_MAX, at_most).await?;
+        let frame = self
+            .receive_frame(cluster_rpc::FRAME_BYTES_MAX, timeout)
+            .await?;
         let reason = match cluster_rpc::decode_response(&frame) {
-            Ok((correlation_id, code, payload)) if correlation_id == self.correlation => {
+            Ok(response) if response.correlation_id == self.correlation => {
                 let what = || format!("calling the control plane of {}", self.addr);
-                return Error::check(code, None, what).map(|()| payload);
+                return Error::check(response.error_code, None, what).map(|()| response.payload);
             }
             Ok(_) => "correlation ID mismatch".to_owned(),
             Err(error) => error.to_string(),
@@ -468,22 +486,22 @@ impl<S: Stream> Connection<S> {
     }
 
     /// Receives the next frame, without its length prefix.
-    async fn frame(&mut self, bytes_max: usize, at_most: Duration) -> Result<Bytes, Error> {
+    async fn receive_frame(&mut self, bytes_max: usize, timeout: Duration) -> Result<Bytes, Error> {
         let mut prefix = std::mem::take(&mut self.length_prefix);
-        self.fill(&mut prefix.bytes[prefix.arrived..], at_most)
+        self.fill(&mut prefix.bytes[prefix.arrived..], timeout)
             .await?;
         let announced = self.check_frame_length(prefix.bytes, bytes_max)?;
 
         // Let a plaintext stream provide the buffer, if its runtime supports that.
         if let Transport::Plain(stream) = &mut self.stream {
-            let received = stream.receive_owned(announced, at_most).await;
-            if let Some(frame) = received.map_err(|reason| self.broken(reason, at_most))? {
+            let received = stream.receive_owned(announced, timeout).await;
+            if let Some(frame) = received.map_err(|reason| self.broken(reason, timeout))? {
                 return Ok(frame);
             }
         }
 
         let spare = std::mem::take(&mut self.spare);
-        if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
+        if (LARGE_BYTES..=UPFRONT_BYTES_MAX).contains(&announced) {
             // Reuse the last large buffer if nothing refers to it any more. Fresh memory costs more
             // than the receive itself, because the kernel zeroes each page.
             let free = spare
@@ -492,7 +510,7 @@ impl<S: Stream> Connection<S> {
                 .filter(|buffer| buffer.len() >= announced);
             let mut buffer =
                 free.unwrap_or_else(|| BytesMut::zeroed(announced.next_multiple_of(LARGE_BYTES)));
-            self.fill(&mut buffer[..announced], at_most).await?;
+            self.fill(&mut buffer[..announced], timeout).await?;
             self.spare = buffer.freeze();
             return Ok(self.spare.slice(..announced));
         }
@@ -502,7 +520,7 @@ impl<S: Stream> Connection<S> {
         while frame.len() < announced {
             let arrived = frame.len();
             frame.resize(grown_capacity(arrived, announced), 0);
-            self.fill(&mut frame[arrived..], at_most).await?;
+            self.fill(&mut frame[arrived..], timeout).await?;
         }
         Ok(frame.freeze())
     }
@@ -524,7 +542,7 @@ impl<S: Stream> Connection<S> {
             }
             // Report a size only for a peer that has responded to ApiVersions. Text from a server
             // that is not a Kafka broker also looks like a large length.
-            _ if !self.served.is_empty() && length >= 4 => {
+            _ if !self.supported_apis.is_empty() && length >= 4 => {
                 format!("the response has {length} bytes and the limit is {bytes_max}")
             }
             _ => format!(
@@ -538,14 +556,14 @@ impl<S: Stream> Connection<S> {
         })
     }
 
-    /// Reads until `into` is full. `at_most` limits each read.
-    async fn fill(&mut self, mut into: &mut [u8], at_most: Duration) -> Result<(), Error> {
+    /// Reads until `into` is full. `timeout` limits each read.
+    async fn fill(&mut self, mut into: &mut [u8], timeout: Duration) -> Result<(), Error> {
         while !into.is_empty() {
-            let received = match self.stream.receive(into, at_most).await {
+            let received = match self.stream.receive(into, timeout).await {
                 Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
                 received => received,
             };
-            let count = received.map_err(|reason| self.broken(reason, at_most))?;
+            let count = received.map_err(|reason| self.broken(reason, timeout))?;
             into = &mut into[count..];
         }
         Ok(())
@@ -557,7 +575,7 @@ impl<S: Stream> Connection<S> {
 /// Implementations of [`Stream::receive_owned`] must grow their buffers in this way.
 #[must_use]
 pub fn grown_capacity(arrived: usize, length: usize) -> usize {
-    length.min((arrived * 2).max(STEP_BYTES))
+    length.min((arrived * 2).max(UPFRONT_BYTES_MAX))
 }
 
 fn api_name(key: i16) -> String {

@@ -20,7 +20,7 @@ use crate::client::topic_name;
 use crate::decode::{DecodeQueue, Decoder, PartitionReader, Undecodable};
 use crate::records::Record;
 use crate::retry::retry;
-use crate::{Client, Error, OffsetQuery, Runtime};
+use crate::{Client, Error, OffsetLookup, OffsetQuery, Runtime, TopicPartition};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const KAFKA_STORAGE_ERROR: i16 = 56;
@@ -47,9 +47,6 @@ const POLL_BYTES_MAX: usize = 64 << 20;
 
 /// The position to reset to when the fetch offset is out of range.
 pub type Start = OffsetQuery;
-
-/// A topic name and partition index.
-pub type Position = (Arc<str>, i32);
 
 /// The records fetched from one partition.
 #[derive(Debug, Clone)]
@@ -98,7 +95,7 @@ impl Fetched {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetReset {
     /// The topic and partition.
-    pub partition: Position,
+    pub partition: TopicPartition,
     /// The offset that was out of range.
     pub from: i64,
     /// The new position.
@@ -109,7 +106,7 @@ pub struct OffsetReset {
 /// [`Config::reads_uncommitted`](crate::Config::reads_uncommitted) is set.
 pub struct Consumer<R: Runtime> {
     client: Client<R>,
-    positions: BTreeMap<Position, i64>,
+    positions: BTreeMap<TopicPartition, i64>,
     /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
     /// A poll stops decoding once its records take this much memory; the next poll fetches the rest
@@ -158,12 +155,13 @@ impl<R: Runtime> Consumer<R> {
     /// Assigns a partition, starting at `offset`.
     pub fn assign(&mut self, topic: &Arc<str>, partition: i32, offset: i64) {
         self.positions
-            .insert((Arc::clone(topic), partition), offset);
+            .insert(TopicPartition::new(Arc::clone(topic), partition), offset);
     }
 
     /// Unassigns a partition.
     pub fn drop_partition(&mut self, topic: &Arc<str>, partition: i32) {
-        self.positions.remove(&(Arc::clone(topic), partition));
+        self.positions
+            .remove(&TopicPartition::new(Arc::clone(topic), partition));
     }
 
     /// Unassigns all partitions.
@@ -185,7 +183,7 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Returns the assigned partitions with the next offset of each.
-    pub fn positions(&self) -> &BTreeMap<Position, i64> {
+    pub fn positions(&self) -> &BTreeMap<TopicPartition, i64> {
         &self.positions
     }
 
@@ -230,16 +228,16 @@ impl<R: Runtime> Consumer<R> {
         self.track_unserved(unserved)?;
 
         // Decode each partition's records, or find its new position if the offset is out of range.
-        let mut all = Vec::<Fetched>::new();
+        let mut fetched_partitions = Vec::<Fetched>::new();
         let mut resets = Vec::new();
         for (topic, response) in partition_responses {
-            let topic_partition = (topic, response.partition_index);
+            let topic_partition = TopicPartition::new(topic, response.partition_index);
             if response.error_code == OFFSET_OUT_OF_RANGE
                 && let Some(reset) = self.reset
                 && let Some(&from) = self.positions.get(&topic_partition)
             {
-                let (topic, partition) = &topic_partition;
-                let query = [(Arc::clone(topic), *partition, reset)];
+                let TopicPartition { topic, partition } = &topic_partition;
+                let query = [OffsetLookup::new(Arc::clone(topic), *partition, reset)];
                 let found = self.client.offsets_or_end(&query).await?;
                 resets.push(OffsetReset {
                     partition: topic_partition,
@@ -250,20 +248,21 @@ impl<R: Runtime> Consumer<R> {
             }
 
             let fetched = self.decode(topic_partition, response).await?;
-            all.extend(fetched);
+            fetched_partitions.extend(fetched);
         }
 
         // Advance the positions last. After an error in one partition, the records of the others
         // would otherwise be skipped.
-        for fetched in &all {
-            let topic_partition = (Arc::clone(&fetched.topic), fetched.partition);
+        for fetched in &fetched_partitions {
+            let topic_partition =
+                TopicPartition::new(Arc::clone(&fetched.topic), fetched.partition);
             self.positions.insert(topic_partition, fetched.next_offset);
         }
         for reset in &resets {
             self.positions.insert(reset.partition.clone(), reset.to);
         }
         self.resets = resets;
-        Ok(all)
+        Ok(fetched_partitions)
     }
 
     /// Records whether the last fetch left a partition unserved. Fails with that partition's error
@@ -284,7 +283,7 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Returns the timestamp in Unix milliseconds of the first record at or after each offset.
-    /// Gives up once no partition has returned a record for `at_most`, and omits the remaining
+    /// Gives up once no partition has returned a record for `timeout`, and omits the remaining
     /// partitions. Records of open and aborted transactions count too. Downloads about one batch
     /// per partition.
     ///
@@ -292,24 +291,24 @@ impl<R: Runtime> Consumer<R> {
     /// Fails like [`Consumer::poll`].
     pub async fn timestamps_at(
         mut self,
-        offsets: &BTreeMap<Position, i64>,
-        at_most: Duration,
-    ) -> Result<BTreeMap<Position, i64>, Error> {
+        offsets: &BTreeMap<TopicPartition, i64>,
+        timeout: Duration,
+    ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
         const WAIT: Duration = Duration::from_millis(100);
         self.client.config.reads_uncommitted = true;
         self.positions.clone_from(offsets);
         self.fetch_size = TIMESTAMP_FETCH_SIZE;
 
         // Unassign each partition when it returns its first record, and restart the deadline.
-        let mut due = self.client.runtime.now() + at_most;
+        let mut due = self.client.runtime.now() + timeout;
         let mut times = BTreeMap::new();
         while !self.positions.is_empty() && self.client.runtime.now() < due {
             for fetched in self.poll(WAIT).await? {
                 if let Some(record) = fetched.records.first() {
-                    let topic_partition = (fetched.topic, fetched.partition);
+                    let topic_partition = TopicPartition::new(fetched.topic, fetched.partition);
                     self.positions.remove(&topic_partition);
                     times.insert(topic_partition, record.timestamp);
-                    due = self.client.runtime.now() + at_most;
+                    due = self.client.runtime.now() + timeout;
                 }
             }
         }
@@ -320,10 +319,10 @@ impl<R: Runtime> Consumer<R> {
     /// advance.
     async fn decode(
         &mut self,
-        topic_partition: Position,
+        topic_partition: TopicPartition,
         response: PartitionData,
     ) -> Result<Option<Fetched>, Error> {
-        let (topic, partition) = &topic_partition;
+        let TopicPartition { topic, partition } = &topic_partition;
         Error::check(response.error_code, None, || {
             let offset = self.positions.get(&topic_partition).copied().unwrap_or(-1);
             format!("reading {topic}-{partition} at offset {offset}")
@@ -338,17 +337,17 @@ impl<R: Runtime> Consumer<R> {
         } else {
             response.last_stable_offset
         };
-        let reading = PartitionReader::new(
+        let reader = PartitionReader::new(
             *partition,
             response.records.unwrap_or_default(),
             *offset..self.stop_offset,
             response.aborted_transactions.unwrap_or_default(),
         );
-        let reading = self.decoder.decode::<R::Stream>(topic, reading).await?;
-        if reading.next_offset == *offset {
+        let reader = self.decoder.decode::<R::Stream>(topic, reader).await?;
+        if reader.next_offset == *offset {
             return Ok(None);
         }
-        Ok(Some(reading.into_fetched(topic, end_offset)))
+        Ok(Some(reader.into_fetched(topic, end_offset)))
     }
 }
 
@@ -357,7 +356,7 @@ impl<R: Runtime> Consumer<R> {
 /// attempts to read from tiered storage.
 #[derive(Default)]
 struct StorageErrors {
-    first_errors: BTreeMap<Position, FirstStorageError>,
+    first_errors: BTreeMap<TopicPartition, FirstStorageError>,
 }
 
 struct FirstStorageError {
@@ -370,8 +369,8 @@ impl StorageErrors {
     /// Records an error, and returns for how long the partition has been failing.
     fn record(
         &mut self,
-        partition: Position,
-        positions: &BTreeMap<Position, i64>,
+        partition: TopicPartition,
+        positions: &BTreeMap<TopicPartition, i64>,
         now: Duration,
     ) -> Duration {
         let Some(&offset) = positions.get(&partition) else {
@@ -386,7 +385,7 @@ impl StorageErrors {
 
     /// Forgets the errors of partitions that have moved to another offset or are no longer
     /// assigned.
-    fn retain_unmoved(&mut self, positions: &BTreeMap<Position, i64>) {
+    fn retain_unmoved(&mut self, positions: &BTreeMap<TopicPartition, i64>) {
         self.first_errors
             .retain(|partition, first| positions.get(partition) == Some(&first.offset));
     }
@@ -394,7 +393,7 @@ impl StorageErrors {
     /// Forgets a partition's error if `response` shows that there is nothing to read at the offset
     /// that failed.
     fn clear_if_caught_up(&mut self, topic: &Arc<str>, response: &PartitionData) {
-        let partition = (Arc::clone(topic), response.partition_index);
+        let partition = TopicPartition::new(Arc::clone(topic), response.partition_index);
         if let Some(first) = self.first_errors.get(&partition)
             && first.offset >= response.last_stable_offset
         {
@@ -423,7 +422,7 @@ struct FetchOutcome {
 /// some partition has an error and none could be fetched.
 async fn fetch<R: Runtime>(
     client: &mut Client<R>,
-    positions: &BTreeMap<Position, i64>,
+    positions: &BTreeMap<TopicPartition, i64>,
     storage_errors: &mut StorageErrors,
     rotation: usize,
     size: FetchSize,
@@ -448,7 +447,7 @@ async fn fetch<R: Runtime>(
             .with_isolation_level(isolation)
             .with_session_epoch(-1)
             .with_topics(topics);
-        let connection = client.node(leader).await?;
+        let connection = client.connection_to(leader).await?;
         let version = connection.version::<FetchRequest>(12)?;
         connection.send(version, &request, wait).await?;
     }
@@ -456,7 +455,10 @@ async fn fetch<R: Runtime>(
     // Read all responses.
     let mut partition_responses = Vec::new();
     for leader in leaders {
-        let response = client.awaited(leader)?.receive::<FetchRequest>().await?;
+        let response = client
+            .awaited_connection(leader)?
+            .receive::<FetchRequest>()
+            .await?;
         let checked = Error::check(response.error_code, None, || {
             format!("reading from broker {leader}")
         });
@@ -471,7 +473,7 @@ async fn fetch<R: Runtime>(
 
                 // A storage error is retried only until it has lasted for the client's timeout.
                 let is_persistent = partition.error_code == KAFKA_STORAGE_ERROR && {
-                    let key = (Arc::clone(&name), partition.partition_index);
+                    let key = TopicPartition::new(Arc::clone(&name), partition.partition_index);
                     storage_errors.record(key, positions, client.runtime.now())
                         >= client.config.timeout
                 };
@@ -508,7 +510,7 @@ async fn fetch<R: Runtime>(
 /// Groups the partitions by leader.
 async fn group_by_leader<R: Runtime>(
     client: &mut Client<R>,
-    positions: &BTreeMap<Position, i64>,
+    positions: &BTreeMap<TopicPartition, i64>,
     rotation: usize,
     size: FetchSize,
 ) -> Result<FetchPlan, Error> {
@@ -519,7 +521,7 @@ async fn group_by_leader<R: Runtime>(
 
     let mut by_leader = BTreeMap::<i32, Vec<FetchTopic>>::new();
     let mut unserved = None;
-    for ((topic, partition), offset) in rotated {
+    for (TopicPartition { topic, partition }, offset) in rotated {
         let leader = match client.leader(topic, *partition).await {
             Ok(leader) => leader,
             Err(error) if matches!(error, Error::Broker(_)) => {

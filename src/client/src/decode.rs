@@ -23,13 +23,13 @@ use tailwater_record::{
 };
 
 use crate::records::{HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES};
-use crate::{Error, Fetched, Header, Record, Stream};
+use crate::{Error, Fetched, FoundRecords, Header, Record, Stream};
 
 /// The decompressed bytes that a poll reads on its own task before it needs a [`DecodeQueue`].
 const INLINE_BYTES_MAX: usize = 2 << 20;
 /// The least memory that a poll grants to the records of a queued batch. If the records do not fit,
 /// the next poll must decompress the batch from its start again, so a small value would be costly.
-const QUEUED_PAGE_BYTES: usize = 4 << 20;
+const QUEUED_MEMORY_BYTES_MIN: usize = 4 << 20;
 /// How much larger than its whole stored batch a single decoded record may be.
 const EXPANSION_BYTES_MAX: usize = 16 << 20;
 
@@ -151,7 +151,7 @@ impl Decoder {
                 let DecodePermits { thread, records } = queue.admit().await;
                 let thread = ThreadPermit { _permit: thread };
                 let mut allowance = Allowance {
-                    memory_bytes: self.allowance.memory_bytes.max(QUEUED_PAGE_BYTES),
+                    memory_bytes: self.allowance.memory_bytes.max(QUEUED_MEMORY_BYTES_MIN),
                     mode: Mode::Queued,
                 };
                 let work = S::offload(move || {
@@ -187,7 +187,7 @@ pub(crate) fn select_records<'a>(
     bytes: &Bytes,
     offsets: &'a [i64],
     bytes_max: usize,
-) -> Result<(Vec<Record>, &'a [i64]), RecordError> {
+) -> Result<FoundRecords<'a>, RecordError> {
     // The partition index is only used to label results that are not returned here, so it is -1.
     let mut reader = PartitionReader::selecting(-1, bytes.clone(), offsets.to_vec());
     let mut allowance = Allowance {
@@ -196,7 +196,10 @@ pub(crate) fn select_records<'a>(
     };
     reader.read_batches(&mut allowance, &mut Workspace::new())?;
     let reached = offsets.partition_point(|offset| *offset < reader.next_offset);
-    Ok((reader.records, &offsets[reached..]))
+    Ok(FoundRecords {
+        records: reader.records,
+        pending: &offsets[reached..],
+    })
 }
 
 /// The fetched batches of one partition, and the records decoded from them so far.
@@ -318,7 +321,8 @@ impl PartitionReader {
         if is_in_range {
             self.leader_epoch = header.partition_leader_epoch;
         }
-        if is_in_range && !self.aborted.has(&header) && !header.attributes.is_control() {
+        if is_in_range && !self.aborted.is_next_aborted(&header) && !header.attributes.is_control()
+        {
             let read = self.read_records(&batch, &header, allowance, workspace);
             let step = match (read, allowance.mode) {
                 // The error may only mean that the inline limits were too small.
@@ -515,7 +519,7 @@ impl Aborted {
     }
 
     /// Returns whether the next batch belongs to an aborted transaction.
-    fn has(&mut self, header: &BatchHeader) -> bool {
+    fn is_next_aborted(&mut self, header: &BatchHeader) -> bool {
         // Open the aborted transactions that begin in or before this batch.
         while let Some(next) = self.upcoming.last() {
             if next.first_offset > header.last_offset() {

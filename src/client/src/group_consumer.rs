@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::{
     Client, Committed, Consumer, Error, Fetched, GroupConfig, GroupMetadata, Member, OffsetReset,
-    Position, Runtime, Tokio,
+    Runtime, Tokio, TopicPartition,
 };
 
 /// A consumer group member whose heartbeats do not depend on [`poll`](Self::poll).
@@ -197,7 +197,7 @@ impl GroupConsumer {
     }
 
     /// Returns the assigned partitions with the next offset of each.
-    pub fn positions(&self) -> &BTreeMap<Position, i64> {
+    pub fn positions(&self) -> &BTreeMap<TopicPartition, i64> {
         self.member.positions()
     }
 
@@ -218,7 +218,7 @@ impl GroupConsumer {
     /// Fails if the partition is not assigned to this member.
     pub fn seek(&mut self, topic: &Arc<str>, partition: i32, offset: i64) -> Result<(), Error> {
         let assigned = self.positions();
-        if !assigned.contains_key(&(Arc::clone(topic), partition)) {
+        if !assigned.contains_key(&TopicPartition::new(Arc::clone(topic), partition)) {
             return Err(Error::Usage(format!(
                 "cannot seek in {topic}-{partition}: it is not assigned to this member"
             )));

@@ -25,7 +25,7 @@ use tailwater_security::Operation;
 use crate::client::{text, topic_name};
 use crate::replicas::indexes_by_topic;
 use crate::retry::retry;
-use crate::{Client, Error, ErrorCode, OffsetQuery, Position, Runtime};
+use crate::{Client, Error, ErrorCode, OffsetLookup, OffsetQuery, Runtime, TopicPartition};
 
 /// The error code for a group that does not exist or uses the other group protocol.
 const GROUP_ID_NOT_FOUND: i16 = 69;
@@ -89,11 +89,11 @@ pub struct GroupMember {
     /// The client's host.
     pub host: String,
     /// The assigned partitions.
-    pub assigned: Vec<(Arc<str>, i32)>,
+    pub assigned: Vec<TopicPartition>,
 }
 
-/// Committed offsets by topic and partition.
-pub type Committed = BTreeMap<(Arc<str>, i32), i64>;
+/// The offsets that a group has committed or is about to commit, by topic and partition.
+pub type Committed = BTreeMap<TopicPartition, i64>;
 
 /// A committed offset with its leader epoch and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +131,7 @@ impl Lag {
 
 /// A group's progress in one partition.
 struct Progress {
-    partition: Position,
+    partition: TopicPartition,
     /// The committed offset, or a share group's start offset.
     committed: i64,
     /// The number of offsets above a share group's start offset that need no further delivery.
@@ -139,7 +139,7 @@ struct Progress {
 }
 
 /// Decodes the partitions of a classic-protocol member assignment. A malformed one has none.
-pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
+pub(crate) fn assigned(bytes: &Bytes) -> Vec<TopicPartition> {
     let assignment = Assignment::decode(bytes, &mut ElementBudget::for_member());
     let topics = assignment.unwrap_or_default().partitions.into_iter();
     topics
@@ -148,11 +148,11 @@ pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
 }
 
 /// Pairs each of `indexes` with the name of its topic.
-pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
+pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<TopicPartition> {
     let name: Arc<str> = Arc::from(topic);
     indexes
         .iter()
-        .map(|index| (Arc::clone(&name), *index))
+        .map(|index| TopicPartition::new(Arc::clone(&name), *index))
         .collect()
 }
 
@@ -336,7 +336,7 @@ impl<R: Runtime> Client<R> {
     pub async fn commits(
         &mut self,
         group: &str,
-    ) -> Result<BTreeMap<(Arc<str>, i32), Commit>, Error> {
+    ) -> Result<BTreeMap<TopicPartition, Commit>, Error> {
         self.fetch_commits(group, None).await
     }
 
@@ -345,7 +345,7 @@ impl<R: Runtime> Client<R> {
     pub(crate) async fn stable_offsets(
         &mut self,
         group: &str,
-        partitions: &[Position],
+        partitions: &[TopicPartition],
     ) -> Result<Committed, Error> {
         let commits = self.fetch_commits(group, Some(partitions)).await?;
         let offsets = commits
@@ -362,8 +362,8 @@ impl<R: Runtime> Client<R> {
     pub async fn fetch_commits(
         &mut self,
         group: &str,
-        stable: Option<&[Position]>,
-    ) -> Result<BTreeMap<Position, Commit>, Error> {
+        stable: Option<&[TopicPartition]>,
+    ) -> Result<BTreeMap<TopicPartition, Commit>, Error> {
         let topics: Option<Vec<_>> = stable.map(|partitions| {
             let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
                 let topic = OffsetFetchRequestTopic::default().with_name(name);
@@ -390,7 +390,8 @@ impl<R: Runtime> Client<R> {
                     Error::check(partition.error_code, None, what)?;
                     // An offset of -1 means that the group has not committed in this partition.
                     if partition.committed_offset >= 0 {
-                        let topic_partition = (Arc::clone(&name), partition.partition_index);
+                        let topic_partition =
+                            TopicPartition::new(Arc::clone(&name), partition.partition_index);
                         let commit = Commit {
                             offset: partition.committed_offset,
                             leader_epoch: partition.committed_leader_epoch,
@@ -409,13 +410,16 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if the request to the coordinator or to a partition leader fails.
-    pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
+    pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, Lag>, Error> {
         let progress = self.progress(group).await?;
         let queries: Vec<_> = progress
             .iter()
             .map(|progress| {
-                let (topic, index) = &progress.partition;
-                (Arc::clone(topic), *index, OffsetQuery::HighWatermark)
+                OffsetLookup::new(
+                    Arc::clone(&progress.partition.topic),
+                    progress.partition.partition,
+                    OffsetQuery::HighWatermark,
+                )
             })
             .collect();
         let ends = self.offsets_or_end(&queries).await?;
@@ -462,7 +466,7 @@ impl<R: Runtime> Client<R> {
         offsets: &Committed,
     ) -> Result<(), Error> {
         let mut topics: BTreeMap<&Arc<str>, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
-        for ((topic, partition), offset) in offsets {
+        for (TopicPartition { topic, partition }, offset) in offsets {
             let partition = OffsetCommitRequestPartition::default()
                 .with_partition_index(*partition)
                 .with_committed_offset(*offset)

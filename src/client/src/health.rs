@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::{Address, Client, Cluster, Config, Error, Position, Tokio};
+use crate::{Address, Client, Cluster, Config, Error, Tokio, TopicPartition};
 
 /// The most brokers that are checked at once.
 const CONNECTIONS_MAX: usize = 64;
@@ -24,10 +24,10 @@ pub struct Health {
     /// For each broker in the metadata, whether it accepted a connection at its advertised address.
     pub brokers: BTreeMap<i32, Result<(), Error>>,
     /// The partitions that have no leader, or whose leader is unreachable.
-    pub unavailable: Vec<Position>,
+    pub unavailable: Vec<TopicPartition>,
     /// The other partitions that have a replica out of sync. They reject writes if below
     /// `min.insync.replicas`.
-    pub under_replicated: Vec<Position>,
+    pub under_replicated: Vec<TopicPartition>,
 }
 
 impl Health {
@@ -74,7 +74,7 @@ impl Health {
         };
         for topic in cluster.topics.values() {
             for partition in &topic.partitions {
-                let position = (Arc::clone(&topic.name), partition.index);
+                let position = TopicPartition::new(Arc::clone(&topic.name), partition.index);
                 match partition.leader.and_then(|id| health.brokers.get(&id)) {
                     Some(Ok(())) if partition.isr.len() >= partition.replicas.len() => {}
                     Some(Ok(())) => health.under_replicated.push(position),

@@ -24,12 +24,18 @@ const FETCH_WAIT_MS: i32 = 500;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
+/// The result of [`Client::records_at`].
+#[derive(Debug)]
+pub struct FoundRecords<'a> {
+    /// The records that were found, in the order of their offsets.
+    pub records: Vec<Record>,
+    /// The offsets that need another call. The others were either found or do not exist.
+    pub pending: &'a [i64],
+}
+
 impl<R: Runtime> Client<R> {
     /// Sends one small fetch at the first of the ascending `offsets`, and decodes only the records
     /// at those offsets, committed or not, until they take `bytes_max` of memory.
-    ///
-    /// Also returns the offsets that need another call. The others were either found or do not
-    /// exist.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, the user is not authorized, or a batch is corrupt.
@@ -39,9 +45,12 @@ impl<R: Runtime> Client<R> {
         partition: i32,
         offsets: &'a [i64],
         bytes_max: usize,
-    ) -> Result<(Vec<Record>, &'a [i64]), Error> {
+    ) -> Result<FoundRecords<'a>, Error> {
         let Some((&offset, others)) = offsets.split_first() else {
-            return Ok((Vec::new(), offsets));
+            return Ok(FoundRecords {
+                records: Vec::new(),
+                pending: offsets,
+            });
         };
 
         let found = self
@@ -49,7 +58,10 @@ impl<R: Runtime> Client<R> {
             .await?;
         let Some(found) = found.filter(|data| offset < data.high_watermark) else {
             // The first offset is outside the log. The others need another call.
-            return Ok((Vec::new(), others));
+            return Ok(FoundRecords {
+                records: Vec::new(),
+                pending: others,
+            });
         };
 
         let bytes = found.records.unwrap_or_default();

@@ -21,15 +21,21 @@ use tailwater_codec::consumer_protocol::{
 use tailwater_security::Operation;
 
 use crate::client::{millis, text};
-use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
+use crate::consumer::{Consumer, Fetched, OffsetReset, Start};
 use crate::groups::{Committed, assigned};
 use crate::retry::{Attempts, retry};
-use crate::{Client, Error, ErrorCode, GroupConfig, GroupMetadata, Runtime};
+use crate::{
+    Client, Error, ErrorCode, GroupConfig, GroupMetadata, OffsetLookup, Runtime, TopicPartition,
+};
 
 /// The interval at which the group leader checks for added partitions.
 const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const MEMBER_ID_REQUIRED: i16 = 79;
+
+/// The highest request versions that are sent. A broker that lacks them gets a lower one.
+const JOIN_GROUP_VERSION_MAX: i16 = 5;
+const SYNC_GROUP_VERSION_MAX: i16 = 3;
 
 /// The version of the subscriptions and assignments that are sent. Every client can read it.
 const CONSUMER_PROTOCOL_VERSION: i16 = 0;
@@ -56,7 +62,7 @@ pub struct Member<R: Runtime> {
     /// The error with which the group rejected an automatic commit during the last poll.
     rejected_commit: Option<Error>,
     /// The position of each partition when it was assigned.
-    initial: Committed,
+    initial_positions: BTreeMap<TopicPartition, i64>,
     /// On the group leader, each topic's partition count at the last assignment.
     partition_counts: BTreeMap<String, usize>,
     last_metadata_check: Duration,
@@ -102,7 +108,7 @@ impl<R: Runtime> Member<R> {
             last_heartbeat: Duration::ZERO,
             committed: Committed::new(),
             rejected_commit: None,
-            initial: Committed::new(),
+            initial_positions: BTreeMap::new(),
             partition_counts: BTreeMap::new(),
             last_metadata_check: Duration::ZERO,
         };
@@ -121,7 +127,7 @@ impl<R: Runtime> Member<R> {
     }
 
     /// Returns the assigned partitions with the next offset of each.
-    pub fn positions(&self) -> &BTreeMap<(Arc<str>, i32), i64> {
+    pub fn positions(&self) -> &BTreeMap<TopicPartition, i64> {
         self.consumer.positions()
     }
 
@@ -208,16 +214,16 @@ impl<R: Runtime> Member<R> {
 
         for partition in &partitions {
             let committed = self.committed.get(partition);
-            if let Some(offset) = committed.or(self.initial.get(partition)) {
-                let (topic, index) = partition;
-                self.consumer.assign(topic, *index, *offset);
+            if let Some(offset) = committed.or(self.initial_positions.get(partition)) {
+                self.consumer
+                    .assign(&partition.topic, partition.partition, *offset);
             }
         }
         Ok(())
     }
 
     /// Returns the positions that differ from the committed offsets.
-    pub(crate) fn uncommitted(&self) -> Committed {
+    pub(crate) fn uncommitted(&self) -> BTreeMap<TopicPartition, i64> {
         let mut offsets = self.positions().clone();
         offsets.retain(|partition, offset| self.committed.get(partition) != Some(offset));
         offsets
@@ -342,13 +348,16 @@ impl<R: Runtime> Member<R> {
         };
 
         self.last_heartbeat = self.now();
-        self.begin(&partitions).await?;
+        self.start_at_committed_offsets(&partitions).await?;
         self.must_rejoin = false;
         Ok(())
     }
 
     /// Assigns `partitions` to the consumer, starting at the group's committed offsets.
-    async fn begin(&mut self, partitions: &[Position]) -> Result<(), Error> {
+    async fn start_at_committed_offsets(
+        &mut self,
+        partitions: &[TopicPartition],
+    ) -> Result<(), Error> {
         let client = self.consumer.client();
         self.committed = client
             .stable_offsets(&self.config.group, partitions)
@@ -358,23 +367,29 @@ impl<R: Runtime> Member<R> {
         let queries: Vec<_> = partitions
             .iter()
             .filter(|partition| !self.committed.contains_key(partition))
-            .map(|(topic, index)| (Arc::clone(topic), *index, self.config.start))
+            .map(|name| {
+                OffsetLookup::new(Arc::clone(&name.topic), name.partition, self.config.start)
+            })
             .collect();
         let starts = client.offsets_or_end(&queries).await?;
-        self.initial = self.committed.clone();
-        for ((topic, index, _), start) in queries.into_iter().zip(starts) {
-            self.initial.insert((topic, index), start);
+        self.initial_positions = self.committed.clone();
+        for (lookup, start) in queries.into_iter().zip(starts) {
+            self.initial_positions
+                .insert(TopicPartition::new(lookup.topic, lookup.partition), start);
         }
 
         for partition in partitions {
-            let (topic, index) = partition;
-            self.consumer.assign(topic, *index, self.initial[partition]);
+            self.consumer.assign(
+                &partition.topic,
+                partition.partition,
+                self.initial_positions[partition],
+            );
         }
         Ok(())
     }
 
     /// Takes part in one rebalance, and returns the partitions that it assigns to this member.
-    async fn join_once(&mut self) -> Result<Vec<(Arc<str>, i32)>, Error> {
+    async fn join_once(&mut self) -> Result<Vec<TopicPartition>, Error> {
         let group = self.config.group.clone();
         let session = self.config.session_timeout;
         let rebalance = self.config.max_poll_interval;
@@ -404,7 +419,12 @@ impl<R: Runtime> Member<R> {
                 }
             };
             let client = self.consumer.client();
-            let joined = client.request_coordinator_with_wait(&group, 5, rebalance, request);
+            let joined = client.request_coordinator_with_wait(
+                &group,
+                JOIN_GROUP_VERSION_MAX,
+                rebalance,
+                request,
+            );
             let joined = joined.await?;
 
             if joined.error_code != MEMBER_ID_REQUIRED {
@@ -437,7 +457,7 @@ impl<R: Runtime> Member<R> {
         };
         let client = self.consumer.client();
         let synced = client
-            .request_coordinator_with_wait(&group, 3, rebalance, request)
+            .request_coordinator_with_wait(&group, SYNC_GROUP_VERSION_MAX, rebalance, request)
             .await?;
         Error::check(synced.error_code, None, || format!("joining group {group}"))?;
         Ok(assigned(&synced.assignment))

@@ -32,9 +32,9 @@ pub fn now_ms() -> i64 {
 impl Runtime for Tokio {
     type Stream = TcpStream;
 
-    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<TcpStream> {
+    async fn connect(&self, to: &Address, time_limit: Duration) -> io::Result<TcpStream> {
         let connecting = TcpStream::connect((to.host.as_str(), to.port));
-        let stream = timeout(at_most, connecting).await??;
+        let stream = timeout(time_limit, connecting).await??;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -66,12 +66,12 @@ impl Runtime for Tokio {
 }
 
 impl Stream for TcpStream {
-    async fn send(&mut self, bytes: &[u8], at_most: Duration) -> io::Result<()> {
-        timeout(at_most, self.write_all(bytes)).await?
+    async fn send(&mut self, bytes: &[u8], time_limit: Duration) -> io::Result<()> {
+        timeout(time_limit, self.write_all(bytes)).await?
     }
 
-    async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
-        timeout(at_most, self.read(into)).await?
+    async fn receive(&mut self, into: &mut [u8], time_limit: Duration) -> io::Result<usize> {
+        timeout(time_limit, self.read(into)).await?
     }
 
     async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -25,7 +25,7 @@ use kafka_protocol::messages::{
 
 use crate::client::topic_name;
 use crate::retry::retry;
-use crate::{Client, Error, PartitionTraffic, Position, RemoteStatus, Runtime, Topic};
+use crate::{Client, Error, PartitionTraffic, RemoteStatus, Runtime, Topic, TopicPartition};
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 const KAFKA_STORAGE_ERROR: i16 = 56;
@@ -58,11 +58,11 @@ pub struct BrokerUsage {
     pub free_bytes: u64,
     /// The size of each replica in bytes, and the client traffic that it has served, which only
     /// Tailwater reports.
-    pub replicas: BTreeMap<Position, (u64, Option<PartitionTraffic>)>,
+    pub replicas: BTreeMap<TopicPartition, (u64, Option<PartitionTraffic>)>,
 }
 
 /// Builds a DescribeLogDirs request for `partitions`, or for all partitions if `None`.
-fn log_dirs_request(partitions: Option<&[Position]>) -> DescribeLogDirsRequest {
+fn log_dirs_request(partitions: Option<&[TopicPartition]>) -> DescribeLogDirsRequest {
     let topic = |(name, indexes)| {
         let topic = DescribableLogDirTopic::default().with_topic(name);
         topic.with_partitions(indexes)
@@ -85,9 +85,9 @@ pub(crate) fn by_topic<'a, T>(
 
 /// Groups partition indexes by topic.
 pub(crate) fn indexes_by_topic(
-    partitions: &[Position],
+    partitions: &[TopicPartition],
 ) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
-    by_topic(partitions.iter().map(|(topic, index)| (topic, *index)))
+    by_topic(partitions.iter().map(|name| (&name.topic, name.partition)))
 }
 
 impl<R: Runtime> Client<R> {
@@ -95,7 +95,7 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Fails if no broker responds, or the user is not authorized.
-    pub async fn reassignments(&mut self) -> Result<BTreeMap<Position, Reassignment>, Error> {
+    pub async fn reassignments(&mut self) -> Result<BTreeMap<TopicPartition, Reassignment>, Error> {
         let request = ListPartitionReassignmentsRequest::default()
             .with_timeout_ms(self.timeout_ms())
             .with_topics(None);
@@ -118,7 +118,10 @@ impl<R: Runtime> Client<R> {
                     adding: ids(partition.adding_replicas),
                     removing: ids(partition.removing_replicas),
                 };
-                all.insert((Arc::clone(&name), partition.partition_index), reassignment);
+                all.insert(
+                    TopicPartition::new(Arc::clone(&name), partition.partition_index),
+                    reassignment,
+                );
             }
         }
         Ok(all)
@@ -129,12 +132,16 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// Returns the first error of any partition. Other partitions may have been changed.
-    pub async fn reassign(&mut self, targets: &[(Position, Option<&[i32]>)]) -> Result<(), Error> {
+    pub async fn reassign(
+        &mut self,
+        targets: &[(TopicPartition, Option<&[i32]>)],
+    ) -> Result<(), Error> {
         for targets in targets.chunks(REQUEST_PARTITIONS_MAX) {
-            let partitions = targets.iter().map(|((topic, index), replicas)| {
+            let partitions = targets.iter().map(|(name, replicas)| {
                 let replicas = replicas.map(|ids| ids.iter().copied().map(BrokerId).collect());
-                let partition = ReassignablePartition::default().with_partition_index(*index);
-                (topic, partition.with_replicas(replicas))
+                let partition =
+                    ReassignablePartition::default().with_partition_index(name.partition);
+                (&name.topic, partition.with_replicas(replicas))
             });
             let topics = by_topic(partitions).map(|(name, partitions)| {
                 let topic = ReassignableTopic::default().with_name(name);
@@ -180,7 +187,7 @@ impl<R: Runtime> Client<R> {
     /// Fails if there is no active controller, or the user is not authorized.
     pub async fn elect_preferred_leaders(
         &mut self,
-        partitions: &[Position],
+        partitions: &[TopicPartition],
     ) -> Result<usize, Error> {
         let mut ineligible = 0;
         for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
@@ -228,8 +235,8 @@ impl<R: Runtime> Client<R> {
     pub async fn replica_sizes(
         &mut self,
         broker: i32,
-        partitions: Option<&[Position]>,
-    ) -> Result<BTreeMap<Position, i64>, Error> {
+        partitions: Option<&[TopicPartition]>,
+    ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
         let replicas = self
             .describe_replicas(broker, partitions)
             .await?
@@ -246,7 +253,7 @@ impl<R: Runtime> Client<R> {
     pub async fn broker_usage(
         &mut self,
         broker: i32,
-        partitions: Option<&[Position]>,
+        partitions: Option<&[TopicPartition]>,
     ) -> Result<BrokerUsage, Error> {
         retry!(self, |client| client
             .broker_usage_once(broker, partitions)
@@ -257,7 +264,7 @@ impl<R: Runtime> Client<R> {
     pub(crate) async fn broker_usage_once(
         &mut self,
         broker: i32,
-        partitions: Option<&[Position]>,
+        partitions: Option<&[TopicPartition]>,
     ) -> Result<BrokerUsage, Error> {
         let request = |_| PartitionTraffic::request(log_dirs_request(partitions));
         let response = self.request_node(broker, 4, request).await?;
@@ -276,7 +283,8 @@ impl<R: Runtime> Client<R> {
             for topic in dir.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
-                    let position = (Arc::clone(&name), partition.partition_index);
+                    let position =
+                        TopicPartition::new(Arc::clone(&name), partition.partition_index);
                     usage
                         .replicas
                         .insert(position, (bytes(partition.partition_size), traffic.next()));
@@ -290,10 +298,10 @@ impl<R: Runtime> Client<R> {
     /// is not tiered, or if its leader does not respond, denies the request or is not a Tailwater
     /// broker. Does not retry.
     pub async fn remote_statuses(&mut self, topic: &Topic) -> BTreeMap<i32, RemoteStatus> {
-        let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        let mut by_leader: BTreeMap<i32, Vec<TopicPartition>> = BTreeMap::new();
         for partition in &topic.partitions {
             if let Some(leader) = partition.leader {
-                let position = (Arc::clone(&topic.name), partition.index);
+                let position = TopicPartition::new(Arc::clone(&topic.name), partition.index);
                 by_leader.entry(leader).or_default().push(position);
             }
         }
@@ -301,8 +309,8 @@ impl<R: Runtime> Client<R> {
         let mut statuses = BTreeMap::new();
         for (leader, partitions) in by_leader {
             let replicas = self.describe_replicas(leader, Some(&partitions)).await;
-            for ((_, index), replica) in replicas.unwrap_or_default() {
-                statuses.extend(RemoteStatus::of(&replica).map(|status| (index, status)));
+            for (name, replica) in replicas.unwrap_or_default() {
+                statuses.extend(RemoteStatus::of(&replica).map(|status| (name.partition, status)));
             }
         }
         statuses
@@ -313,15 +321,15 @@ impl<R: Runtime> Client<R> {
     async fn describe_replicas(
         &mut self,
         broker: i32,
-        partitions: Option<&[Position]>,
-    ) -> Result<Vec<(Position, DescribeLogDirsPartition)>, Error> {
+        partitions: Option<&[TopicPartition]>,
+    ) -> Result<Vec<(TopicPartition, DescribeLogDirsPartition)>, Error> {
         let request = |_| log_dirs_request(partitions);
         let dirs = self.request_node(broker, 4, request).await?.results;
         let mut replicas = Vec::new();
         for topic in dirs.into_iter().flat_map(|dir| dir.topics) {
             let name: Arc<str> = Arc::from(&*topic.name.0);
             for partition in topic.partitions {
-                let position = (Arc::clone(&name), partition.partition_index);
+                let position = TopicPartition::new(Arc::clone(&name), partition.partition_index);
                 replicas.push((position, partition));
             }
         }
@@ -336,14 +344,14 @@ impl<R: Runtime> Client<R> {
     pub async fn replica_end_offsets(
         &mut self,
         broker: i32,
-        partitions: &[Position],
-    ) -> Result<BTreeMap<Position, Option<i64>>, Error> {
+        partitions: &[TopicPartition],
+    ) -> Result<BTreeMap<TopicPartition, Option<i64>>, Error> {
         const LATEST: i64 = -1;
         let mut ends = BTreeMap::new();
         for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
-            let queries = partitions.iter().map(|(topic, index)| {
-                let query = ListOffsetsPartition::default().with_partition_index(*index);
-                (topic, query.with_timestamp(LATEST))
+            let queries = partitions.iter().map(|name| {
+                let query = ListOffsetsPartition::default().with_partition_index(name.partition);
+                (&name.topic, query.with_timestamp(LATEST))
             });
             let topics = by_topic(queries).map(|(name, queries)| {
                 let topic = ListOffsetsTopic::default().with_name(name);
@@ -362,7 +370,10 @@ impl<R: Runtime> Client<R> {
                         KAFKA_STORAGE_ERROR => None,
                         _ => continue,
                     };
-                    ends.insert((Arc::clone(&name), partition.partition_index), end);
+                    ends.insert(
+                        TopicPartition::new(Arc::clone(&name), partition.partition_index),
+                        end,
+                    );
                 }
             }
         }

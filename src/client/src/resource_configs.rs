@@ -97,15 +97,23 @@ impl fmt::Display for ConfigResource {
 }
 
 impl ConfigResource {
-    /// Returns the resource's type code and name in requests.
-    fn encoded(&self) -> (i8, String) {
+    /// Returns the resource's type code in requests.
+    fn type_code(&self) -> i8 {
         match self {
-            Self::ClusterDefault => (BROKER, String::new()),
-            Self::Broker(id) => (BROKER, id.to_string()),
-            Self::BrokerLoggers(id) => (BROKER_LOGGER, id.to_string()),
-            Self::Topic(name) => (TOPIC, name.clone()),
-            Self::Group(name) => (GROUP, name.clone()),
-            Self::ClientMetrics(name) => (CLIENT_METRICS, name.clone()),
+            Self::ClusterDefault | Self::Broker(_) => BROKER,
+            Self::BrokerLoggers(_) => BROKER_LOGGER,
+            Self::Topic(_) => TOPIC,
+            Self::Group(_) => GROUP,
+            Self::ClientMetrics(_) => CLIENT_METRICS,
+        }
+    }
+
+    /// Returns the resource's name in requests.
+    fn name(&self) -> String {
+        match self {
+            Self::ClusterDefault => String::new(),
+            Self::Broker(id) | Self::BrokerLoggers(id) => id.to_string(),
+            Self::Topic(name) | Self::Group(name) | Self::ClientMetrics(name) => name.clone(),
         }
     }
 
@@ -178,8 +186,7 @@ impl<R: Runtime> Client<R> {
         let mut all = self
             .describe_resources(std::slice::from_ref(resource))
             .await?;
-        let (_, name) = resource.encoded();
-        let found = all.remove(&name);
+        let found = all.remove(&resource.name());
         found.ok_or_else(|| self.missing_from_response(&resource.to_string()))
     }
 
@@ -207,10 +214,9 @@ impl<R: Runtime> Client<R> {
     ) -> Result<BTreeMap<String, DescribedConfigs>, Error> {
         let first = &resources[0];
         let requested = resources.iter().map(|resource| {
-            let (kind, name) = resource.encoded();
             DescribeConfigsResource::default()
-                .with_resource_type(kind)
-                .with_resource_name(text(&name))
+                .with_resource_type(resource.type_code())
+                .with_resource_name(text(&resource.name()))
                 .with_configuration_keys(None)
         });
         let request = DescribeConfigsRequest::default()
@@ -263,8 +269,8 @@ impl<R: Runtime> Client<R> {
         changes: &[ConfigChange],
         only_validate: bool,
     ) -> Result<(), Error> {
-        let (kind, name) = resource.encoded();
-        let request = alter_request(kind, &name, changes).with_validate_only(only_validate);
+        let request = alter_request(resource.type_code(), &resource.name(), changes)
+            .with_validate_only(only_validate);
         let response = match resource {
             // Kafka lets only the broker itself validate its configuration.
             ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id)

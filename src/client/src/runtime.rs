@@ -13,11 +13,11 @@ pub trait Runtime: Sized {
     /// A connection to a broker.
     type Stream: Stream;
 
-    /// Connects to `to` within the timeout `at_most`.
+    /// Connects to `to` within `timeout`.
     fn connect(
         &self,
         to: &Address,
-        at_most: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = io::Result<Self::Stream>>;
 
     /// Sleeps for `pause`.
@@ -46,29 +46,29 @@ pub trait Runtime: Sized {
     }
 }
 
-/// A bidirectional byte stream. An operation that takes longer than `at_most` fails with
+/// A bidirectional byte stream. An operation that takes longer than `timeout` fails with
 /// [`io::ErrorKind::TimedOut`].
 pub trait Stream {
     /// Sends all of `bytes`.
-    fn send(&mut self, bytes: &[u8], at_most: Duration) -> impl Future<Output = io::Result<()>>;
+    fn send(&mut self, bytes: &[u8], timeout: Duration) -> impl Future<Output = io::Result<()>>;
 
     /// Waits for data and returns the number of bytes read, or 0 at end of stream.
     fn receive(
         &mut self,
         into: &mut [u8],
-        at_most: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = io::Result<usize>>;
 
     /// Receives exactly `length` bytes into a buffer that the runtime allocates, if it can do so
     /// without zeroing it. Otherwise returns `None` without reading, and the caller uses
-    /// [`Stream::receive`]. `at_most` limits each read. `length` comes from the peer, so a very
+    /// [`Stream::receive`]. `timeout` limits each read. `length` comes from the peer, so a very
     /// large buffer must grow with the bytes received.
     fn receive_owned(
         &mut self,
         length: usize,
-        at_most: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = io::Result<Option<Bytes>>> {
-        _ = (length, at_most);
+        _ = (length, timeout);
         std::future::ready(Ok(None))
     }
 

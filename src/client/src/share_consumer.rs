@@ -30,7 +30,7 @@ const VERSION: i16 = 2;
 /// The time for which a fetch waits for records if there is only one leader.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 /// The total wait of one round of fetches if there are several leaders.
-const TURN_WAIT: Duration = Duration::from_millis(100);
+const ROUND_WAIT: Duration = Duration::from_millis(100);
 const FETCH_BYTES_MAX: i32 = 4 << 20;
 const DECODED_BYTES_MAX: usize = 256 << 20;
 /// The acquire mode in which a broker acquires no more than `max_records`.
@@ -67,8 +67,19 @@ pub struct ShareRecord {
     fetch: u64,
 }
 
-/// A topic ID and a partition index.
-type PartitionId = (Uuid, i32);
+/// A partition, as share requests name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PartitionId {
+    topic_id: Uuid,
+    index: i32,
+}
+
+impl PartitionId {
+    fn new(topic_id: Uuid, index: i32) -> Self {
+        Self { topic_id, index }
+    }
+}
+
 /// Acknowledgement types by partition and offset.
 type Acknowledgements = BTreeMap<PartitionId, BTreeMap<i64, i8>>;
 
@@ -124,7 +135,7 @@ pub struct ShareConsumer<R: Runtime> {
     /// ignores this option.
     pub stops_at_gaps: bool,
     /// The gaps that the caller has passed with [`Self::pass_gap`].
-    reported_gaps: BTreeMap<PartitionId, m::ShareGap>,
+    passed_gaps: BTreeMap<PartitionId, m::ShareGap>,
     decoder: ShareDecoder,
     client: Client<R>,
     /// The next heartbeat, with the member's ID and epoch.
@@ -154,7 +165,14 @@ pub struct ShareConsumer<R: Runtime> {
 /// Converts acknowledgements to the topics of a request.
 fn topics_of(acknowledgements: Acknowledgements) -> Vec<m::AcknowledgeTopic> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
-    for ((topic, partition_index), types) in acknowledgements {
+    for (
+        PartitionId {
+            topic_id: topic,
+            index: partition_index,
+        },
+        types,
+    ) in acknowledgements
+    {
         // Consecutive offsets with the same type form one batch.
         let types = Vec::from_iter(types);
         let runs = types.chunk_by(|(offset, kind), (next_offset, next_kind)| {
@@ -205,7 +223,7 @@ impl<R: Runtime> ShareConsumer<R> {
             poll_bytes_max: DECODED_BYTES_MAX,
             waives_delivery_limit: false,
             stops_at_gaps: false,
-            reported_gaps: BTreeMap::new(),
+            passed_gaps: BTreeMap::new(),
             decoder: ShareDecoder::new(),
             client,
             heartbeat: m::ShareGroupHeartbeatRequest {
@@ -312,8 +330,8 @@ impl<R: Runtime> ShareConsumer<R> {
 
     /// Lets later fetches move the group past a gap.
     pub fn pass_gap(&mut self, gap: m::ShareGap) {
-        self.reported_gaps
-            .insert((gap.topic_id, gap.partition), gap);
+        self.passed_gaps
+            .insert(PartitionId::new(gap.topic_id, gap.partition), gap);
     }
 
     /// Frees the decompression buffers and the permit for the last poll's records.
@@ -344,7 +362,7 @@ impl<R: Runtime> ShareConsumer<R> {
         let is_from_earlier_session = record.fetch < session.first_fetch;
         let failed_after = session
             .failed_after
-            .get(&(record.topic_id, record.partition));
+            .get(&PartitionId::new(record.topic_id, record.partition));
         is_from_earlier_session || failed_after.is_some_and(|fetch| record.fetch <= *fetch)
     }
 
@@ -357,7 +375,7 @@ impl<R: Runtime> ShareConsumer<R> {
     pub fn acknowledge(&mut self, record: &ShareRecord, outcome: AcknowledgeType) {
         let partitions = self.unsent.entry(record.leader).or_default();
         partitions
-            .entry((record.topic_id, record.partition))
+            .entry(PartitionId::new(record.topic_id, record.partition))
             .or_default()
             .insert(record.record.offset, outcome as i8);
     }
@@ -489,7 +507,7 @@ impl<R: Runtime> ShareConsumer<R> {
                     leaders
                         .entry(leader)
                         .or_default()
-                        .insert((topic.id, *index));
+                        .insert(PartitionId::new(topic.id, *index));
                 } else {
                     // Skip the partition, and look for its leader again at the next fetch.
                     self.client.clear_cache();
@@ -519,7 +537,7 @@ impl<R: Runtime> ShareConsumer<R> {
         let wait = match leaders.len() {
             1 => FETCH_WAIT,
             count if self.empty_fetches <= count => Duration::ZERO,
-            count => TURN_WAIT / count as u32,
+            count => ROUND_WAIT / count as u32,
         };
 
         let session = self
@@ -566,13 +584,14 @@ impl<R: Runtime> ShareConsumer<R> {
         let added = partitions
             .difference(&session.partitions)
             .map(|partition| (*partition, BTreeMap::new()));
-        let forgotten = session
-            .partitions
-            .difference(&partitions)
-            .map(|&(topic_id, index)| m::TopicIdPartitions {
-                topic_id,
-                partitions: vec![index],
-            });
+        let forgotten =
+            session
+                .partitions
+                .difference(&partitions)
+                .map(|&PartitionId { topic_id, index }| m::TopicIdPartitions {
+                    topic_id,
+                    partitions: vec![index],
+                });
         let max_records = records_max.clamp(1, self.decoder.records_max) as i32;
         let request = m::ShareFetchRequest {
             group_id: Some(self.heartbeat.group_id.clone()),
@@ -588,7 +607,7 @@ impl<R: Runtime> ShareConsumer<R> {
             waive_delivery_limit: self.waives_delivery_limit.then_some(true),
             reported_gaps: self
                 .stops_at_gaps
-                .then(|| self.reported_gaps.values().copied().collect()),
+                .then(|| self.passed_gaps.values().copied().collect()),
             topics: topics_of(added.collect()),
             forgotten_topics_data: forgotten.collect(),
         };
@@ -667,7 +686,7 @@ impl<R: Runtime> ShareConsumer<R> {
         if !decoded.outcomes.is_empty() {
             let partitions = self.unsent.entry(leader).or_default();
             partitions
-                .entry((topic_id, partition))
+                .entry(PartitionId::new(topic_id, partition))
                 .or_default()
                 .extend(decoded.outcomes);
         }
@@ -710,7 +729,7 @@ impl<R: Runtime> ShareConsumer<R> {
                 .iter()
                 .filter(|partition| partition.error_code != 0)
             {
-                let partition = (topic.topic_id, failed.partition_index);
+                let partition = PartitionId::new(topic.topic_id, failed.partition_index);
                 session.failed_after.insert(partition, self.fetches);
             }
         }

@@ -13,10 +13,10 @@ use tailwater_wire::Flexible;
 
 use crate::groups::partitions_of;
 use crate::retry::retry;
-use crate::{Client, Committed, Error, Group, GroupMember, GroupType, Position, Runtime};
+use crate::{Client, Committed, Error, Group, GroupMember, GroupType, Runtime, TopicPartition};
 
 /// A share group's progress in each partition.
-pub type ShareOffsets = BTreeMap<Position, m::SharePartitionOffsets>;
+pub type ShareOffsets = BTreeMap<TopicPartition, m::SharePartitionOffsets>;
 
 impl<R: Runtime> Client<R> {
     /// Describes a share group.
@@ -94,7 +94,7 @@ impl<R: Runtime> Client<R> {
                     sources_by_task
                         .entry(task)
                         .or_default()
-                        .push((topic.name.clone(), partition.index));
+                        .push(TopicPartition::new(topic.name.clone(), partition.index));
                 }
             }
         }
@@ -153,7 +153,7 @@ impl<R: Runtime> Client<R> {
                 for partition in topic.partitions {
                     Error::check(partition.error_code, None, what)?;
                     offsets.insert(
-                        (topic.topic_name.clone(), partition.partition_index),
+                        TopicPartition::new(topic.topic_name.clone(), partition.partition_index),
                         partition,
                     );
                 }
@@ -175,7 +175,14 @@ impl<R: Runtime> Client<R> {
     ) -> Result<(), Error> {
         // The offsets are sorted by topic, so each topic's partitions are adjacent.
         let mut topics: Vec<m::TopicStartOffsets> = Vec::new();
-        for ((topic, index), offset) in offsets {
+        for (
+            TopicPartition {
+                topic,
+                partition: index,
+            },
+            offset,
+        ) in offsets
+        {
             let partition = m::PartitionStartOffset {
                 partition_index: *index,
                 start_offset: *offset,

@@ -48,10 +48,10 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 impl Runtime for Thread {
     type Stream = TcpStream;
 
-    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<TcpStream> {
+    async fn connect(&self, to: &Address, timeout: Duration) -> io::Result<TcpStream> {
         let mut last = io::Error::new(ErrorKind::NotFound, "host name resolved to no addresses");
         for addr in (to.host.as_str(), to.port).to_socket_addrs()? {
-            match TcpStream::connect_timeout(&addr, at_most) {
+            match TcpStream::connect_timeout(&addr, timeout) {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
                     return Ok(stream);
@@ -99,13 +99,13 @@ fn timed_out(error: io::Error) -> io::Error {
 }
 
 impl Stream for TcpStream {
-    async fn send(&mut self, bytes: &[u8], at_most: Duration) -> io::Result<()> {
-        self.set_write_timeout(Some(at_most.max(TIMEOUT_MIN)))?;
+    async fn send(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<()> {
+        self.set_write_timeout(Some(timeout.max(TIMEOUT_MIN)))?;
         self.write_all(bytes).map_err(timed_out)
     }
 
-    async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
-        self.set_read_timeout(Some(at_most.max(TIMEOUT_MIN)))?;
+    async fn receive(&mut self, into: &mut [u8], timeout: Duration) -> io::Result<usize> {
+        self.set_read_timeout(Some(timeout.max(TIMEOUT_MIN)))?;
         loop {
             match self.read(into) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

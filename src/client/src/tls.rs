@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ClientConnection};
 use crate::Stream;
 
 /// The receive buffer size, which fits the largest TLS record with its header.
-const STEP_BYTES: usize = 17 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 17 << 10;
 /// The unread plaintext above which rustls refuses more input.
 const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 
@@ -48,35 +48,35 @@ impl<S: Stream> Tls<S> {
         stream: S,
         config: Arc<ClientConfig>,
         host: &str,
-        at_most: Duration,
+        timeout: Duration,
     ) -> io::Result<Self> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))?;
         let mut tls = Self {
             stream,
             connection: ClientConnection::new(config, name).map_err(broken)?,
-            received: vec![0; STEP_BYTES],
+            received: vec![0; RECEIVE_BUFFER_BYTES],
             unread: 0..0,
         };
 
         while tls.connection.is_handshaking() {
-            tls.flush(at_most).await?;
-            if tls.connection.is_handshaking() && tls.fill(at_most).await? == 0 {
+            tls.flush(timeout).await?;
+            if tls.connection.is_handshaking() && tls.fill(timeout).await? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        tls.flush(at_most).await?;
+        tls.flush(timeout).await?;
         Ok(tls)
     }
 
-    /// Returns the stream and the TLS state, which has consumed all received bytes once all
-    /// responses are read.
-    pub(crate) fn into_parts(self) -> (S, Option<ClientConnection>) {
-        (self.stream, Some(self.connection))
+    /// Returns the stream and the TLS state. The caller must have read all responses first, because
+    /// received bytes that rustls has not consumed yet are dropped.
+    pub(crate) fn into_parts(self) -> (S, ClientConnection) {
+        (self.stream, self.connection)
     }
 
     /// Sends the TLS records that rustls has produced.
-    async fn flush(&mut self, at_most: Duration) -> io::Result<()> {
+    async fn flush(&mut self, timeout: Duration) -> io::Result<()> {
         let mut records = Vec::new();
         while self.connection.wants_write() {
             self.connection.write_tls(&mut records)?;
@@ -84,16 +84,16 @@ impl<S: Stream> Tls<S> {
         if records.is_empty() {
             Ok(())
         } else {
-            self.stream.send(&records, at_most).await
+            self.stream.send(&records, timeout).await
         }
     }
 
     /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of
     /// stream.
-    async fn fill(&mut self, at_most: Duration) -> io::Result<usize> {
+    async fn fill(&mut self, timeout: Duration) -> io::Result<usize> {
         // Read from the stream only when rustls has consumed all earlier bytes.
         if self.unread.is_empty() {
-            self.unread = 0..self.stream.receive(&mut self.received, at_most).await?;
+            self.unread = 0..self.stream.receive(&mut self.received, timeout).await?;
         }
         let count = self.unread.len();
 
@@ -110,7 +110,7 @@ impl<S: Stream> Tls<S> {
                 Ok(_) => {}
                 Err(error) => {
                     // Send the TLS alert on a best-effort basis.
-                    let _alert = self.flush(at_most).await;
+                    let _alert = self.flush(timeout).await;
                     return Err(broken(error));
                 }
             }
@@ -120,9 +120,9 @@ impl<S: Stream> Tls<S> {
 }
 
 impl<S: Stream> Stream for Transport<S> {
-    async fn send(&mut self, mut bytes: &[u8], at_most: Duration) -> io::Result<()> {
+    async fn send(&mut self, mut bytes: &[u8], timeout: Duration) -> io::Result<()> {
         let tls = match self {
-            Self::Plain(stream) => return stream.send(bytes, at_most).await,
+            Self::Plain(stream) => return stream.send(bytes, timeout).await,
             Self::Tls(tls) => tls,
         };
 
@@ -130,14 +130,14 @@ impl<S: Stream> Stream for Transport<S> {
         while !bytes.is_empty() {
             let taken = tls.connection.writer().write(bytes)?;
             bytes = bytes.get(taken..).unwrap_or_default();
-            tls.flush(at_most).await?;
+            tls.flush(timeout).await?;
         }
         Ok(())
     }
 
-    async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
+    async fn receive(&mut self, into: &mut [u8], timeout: Duration) -> io::Result<usize> {
         let tls = match self {
-            Self::Plain(stream) => return stream.receive(into, at_most).await,
+            Self::Plain(stream) => return stream.receive(into, timeout).await,
             Self::Tls(tls) => tls,
         };
         loop {
@@ -150,11 +150,11 @@ impl<S: Stream> Stream for Transport<S> {
                 read => return read,
             }
 
-            if tls.fill(at_most).await? == 0 {
+            if tls.fill(timeout).await? == 0 {
                 return Ok(0);
             }
             // A TLS key update requires a reply.
-            tls.flush(at_most).await?;
+            tls.flush(timeout).await?;
         }
     }
 }

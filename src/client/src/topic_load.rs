@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{Client, Error, PartitionTraffic, Position, Runtime, Topic};
+use crate::{Client, Error, PartitionTraffic, Runtime, Topic, TopicPartition};
 
 /// The traffic below which no partition is hot.
 const HOT_BYTES_PER_S_MIN: u64 = 64 << 10;
@@ -150,14 +150,14 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond, or the user may not describe the cluster.
     pub async fn topic_load(&mut self, topic: &Topic) -> Result<Option<TopicLoad>, Error> {
-        let mut by_broker: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        let mut by_broker: BTreeMap<i32, Vec<TopicPartition>> = BTreeMap::new();
         for partition in topic
             .partitions
             .iter()
             .filter(|partition| partition.leader.is_some())
         {
             for broker in &partition.isr {
-                let position = (Arc::clone(&topic.name), partition.index);
+                let position = TopicPartition::new(Arc::clone(&topic.name), partition.index);
                 by_broker.entry(*broker).or_default().push(position);
             }
         }
@@ -165,11 +165,11 @@ impl<R: Runtime> Client<R> {
         let mut partitions = BTreeMap::<i32, PartitionTraffic>::new();
         for (broker, hosted) in by_broker {
             let usage = self.broker_usage_once(broker, Some(&hosted)).await?;
-            for ((_, index), (_, traffic)) in usage.replicas {
+            for (name, (_, traffic)) in usage.replicas {
                 let Some(traffic) = traffic else {
                     return Ok(None);
                 };
-                let total = partitions.entry(index).or_default();
+                let total = partitions.entry(name.partition).or_default();
                 *total = total.plus(traffic);
             }
         }
@@ -189,16 +189,16 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Vec<HotKey>, Error> {
         // Pick the busiest partitions: by traffic, and then by the number of offsets.
         let mut bounds = Vec::from_iter(self.bounds(topic).await?);
-        bounds.sort_by_key(|(partition, (start, end))| {
+        bounds.sort_by_key(|(partition, offsets)| {
             Reverse((
                 load.map(|load| load.bytes_per_s(*partition)),
-                end.saturating_sub(*start),
+                offsets.end.saturating_sub(offsets.start),
             ))
         });
         bounds.truncate(PARTITIONS_MAX);
 
         let mut keys = Vec::new();
-        for (partition, (start, end)) in bounds {
+        for (partition, Range { start, end }) in bounds {
             let newest = start.max(end.saturating_sub(SAMPLE_RECORDS_MAX))..end;
             keys.extend(self.sample_keys(&topic.name, partition, newest).await?);
         }
@@ -221,11 +221,11 @@ impl<R: Runtime> Client<R> {
             if unread.is_empty() || key_bytes >= SAMPLE_BYTES_MAX {
                 break;
             }
-            let (records, rest) = self
+            let found = self
                 .records_at(topic, partition, unread, SAMPLE_BYTES_MAX)
                 .await?;
-            unread = rest;
-            for record in records {
+            unread = found.pending;
+            for record in found.records {
                 // Copy the key, so that it does not keep the whole response in memory.
                 let key = record.key.as_deref().map(Bytes::copy_from_slice);
                 key_bytes += key.as_ref().map_or(0, Bytes::len);

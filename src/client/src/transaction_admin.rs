@@ -21,7 +21,7 @@ use kafka_protocol::protocol::Request;
 
 use crate::client::{CoordinatorKind, text, topic_name};
 use crate::retry::retry;
-use crate::{Client, Error, Position, Runtime};
+use crate::{Client, Error, Runtime, TopicPartition};
 
 const CONCURRENT_TRANSACTIONS: i16 = 51;
 /// The most partitions in one request, which is well within a broker's limits.
@@ -54,14 +54,14 @@ pub struct TransactionDescription {
     /// The start of the latest transaction in Unix milliseconds, if there was one.
     pub started_ms: Option<i64>,
     /// The partitions that the transaction includes and that have no marker yet.
-    pub partitions: Vec<Position>,
+    pub partitions: Vec<TopicPartition>,
 }
 
 /// A transaction that is open in one partition, as its leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenTransaction {
     /// The topic and partition.
-    pub partition: Position,
+    pub partition: TopicPartition,
     /// The producer ID.
     pub producer_id: i64,
     /// The producer epoch.
@@ -139,7 +139,7 @@ impl<R: Runtime> Client<R> {
         for topic in &found.topics {
             let name: Arc<str> = Arc::from(&*topic.topic.0);
             let indexes = topic.partitions.iter();
-            partitions.extend(indexes.map(|index| (Arc::clone(&name), *index)));
+            partitions.extend(indexes.map(|index| TopicPartition::new(Arc::clone(&name), *index)));
         }
         partitions.sort_unstable();
         Ok(TransactionDescription {
@@ -179,7 +179,7 @@ impl<R: Runtime> Client<R> {
     /// Returns the first error of any partition, for example if the user may not read it.
     pub async fn open_transactions(
         &mut self,
-        partitions: &[Position],
+        partitions: &[TopicPartition],
     ) -> Result<Vec<OpenTransaction>, Error> {
         let mut all = Vec::new();
         for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
@@ -194,14 +194,17 @@ impl<R: Runtime> Client<R> {
 
     async fn open_transactions_once(
         &mut self,
-        partitions: &[Position],
+        partitions: &[TopicPartition],
     ) -> Result<Vec<OpenTransaction>, Error> {
         let mut by_leader: BTreeMap<i32, BTreeMap<Arc<str>, Vec<i32>>> = BTreeMap::new();
-        for (topic, index) in partitions {
+        for partition in partitions {
             let topics = by_leader
-                .entry(self.leader(topic, *index).await?)
+                .entry(self.leader(&partition.topic, partition.partition).await?)
                 .or_default();
-            topics.entry(Arc::clone(topic)).or_default().push(*index);
+            topics
+                .entry(Arc::clone(&partition.topic))
+                .or_default()
+                .push(partition.partition);
         }
 
         let mut all = Vec::new();
@@ -227,7 +230,7 @@ impl<R: Runtime> Client<R> {
                     let producers = partition.active_producers.iter();
                     let open = producers.filter(|producer| producer.current_txn_start_offset >= 0);
                     all.extend(open.map(|producer| OpenTransaction {
-                        partition: (Arc::clone(&name), index),
+                        partition: TopicPartition::new(Arc::clone(&name), index),
                         producer_id: producer.producer_id.0,
                         producer_epoch: i16::try_from(producer.producer_epoch).unwrap_or(-1),
                         coordinator_epoch: producer.coordinator_epoch,
@@ -248,10 +251,10 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the producer's epoch has changed, or the user may not alter the cluster.
     pub async fn write_abort_marker(&mut self, open: &OpenTransaction) -> Result<(), Error> {
-        let (topic, index) = &open.partition;
+        let topic = &open.partition.topic;
         let requested = WritableTxnMarkerTopic::default()
             .with_name(topic_name(topic))
-            .with_partition_indexes(vec![*index]);
+            .with_partition_indexes(vec![open.partition.partition]);
 
         // A transaction result of `false` means abort.
         let marker = WritableTxnMarker::default()
@@ -262,13 +265,13 @@ impl<R: Runtime> Client<R> {
             .with_topics(vec![requested]);
         let request = WriteTxnMarkersRequest::default().with_markers(vec![marker]);
 
-        let leader = self.leader(topic, *index).await?;
+        let leader = self.leader(topic, open.partition.partition).await?;
         let response = self.request_node(leader, 1, |_| request.clone()).await?;
         let topics = response.markers.iter().flat_map(|marker| &marker.topics);
         let result = topics.flat_map(|topic| &topic.partitions).next();
         let result = result.ok_or_else(|| self.missing_from_response(topic))?;
         Error::check(result.error_code, None, || {
-            format!("aborting the transaction in {topic}-{index}")
+            format!("aborting the transaction in {}", open.partition)
         })
     }
 }

@@ -235,7 +235,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<DelegationToken, Error> {
         // Require version 3. An earlier version has no owner field, and would return a token for
         // the caller.
-        let connection = self.any().await?;
+        let connection = self.any_connection().await?;
         if connection.version::<CreateDelegationTokenRequest>(3)? < 3 {
             return Err(Error::Unsupported {
                 addr: connection.addr().clone(),

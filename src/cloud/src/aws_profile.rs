@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::OpenError;
+use crate::error::VariableError;
 use crate::provider::Environment;
 
 const ACCESS_KEY: &str = "AWS_ACCESS_KEY_ID";
@@ -49,8 +50,7 @@ pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
         // machine's role would silently use another identity.
         return Err(OpenError::InvalidVariable {
             name: "AWS_PROFILE".to_owned(),
-            reason: "found no such profile with static keys; SSO, role_arn and credential_process \
-                     are not supported",
+            reason: VariableError::UnusableProfile,
         });
     }
     Ok(())

@@ -39,7 +39,7 @@ pub enum OpenError {
         /// The variable's name.
         name: String,
         /// The reason why its value is invalid.
-        reason: &'static str,
+        reason: VariableError,
     },
     /// The provider's settings or credential files are incomplete or invalid.
     #[error("cannot configure the bucket's client: {0}")]
@@ -49,28 +49,63 @@ pub enum OpenError {
     Threads(#[from] std::io::Error),
 }
 
+/// The reason why an environment variable's value is unusable. It never contains the value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VariableError {
+    /// An endpoint is not a plain URL.
+    #[error("expected an http:// or https:// URL without credentials or a query")]
+    InvalidUrl,
+    /// The bucket's endpoint lacks TLS, which has not been allowed.
+    #[error(
+        "an endpoint without TLS requires AWS_ALLOW_HTTP, AZURE_ALLOW_HTTP or \
+         GOOGLE_ALLOW_HTTP to be true"
+    )]
+    HttpNotAllowed,
+    /// A value that becomes part of a URL has other characters.
+    #[error("expected only letters, digits, hyphens, dots and underscores")]
+    InvalidName,
+    /// A value that becomes part of an HTTP header has other characters.
+    #[error("expected only printable ASCII characters")]
+    NotPrintable,
+    /// The selected AWS profile does not exist or has no static keys.
+    #[error(
+        "found no such profile with static keys; SSO, role_arn and credential_process are not \
+         supported"
+    )]
+    UnusableProfile,
+}
+
 impl From<object_store::Error> for OpenError {
     fn from(error: object_store::Error) -> Self {
         Self::Client(describe(&error))
     }
 }
 
+/// A provider's response to a failed request.
+#[derive(Default)]
+pub(crate) struct ProviderStatus<'a> {
+    /// The HTTP status.
+    pub(crate) status: u16,
+    /// The provider's error code, or "" if there is none.
+    pub(crate) code: &'a str,
+}
+
 /// Extracts the HTTP status and the provider's error code from an error message of `object_store`.
-/// The code is "" if there is none.
 ///
 /// [`crate::http`] has replaced the response body by the code in brackets. A message that contains
-/// `code: 404 Not Found: [NoSuchBucket]` therefore gives `(404, "NoSuchBucket")`.
-pub(crate) fn status_and_code(message: &str) -> Option<(u16, &str)> {
+/// `code: 404 Not Found: [NoSuchBucket]` therefore gives 404 and `NoSuchBucket`.
+pub(crate) fn status_and_code(message: &str) -> Option<ProviderStatus<'_>> {
     let (_, rest) = message.split_once("code: ")?;
     let code = rest.split(['[', ']']).nth(1).unwrap_or_default();
-    Some((rest.get(..3)?.parse().ok()?, code))
+    let status = rest.get(..3)?.parse().ok()?;
+    Some(ProviderStatus { status, code })
 }
 
 /// Classifies the failure of a put or a listing. Neither can fail because an object is missing, so
 /// the result is never `NotFound`.
 pub(crate) fn classify(error: object_store::Error) -> ObjectError {
     let mut detail = describe(&error);
-    let (status, code) = status_and_code(&detail).unwrap_or_default();
+    let ProviderStatus { status, code } = status_and_code(&detail).unwrap_or_default();
 
     let kind = match (status, code) {
         _ if CREDENTIAL_FAILURES.iter().any(|part| detail.contains(part)) => {
@@ -103,7 +138,7 @@ pub(crate) fn classify(error: object_store::Error) -> ObjectError {
 pub fn classify_lookup(error: object_store::Error) -> ObjectError {
     let is_not_found = matches!(error, object_store::Error::NotFound { .. });
     let mut error = classify(error);
-    let (_, code) = status_and_code(&error.detail).unwrap_or_default();
+    let code = status_and_code(&error.detail).unwrap_or_default().code;
     if is_not_found && !NO_BUCKET_CODES.contains(&code) {
         error.kind = ObjectErrorKind::NotFound;
     }

@@ -23,6 +23,6 @@ mod http;
 mod provider;
 mod store;
 
-pub use error::{OpenError, classify_lookup, describe};
+pub use error::{OpenError, VariableError, classify_lookup, describe};
 pub use provider::aws_credentials;
-pub use store::{CloudStore, open_bucket};
+pub use store::{CloudStore, OpenedBucket, open_bucket};

@@ -18,6 +18,7 @@ use object_store::list::PaginatedListStore;
 use object_store::{ClientOptions, RetryConfig};
 use reqwest::Url;
 
+use crate::error::VariableError;
 use crate::http::BoundedConnector;
 use crate::{OpenError, aws_profile};
 
@@ -143,7 +144,7 @@ fn options<'a, K: FromStr>(
 
 /// Rejects values with which every request would fail. `object_store` panics if it cannot build a
 /// URL or a header.
-fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'static str> {
+fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), VariableError> {
     let has_only = |others: &str| {
         value
             .chars()
@@ -167,19 +168,18 @@ fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'st
 
     match option {
         _ if (is_bucket_endpoint || is_credential_endpoint) && !is_url => {
-            Err("expected an http:// or https:// URL without credentials or a query")
+            Err(VariableError::InvalidUrl)
         }
-        _ if is_bucket_endpoint && value.starts_with("http://") && !allows_http => Err(
-            "an endpoint without TLS requires AWS_ALLOW_HTTP, AZURE_ALLOW_HTTP or \
-             GOOGLE_ALLOW_HTTP to be true",
-        ),
+        _ if is_bucket_endpoint && value.starts_with("http://") && !allows_http => {
+            Err(VariableError::HttpNotAllowed)
+        }
         "REGION" | "DEFAULT_REGION" | "STORAGE_ACCOUNT_NAME" | "TENANT_ID" if !has_only("-._") => {
-            Err("expected only letters, digits, hyphens, dots and underscores")
+            Err(VariableError::InvalidName)
         }
         "ACCESS_KEY_ID" | "SESSION_TOKEN" | "STORAGE_TOKEN"
             if !value.chars().all(|c| c.is_ascii_graphic()) =>
         {
-            Err("expected only printable ASCII characters")
+            Err(VariableError::NotPrintable)
         }
         _ => Ok(()),
     }

@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use crate::OpenError;
-use crate::error::{classify, classify_lookup, status_and_code};
+use crate::error::{ProviderStatus, classify, classify_lookup, status_and_code};
 use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, build_client};
 
 /// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
@@ -113,11 +113,16 @@ impl CloudStore {
         url: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, OpenError> {
-        let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
+        let BucketUrl {
+            scheme,
+            bucket,
+            prefix,
+        } = parse_url(url).ok_or(OpenError::InvalidUrl)?;
         let environment = Vec::from_iter(environment);
         let start = |thread_name: &str, on_thread_start: fn()| {
-            // Allow no retries (`0`), because the broker retries by itself.
-            let client = build_client(scheme, bucket, environment.clone(), 0)?;
+            // The broker retries by itself.
+            let retries_max = 0;
+            let client = build_client(scheme, bucket, environment.clone(), retries_max)?;
             let prefix = prefix.clone();
             Executor::start(
                 BucketClient { client, prefix },
@@ -169,6 +174,14 @@ impl CloudStore {
     }
 }
 
+/// The result of [`open_bucket`].
+pub struct OpenedBucket {
+    /// A client for the whole bucket.
+    pub store: Box<dyn object_store::ObjectStore>,
+    /// The URL's prefix of keys, which the client does not add by itself.
+    pub prefix: String,
+}
+
 /// Builds a plain `object_store` client for a service, which is a program beside the broker with
 /// its own tokio runtime. Takes the same arguments as [`CloudStore::open`], and also returns the
 /// URL's prefix. The client retries a failed request twice. It limits the size of every response
@@ -179,16 +192,28 @@ impl CloudStore {
 pub fn open_bucket(
     url: &str,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(Box<dyn object_store::ObjectStore>, String), OpenError> {
-    let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-    Ok((
-        build_client(scheme, bucket, environment, SERVICE_RETRIES_MAX)?,
+) -> Result<OpenedBucket, OpenError> {
+    let BucketUrl {
+        scheme,
+        bucket,
         prefix,
-    ))
+    } = parse_url(url).ok_or(OpenError::InvalidUrl)?;
+    let store = build_client(scheme, bucket, environment, SERVICE_RETRIES_MAX)?;
+    Ok(OpenedBucket { store, prefix })
+}
+
+/// The parts of a URL such as `s3://bucket/directory`.
+struct BucketUrl<'a> {
+    /// The scheme, which selects the provider.
+    scheme: &'a str,
+    /// The bucket's name.
+    bucket: &'a str,
+    /// The prefix of all keys.
+    prefix: String,
 }
 
 /// Splits a URL into its scheme, its bucket and the prefix of its keys.
-fn parse_url(url: &str) -> Option<(&str, &str, String)> {
+fn parse_url(url: &str) -> Option<BucketUrl<'_>> {
     let (scheme, location) = url.split_once("://")?;
     let location = location.trim_end_matches('/');
     let (bucket, directory) = location.split_once('/').unwrap_or((location, ""));
@@ -197,7 +222,11 @@ fn parse_url(url: &str) -> Option<(&str, &str, String)> {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
         && !directory.contains(['?', '#', '@', ':']);
-    is_valid.then_some((scheme, bucket, directory_prefix(directory).ok()?))
+    is_valid.then_some(BucketUrl {
+        scheme,
+        bucket,
+        prefix: directory_prefix(directory).ok()?,
+    })
 }
 
 impl ObjectStore for CloudStore {
@@ -282,7 +311,12 @@ impl BucketClient {
             .map_err(classify_lookup)
         {
             // Status 416, Range Not Satisfiable: the range starts at or after the object's end.
-            Err(error) if matches!(status_and_code(&error.detail), Some((416, _))) => {
+            Err(error)
+                if matches!(
+                    status_and_code(&error.detail),
+                    Some(ProviderStatus { status: 416, .. })
+                ) =>
+            {
                 return Ok(Bytes::new());
             }
             // Azurite, the Azure emulator, sends an empty range instead of status 416.

@@ -44,6 +44,7 @@ impl StoredClusterId {
 
     /// Atomically and durably replaces the ID.
     pub(crate) async fn replace(&self, id: Uuid) -> Result<(), ClusterError> {
+        // Forget the old ID, or `join` would reject the new one.
         if let Some(old) = self.id.take() {
             let from = self.dir.join(format!("{FILE_PREFIX}{old}"));
             let to = self.dir.join(format!("{FILE_PREFIX}{id}"));
@@ -62,7 +63,8 @@ impl StoredClusterId {
             return Err(ClusterError::WrongCluster { local, remote: id });
         }
 
-        // Sync the file at every startup. After a kill it may be visible without being durable.
+        // Sync the directory at every startup. After a kill, the file may be visible without being
+        // durable.
         let path = self.dir.join(format!("{FILE_PREFIX}{id}"));
         let create = async {
             File::open_or_create(&path).await?.close().await;

@@ -63,16 +63,21 @@ fn decode_time(batch: EncodedBatchTime) -> Option<BatchTime> {
     })
 }
 
-/// Handles another node's request. The error is the reason for rejecting it.
+/// A request with more queries than the limit.
+#[derive(Debug, thiserror::Error)]
+#[error("request has {count} lag queries; the limit is {LAG_QUERIES_MAX}")]
+pub(crate) struct TooManyQueries {
+    count: usize,
+}
+
+/// Handles another node's request.
 pub(crate) async fn handle(
     broker: &Broker,
     request: LagRequest,
-) -> Result<Vec<EncodedLag>, String> {
+) -> Result<Vec<EncodedLag>, TooManyQueries> {
     let count = request.queries.len();
     if count > LAG_QUERIES_MAX {
-        return Err(format!(
-            "request has {count} lag queries; the limit is {LAG_QUERIES_MAX}"
-        ));
+        return Err(TooManyQueries { count });
     }
 
     let decode = |(topic, partition, offset, oldest)| LagQuery {

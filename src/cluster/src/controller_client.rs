@@ -30,6 +30,14 @@ const IDLE_CONNECTIONS_MAX: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoResponse;
 
+/// A controller's response, and the metadata version that it depends on.
+pub(crate) struct Versioned<R> {
+    /// The response.
+    pub(crate) response: R,
+    /// The metadata version that includes the request's changes.
+    pub(crate) metadata_version: u64,
+}
+
 /// A client of the active controller. Concurrent requests use separate connections, so that a
 /// heartbeat never waits behind an admin request.
 pub(crate) struct ControllerClient {
@@ -62,9 +70,12 @@ impl ControllerClient {
         &self,
         request: C,
         limit: Duration,
-    ) -> Result<(C::Response, u64), NoResponse> {
-        let (response, version) = self.call(request.into(), limit).await?;
-        Ok((C::extract_response(response).ok_or(NoResponse)?, version))
+    ) -> Result<Versioned<C::Response>, NoResponse> {
+        let decided = self.call(request.into(), limit).await?;
+        Ok(Versioned {
+            response: C::extract_response(decided.response).ok_or(NoResponse)?,
+            metadata_version: decided.metadata_version,
+        })
     }
 
     /// Sends `request` until a controller responds or `limit` has passed. Returns the response, and
@@ -73,7 +84,7 @@ impl ControllerClient {
         &self,
         request: ControllerRequest,
         limit: Duration,
-    ) -> Result<(ControllerResponse, u64), NoResponse> {
+    ) -> Result<Versioned<ControllerResponse>, NoResponse> {
         // Never repeat an ISR change whose outcome is unknown. The retry could be rejected although
         // the first attempt may still be committed, and the partition's leader must know that
         // (KIP-497).
@@ -91,7 +102,10 @@ impl ControllerClient {
                         // A controller with older metadata than this broker's has been replaced, so
                         // try again.
                         if !is_from_stale_controller(&response) {
-                            return Ok((response, metadata_version));
+                            return Ok(Versioned {
+                                response,
+                                metadata_version,
+                            });
                         }
                     }
                     // The request had no effect, so any request can be repeated.
@@ -204,8 +218,8 @@ impl ControllerClient {
         };
         is_sent.set(true);
         let response = rpc::call(&mut connection, rpc::encode(&request, &[]), limit).await?;
-        let (PeerResponse::Controller(outcome), _) = response else {
-            return Err(rpc::unexpected_response());
+        let PeerResponse::Controller(outcome) = response.header else {
+            return Err(PeerError::UnexpectedResponse);
         };
 
         // Dropping the guard clears the known controller. The response then says where it is, if

@@ -24,7 +24,7 @@ pub fn decode<T: DeserializeOwned + Send + 'static>(payload: &[u8]) -> Option<T>
         return None;
     }
     let decoded = rpc::decode(Bytes::copy_from_slice(payload)).now_or_never()?;
-    decoded.ok().map(|(header, _)| header)
+    decoded.ok().map(|message| message.header)
 }
 
 /// Decodes a request, and encodes its header again.

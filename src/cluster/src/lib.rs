@@ -47,5 +47,6 @@ pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use peer_clients::PeerClients;
 pub use quorum::{Survivor, recover_quorum};
 pub use replica_fetcher::run_replica_fetchers;
+pub use rpc::MessageError;
 pub use storage_settings::StorageSettings;
 pub use transaction_channel::connect_transaction_channel;

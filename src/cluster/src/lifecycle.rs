@@ -21,7 +21,7 @@ use tailwater_metadata::{BrokerIdentity, MetadataError};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, now, sleep, sleep_until, timeout};
 
-use crate::controller_client::{ControllerClient, NoResponse};
+use crate::controller_client::{ControllerClient, NoResponse, Versioned};
 use crate::publisher::MetadataPublisher;
 use crate::quorum::Quorum;
 use crate::{ClusterConfig, ClusterError};
@@ -151,8 +151,14 @@ impl BrokerLifecycle {
                 )
                 .await
             {
-                Ok((Ok(broker_epoch), _)) => return Ok(broker_epoch),
-                Ok((Err(reason), _)) => reason,
+                Ok(Versioned {
+                    response: Ok(broker_epoch),
+                    ..
+                }) => return Ok(broker_epoch),
+                Ok(Versioned {
+                    response: Err(reason),
+                    ..
+                }) => reason,
                 Err(NoResponse) => {
                     // The controller may have changed. A new controller gives this node's previous
                     // process a fresh session, so restart the wait for that session to expire.
@@ -246,7 +252,10 @@ impl BrokerLifecycle {
             .call_typed(request, self.quorum.session_timeout() / 2)
             .await
         {
-            Ok((Ok(response), committed_version)) => {
+            Ok(Versioned {
+                response: Ok(response),
+                metadata_version: committed_version,
+            }) => {
                 if !self.has_controller() {
                     tracing::info!("the controller is responding again");
                 }
@@ -257,11 +266,17 @@ impl BrokerLifecycle {
                     self.set_phase(Phase::MayStop(committed_version));
                 }
             }
-            Ok((Err(MetadataError::StaleBrokerEpoch), _)) => {
+            Ok(Versioned {
+                response: Err(MetadataError::StaleBrokerEpoch),
+                ..
+            }) => {
                 let node_id = self.identity.id;
                 return Err(ClusterError::RegistrationLost { node_id });
             }
-            Ok((Err(error), _)) => tracing::debug!(%error, "heartbeat rejected"),
+            Ok(Versioned {
+                response: Err(error),
+                ..
+            }) => tracing::debug!(%error, "heartbeat rejected"),
             Err(NoResponse) => {}
         }
         Ok(())
@@ -274,8 +289,8 @@ impl BrokerLifecycle {
             Phase::ShuttingDown => SHUTDOWN_HEARTBEAT_INTERVAL,
             _ => self.heartbeat_interval,
         };
-        let news = async {
-            // The first image lets the controller unfence the broker.
+        let needs_early_heartbeat = async {
+            // Report the first image at once, because the controller can then unfence the broker.
             while self.phase.get() == phase && (version > 0 || self.publisher.version() == 0) {
                 select(
                     pin!(self.phase_changed.notified()),
@@ -284,7 +299,11 @@ impl BrokerLifecycle {
                 .await;
             }
         };
-        select(pin!(sleep_until(began + interval)), pin!(news)).await;
+        select(
+            pin!(sleep_until(began + interval)),
+            pin!(needs_early_heartbeat),
+        )
+        .await;
     }
 
     /// Asks the controller to move this broker's leaderships, and waits until it has. Gives up
@@ -345,10 +364,10 @@ struct MetadataProgress {
     applied_version: u64,
     committed_version: u64,
     /// When the broker last was up to date or applied something.
-    since: Instant,
+    progressed_at: Instant,
     /// When the Raft leader last contacted this node.
     leader_contact: Option<Instant>,
-    /// The times of the controller's first and last responses since then.
+    /// The times of the controller's first and last heartbeat responses since `leader_contact`.
     responses: Option<(Instant, Instant)>,
 }
 
@@ -357,7 +376,7 @@ impl MetadataProgress {
         Self {
             applied_version: 0,
             committed_version: 0,
-            since: now,
+            progressed_at: now,
             leader_contact: None,
             responses: None,
         }
@@ -383,9 +402,9 @@ impl MetadataProgress {
     fn stuck_for(&mut self, applied_version: u64, now: Instant) -> Duration {
         if applied_version > self.applied_version || applied_version >= self.committed_version {
             self.applied_version = applied_version;
-            self.since = now;
+            self.progressed_at = now;
         }
-        now - self.since
+        now - self.progressed_at
     }
 }
 

@@ -30,7 +30,7 @@ use tailwater_storage::{CLUSTER_DIR_NAME, ClusterPlan, Generation, Storage};
 use uuid::Uuid;
 
 use crate::cached_topics::CachedTopics;
-use crate::controller_client::{ControllerClient, NoResponse};
+use crate::controller_client::{ControllerClient, NoResponse, Versioned};
 use crate::error::Failure;
 use crate::lifecycle::BrokerLifecycle;
 use crate::publisher::MetadataPublisher;
@@ -436,7 +436,11 @@ impl Services {
         ) {
             // These requests come from the broker's shards, not from admin clients. The shards
             // limit how many are in flight, and they must not wait behind admin requests.
-            return Ok(self.client.call(request, CONTROLLER_TIMEOUT).await?.0);
+            return Ok(self
+                .client
+                .call(request, CONTROLLER_TIMEOUT)
+                .await?
+                .response);
         }
 
         // Admin requests wait for one of a few permits, within the same time limit.
@@ -449,7 +453,10 @@ impl Services {
         let deadline = now() + limit;
         let permit = timeout(limit, self.admin_requests.acquire(1)).await;
         let permit = permit.map_err(|_| NoResponse)?;
-        let (response, version) = self
+        let Versioned {
+            response,
+            metadata_version: version,
+        } = self
             .client
             .call(request, deadline - now().min(deadline))
             .await?;

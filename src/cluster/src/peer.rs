@@ -19,8 +19,10 @@ use tailwater_shards::{ShardId, timeout};
 use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
 
+use crate::cluster_id::kafka_format;
 use crate::resolver::Resolver;
 use crate::rpc;
+use crate::rpc::MessageError;
 
 /// The timeout for the TCP connection, and for each step of the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,9 +46,64 @@ pub enum PeerError {
     /// The connection failed, timed out or was not authenticated.
     #[error(transparent)]
     Connection(#[from] tailwater_client::Error),
-    /// The peer rejected the request, or its response is malformed; the message says which.
+    /// The peer rejected the request, for the reason that it sent.
     #[error("{0}")]
     Rejected(String),
+    /// The peer's response cannot be decoded.
+    #[error(transparent)]
+    Malformed(#[from] MessageError),
+    /// The peer's response belongs to another kind of request, or exceeds a limit.
+    #[error("unexpected response")]
+    UnexpectedResponse,
+    /// The peer has not responded within this time.
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
+    /// This node is shutting down.
+    #[error("this node is stopping")]
+    Stopping,
+    /// The metadata has no broker with the peer's ID.
+    #[error("the node is not registered")]
+    NotRegistered,
+    /// The quorum's membership has an address that cannot be parsed.
+    #[error("invalid member address")]
+    InvalidMemberAddress,
+    /// The peer responded with a Kafka error code, or a Kafka message is invalid.
+    #[error("{0}")]
+    Protocol(tailwater_client::Error),
+    /// The peer at this address failed the authentication.
+    #[error(
+        "{0} has a different cluster secret; copy --cluster-secret-file or DATA/secure from one \
+         node to all others"
+    )]
+    WrongSecret(Address),
+    /// Another node has the broker's address.
+    #[error(
+        "{address} is node {found_node_id} of cluster {}, not node {expected_node_id} of this \
+         cluster",
+        .found_cluster_id.map_or("(none)".to_owned(), kafka_format)
+    )]
+    WrongNode {
+        /// The address that was connected to.
+        address: Address,
+        /// The ID of the node at that address.
+        found_node_id: i32,
+        /// That node's cluster, if it has joined one.
+        found_cluster_id: Option<Uuid>,
+        /// The ID of the broker that has registered the address.
+        expected_node_id: i32,
+    },
+    /// The broker to which a transaction request goes is not in the metadata.
+    #[error("the broker is not registered")]
+    BrokerNotRegistered,
+    /// The connection for a transaction request was not open in time.
+    #[error("connecting timed out")]
+    ConnectTimedOut,
+    /// A transaction request got no response in time.
+    #[error("the request timed out")]
+    RequestTimedOut,
+    /// The response to a transaction request does not have one result for each call.
+    #[error("the response does not match the request")]
+    MismatchedResponse,
 }
 
 impl PeerError {
@@ -59,14 +116,23 @@ impl PeerError {
     }
 }
 
+/// The addresses of a node that has moved.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct AddressChange {
+    /// The address that the metadata has.
+    pub(crate) old: Address,
+    /// The address that the configuration has.
+    pub(crate) new: Address,
+}
+
 /// Opens connections to other nodes, with this node's TLS and SASL settings. Cheap to clone, and
 /// `Send`.
 #[derive(Clone, Debug)]
 pub struct PeerConnector {
     config: Arc<RwLock<Arc<Config>>>,
     resolver: Resolver,
-    /// The nodes that have moved, as pairs of their old and new addresses.
-    moves: Arc<OnceLock<Vec<(Address, Address)>>>,
+    /// The nodes that have moved.
+    moves: Arc<OnceLock<Vec<AddressChange>>>,
 }
 
 impl PeerConnector {
@@ -93,10 +159,10 @@ impl PeerConnector {
         Arc::make_mut(&mut config).tls = Some(tls);
     }
 
-    /// Makes this connector and its clones dial the second address of each pair in place of the
-    /// first. The quorum sets this at startup if all voters have new addresses, which the metadata
+    /// Makes this connector and its clones dial the new address of each change in place of the
+    /// old. The quorum sets this at startup if all voters have new addresses, which the metadata
     /// does not have yet. Only the first call has an effect.
-    pub(crate) fn set_moves(&self, moves: Vec<(Address, Address)>) {
+    pub(crate) fn set_moves(&self, moves: Vec<AddressChange>) {
         self.moves.get_or_init(|| moves);
     }
 
@@ -109,8 +175,8 @@ impl PeerConnector {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
 
         let moves = self.moves.get().map_or(&[][..], Vec::as_slice);
-        let to = match moves.iter().find(|(old, _)| old == to) {
-            Some((_, new)) => new,
+        let to = match moves.iter().find(|change| change.old == *to) {
+            Some(change) => &change.new,
             None => to,
         };
 
@@ -122,10 +188,7 @@ impl PeerConnector {
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
             Err(error) if error.code() == Some(SASL_AUTHENTICATION_FAILED) => {
-                Err(PeerError::Rejected(format!(
-                    "{to} has a different cluster secret; copy --cluster-secret-file or \
-                     DATA/secure from one node to all others"
-                )))
+                Err(PeerError::WrongSecret(to.clone()))
             }
             opened => Ok(opened?),
         }
@@ -160,7 +223,7 @@ pub(crate) async fn call_control_plane(
         Ok(Ok(response)) => Ok(response),
         // The peer's error code and a malformed message are rejections, not connection failures.
         Ok(Err(error @ (Error::Broker(_) | Error::Malformed { .. } | Error::Usage(_)))) => {
-            Err(PeerError::Rejected(error.to_string()))
+            Err(PeerError::Protocol(error))
         }
         Ok(Err(error)) => Err(error.into()),
         Err(_) => Err(timed_out(connection.addr(), timeout).into()),

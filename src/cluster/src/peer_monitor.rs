@@ -251,7 +251,7 @@ impl PeerMonitor {
             match connection.wait_for_response(PING_INTERVAL).await {
                 Err(ClientError::TimedOut { .. }) => {}
                 Err(error) => return Err(error.into()),
-                Ok(()) => return Err(rpc::unexpected_response()),
+                Ok(()) => return Err(PeerError::UnexpectedResponse),
             }
         }
     }

@@ -24,7 +24,7 @@ use tailwater_storage::Storage;
 
 use crate::ClusterError;
 use crate::cached_topics::CachedTopics;
-use crate::quorum::Quorum;
+use crate::quorum::{Quorum, UnpublishedMetadata};
 
 /// The task that publishes metadata, and its progress.
 pub(crate) struct MetadataPublisher {
@@ -135,7 +135,7 @@ impl MetadataPublisher {
             while metadata.version() <= self.version().max(registered_at) {
                 metadata.changed().await;
             }
-            let (image, changes) = metadata
+            let UnpublishedMetadata { image, changes } = metadata
                 .take_update()
                 .expect("metadata with a version has a state");
             let cluster = image

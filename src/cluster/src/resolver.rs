@@ -24,7 +24,7 @@ const HOSTS_MAX: usize = 1024;
 #[derive(Debug, Default)]
 struct Host {
     /// The result of the last successful lookup, or else the last error.
-    addresses: Option<Result<Vec<IpAddr>, String>>,
+    addresses: Option<Result<Vec<IpAddr>, Arc<io::Error>>>,
     is_looking_up: bool,
     looked_up_at: Option<Instant>,
 }
@@ -49,7 +49,7 @@ impl Resolver {
     }
 
     /// Returns the cached result for `name`, and starts a lookup in the background if one is due.
-    fn get_and_refresh(&self, name: &str) -> Option<Result<Vec<IpAddr>, String>> {
+    fn get_and_refresh(&self, name: &str) -> Option<Result<Vec<IpAddr>, Arc<io::Error>>> {
         let mut hosts = self.hosts();
         if hosts.len() > HOSTS_MAX {
             hosts.clear();
@@ -68,7 +68,7 @@ impl Resolver {
     }
 
     async fn look_up(self, name: String) {
-        let result = resolve(&name, 0).await.map_err(|error| error.to_string());
+        let result = resolve(&name, 0).await.map_err(Arc::new);
         let mut hosts = self.hosts();
         let host = hosts.entry(name).or_default();
         host.is_looking_up = false;

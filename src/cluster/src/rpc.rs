@@ -26,7 +26,6 @@ use tailwater_raft::MemberId;
 use tailwater_shards::spawn_blocking;
 use uuid::Uuid;
 
-use crate::cluster_id::kafka_format;
 use crate::consumer_lag::{EncodedLag, LagRequest};
 use crate::peer::call_control_plane;
 use crate::{PeerConnection, PeerError, StorageSettings};
@@ -151,43 +150,82 @@ pub(crate) fn encode(header: &impl Serialize, attachment: &[u8]) -> Bytes {
     out.into()
 }
 
+/// A payload's two parts.
+#[derive(Debug)]
+pub(crate) struct Message<T> {
+    /// The request or response.
+    pub(crate) header: T,
+    /// The bytes after the header, which have their own encoding.
+    pub(crate) attachment: Bytes,
+}
+
+impl<T> Message<T> {
+    pub(crate) fn without_attachment(header: T) -> Self {
+        Self {
+            header,
+            attachment: Bytes::new(),
+        }
+    }
+}
+
+/// The reason why a message from another node cannot be decoded. No variant quotes the message,
+/// which may contain passwords.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MessageError {
+    /// The payload ends before the header's size.
+    #[error("truncated message")]
+    Truncated,
+    /// The message has the format of builds from before the first release.
+    #[error(
+        "the peer runs a development build from before Tailwater 0.1.0 (message format \
+         {PRERELEASE_VERSION}), which cannot be in a cluster with this version; form a new \
+         cluster, and copy the topics with `tailwater links`"
+    )]
+    Prerelease,
+    /// The message has this unknown format version.
+    #[error("unsupported message format {0}; use a newer version of Tailwater")]
+    UnsupportedFormat(u8),
+    /// The header's size, in bytes, exceeds the payload or the limit.
+    #[error("invalid message size {0}")]
+    InvalidSize(usize),
+    /// An item in the header is longer than the header.
+    #[error("message declares a length that exceeds its size")]
+    InvalidLength,
+    /// The header has this many items, which exceeds the limit.
+    #[error("message has {0} items; the limit is {HEADER_ITEMS_MAX}")]
+    TooManyItems(usize),
+    /// The header is not the CBOR encoding of the expected type.
+    #[error("malformed message; the nodes may run incompatible versions")]
+    Malformed,
+}
+
 /// Decodes a payload into its header and attachment.
 pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     mut payload: Bytes,
-) -> Result<(T, Bytes), String> {
-    let truncated = |_| "truncated message".to_owned();
+) -> Result<Message<T>, MessageError> {
+    let truncated = |_| MessageError::Truncated;
     let version = payload.try_get_u8().map_err(truncated)?;
     if version == PRERELEASE_VERSION {
-        return Err(format!(
-            "the peer runs a development build from before Tailwater 0.1.0 (message format \
-             {version}), which cannot be in a cluster with this version; form a new cluster, and \
-             copy the topics with `tailwater links`"
-        ));
+        return Err(MessageError::Prerelease);
     }
     if version != FORMAT_VERSION {
-        return Err(format!(
-            "unsupported message format {version}; use a newer version of Tailwater"
-        ));
+        return Err(MessageError::UnsupportedFormat(version));
     }
 
     let header_bytes = payload.try_get_u32_le().map_err(truncated)? as usize;
     if header_bytes > payload.len().min(HEADER_BYTES_MAX) {
-        return Err(format!("invalid message size {header_bytes}"));
+        return Err(MessageError::InvalidSize(header_bytes));
     }
     let header = payload.split_to(header_bytes);
 
     // Bound the decoder's memory first. Its own error message is dropped, because it could quote
     // the input, which may contain passwords.
     let parse = move || {
-        let items =
-            count_items(&header).ok_or("message declares a length that exceeds its size")?;
+        let items = count_items(&header).ok_or(MessageError::InvalidLength)?;
         if items > HEADER_ITEMS_MAX {
-            return Err(format!(
-                "message has {items} items; the limit is {HEADER_ITEMS_MAX}"
-            ));
+            return Err(MessageError::TooManyItems(items));
         }
-        ciborium::from_reader(&header[..])
-            .map_err(|_| "malformed message; the nodes may run incompatible versions".to_owned())
+        ciborium::from_reader(&header[..]).map_err(|_| MessageError::Malformed)
     };
 
     let header = if header_bytes > INLINE_HEADER_BYTES_MAX {
@@ -195,7 +233,10 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     } else {
         parse()?
     };
-    Ok((header, payload))
+    Ok(Message {
+        header,
+        attachment: payload,
+    })
 }
 
 /// Counts the data items in `cbor` (RFC 8949, section 3). Returns `None` if a string, array or map
@@ -234,17 +275,13 @@ pub(crate) async fn call(
     connection: &mut PeerConnection,
     request: Bytes,
     timeout: Duration,
-) -> Result<(PeerResponse, Bytes), PeerError> {
+) -> Result<Message<PeerResponse>, PeerError> {
     let payload = call_control_plane(connection, request, timeout).await?;
-    match decode(payload).await.map_err(PeerError::Rejected)? {
-        (PeerResponse::Rejected(reason), _) => Err(PeerError::Rejected(reason)),
-        response => Ok(response),
+    let response = decode(payload).await?;
+    match response.header {
+        PeerResponse::Rejected(reason) => Err(PeerError::Rejected(reason)),
+        _ => Ok(response),
     }
-}
-
-/// Returns the error for a response that belongs to another kind of request.
-pub(crate) fn unexpected_response() -> PeerError {
-    PeerError::Rejected("unexpected response".to_owned())
 }
 
 /// Asks the peer who it is.
@@ -253,9 +290,12 @@ pub(crate) async fn identify(connection: &mut PeerConnection) -> Result<PeerIden
         cluster_id: None,
         body: RequestBody::Identify,
     };
-    match call(connection, encode(&request, &[]), IDENTIFY_TIMEOUT).await? {
-        (PeerResponse::Identity(identity), _) => Ok(identity),
-        _ => Err(unexpected_response()),
+    match call(connection, encode(&request, &[]), IDENTIFY_TIMEOUT)
+        .await?
+        .header
+    {
+        PeerResponse::Identity(identity) => Ok(identity),
+        _ => Err(PeerError::UnexpectedResponse),
     }
 }
 
@@ -269,13 +309,12 @@ pub(crate) async fn check_identity(
     if peer.cluster_id == Some(cluster_id) && peer.member.node_id == broker.identity.id {
         return Ok(());
     }
-    Err(PeerError::Rejected(format!(
-        "{} is node {} of cluster {}, not node {} of this cluster",
-        connection.addr(),
-        peer.member.node_id,
-        peer.cluster_id.map_or("(none)".to_owned(), kafka_format),
-        broker.identity.id
-    )))
+    Err(PeerError::WrongNode {
+        address: connection.addr().clone(),
+        found_node_id: peer.member.node_id,
+        found_cluster_id: peer.cluster_id,
+        expected_node_id: broker.identity.id,
+    })
 }
 
 /// Returns the address of a broker's cluster listener.
@@ -295,7 +334,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(payload: &[u8]) -> Result<(PeerRequest, Bytes), String> {
+    fn parse(payload: &[u8]) -> Result<Message<PeerRequest>, MessageError> {
         let decoded = decode(Bytes::copy_from_slice(payload)).now_or_never();
         decoded.expect("small messages are decoded inline")
     }
@@ -310,7 +349,10 @@ mod tests {
 
     #[test]
     fn header_and_attachment_round_trip() {
-        let (request, attachment) = parse(&sample()).unwrap();
+        let Message {
+            header: request,
+            attachment,
+        } = parse(&sample()).unwrap();
         assert_eq!(request.cluster_id, Some(Uuid::from_u128(7)));
         assert_eq!(attachment, "rest");
     }
@@ -329,7 +371,8 @@ mod tests {
             "added_later" => 7,
         }});
         let decoded = decode::<PeerResponse>(encode(&identity.unwrap(), &[])).now_or_never();
-        assert!(matches!(decoded, Some(Ok((PeerResponse::Identity(_), _)))));
+        let response = decoded.unwrap().unwrap().header;
+        assert!(matches!(response, PeerResponse::Identity(_)));
     }
 
     #[test]
@@ -340,7 +383,7 @@ mod tests {
         }
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(
-            parse(&newer).unwrap_err(),
+            parse(&newer).unwrap_err().to_string(),
             "unsupported message format 3; use a newer version of Tailwater"
         );
     }
@@ -349,7 +392,10 @@ mod tests {
     fn request_and_response_of_a_prerelease_build_are_rejected() {
         let request = b"\x01\x1b\0\0\0\xa2\x6acluster_id\xf6\x64body\x68Identify";
         let error = parse(request).unwrap_err();
-        assert!(error.contains("before Tailwater 0.1.0"), "{error}");
+        assert!(
+            error.to_string().contains("before Tailwater 0.1.0"),
+            "{error}"
+        );
 
         // This is how such a build responds to every request of this one.
         let response = b"\x01\x28\0\0\0\xa1\x68Rejected\x78\x1cunsupported message format 2";
@@ -362,7 +408,7 @@ mod tests {
         let payload = encode(&vec![0u8; HEADER_ITEMS_MAX], &[]);
         let mut simulation = tailwater_shards::sim::Simulation::new(0);
         let error = simulation.run(decode::<Vec<u8>>(payload)).unwrap_err();
-        assert!(error.contains("the limit is"), "{error}");
+        assert!(error.to_string().contains("the limit is"), "{error}");
     }
 
     #[test]
@@ -380,10 +426,7 @@ mod tests {
         let list = payload.windows(5).position(|it| it == [0x84, 1, 2, 3, 4]);
         // The items become a 32-bit length.
         payload[list.unwrap()] = 0x9a;
-        assert_eq!(
-            parse(&payload).unwrap_err(),
-            "message declares a length that exceeds its size"
-        );
+        assert_eq!(parse(&payload).unwrap_err(), MessageError::InvalidLength);
     }
 
     #[test]

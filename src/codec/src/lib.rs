@@ -7,6 +7,7 @@
 //!
 //! [`consumer_protocol`] has the only messages that this crate defines, because the group
 //! coordinator and the client both need them and neither depends on the other.
+//! [`TopicPartition`] is here for the same reason: the client and the replica planner share it.
 //!
 //! Readers treat their input as untrusted. They never panic, they return slices of the input
 //! instead of copies, and they check every length and count against the remaining input before the
@@ -41,5 +42,7 @@ pub mod disk;
 mod error;
 pub mod kafka;
 pub mod messages;
+mod topic_partition;
 
 pub use error::{DecodeError, MalformedReason};
+pub use topic_partition::TopicPartition;

@@ -18,7 +18,8 @@ mod topics;
 pub use memory_budget::{MemoryBudget, MemoryLimitExceeded};
 pub use record::{RecordError, record_buffer};
 pub use state_machine::{
-    CoordinatorError, CoordinatorResult, CoordinatorShard, Record, ReplyTo, StepContext,
+    CoordinatorError, CoordinatorResult, CoordinatorShard, ProducerIdAndEpoch, Record, ReplyTo,
+    StepContext,
 };
 pub use timers::{TimerId, Timers};
 pub use topics::{TopicInfo, Topics};

@@ -59,6 +59,22 @@ impl Record {
     }
 }
 
+/// A producer's identity. A higher epoch fences the earlier epochs of the same ID (KIP-98).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProducerIdAndEpoch {
+    /// The producer ID.
+    pub id: i64,
+    /// The producer epoch.
+    pub epoch: i16,
+}
+
+impl ProducerIdAndEpoch {
+    /// Creates the identity of producer `id` in `epoch`.
+    pub const fn new(id: i64, epoch: i16) -> Self {
+        Self { id, epoch }
+    }
+}
+
 /// The result of one state machine step.
 #[derive(Debug)]
 pub struct CoordinatorResult<Reply, Work = ()> {
@@ -67,7 +83,7 @@ pub struct CoordinatorResult<Reply, Work = ()> {
     pub records: Vec<Record>,
     /// The producer ID and epoch, if the records are transactional. They then take effect when the
     /// transaction commits.
-    pub transaction: Option<(i64, i16)>,
+    pub transaction: Option<ProducerIdAndEpoch>,
     /// Replies to send once everything appended so far, including `records`, is durable.
     pub replies: Vec<(ReplyTo, Reply)>,
     /// Follow-up work for the coordinator runtime, which notifies the state machine on completion.
@@ -116,9 +132,11 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Creates an empty state machine.
     fn new(config: Arc<Self::Config>) -> Self;
 
-    /// Returns the maximum batch size for one step's records, and the minimum log growth that
-    /// justifies a snapshot, both in bytes.
-    fn batch_and_snapshot_bytes(&self) -> (u64, u64);
+    /// Returns the maximum batch size for one step's records, in bytes.
+    fn batch_bytes_max(&self) -> u64;
+
+    /// Returns the minimum log growth that justifies a snapshot, in bytes.
+    fn snapshot_bytes_min(&self) -> u64;
 
     /// Returns the estimated memory usage in bytes.
     fn bytes(&self) -> u64;

@@ -227,7 +227,7 @@ impl Masks {
 }
 
 /// Multiplies by x^`power` modulo x^128 + x^7 + x^2 + x + 1, in constant time. `power` is at most
-/// 57.
+/// 57, because the reduction shifts `power` bits left by 7, and they must still fit in 64 bits.
 #[inline(always)]
 fn times_x_to_the([low, high]: [u64; 2], power: usize) -> [u64; 2] {
     // Take the top `power` bits of each word. The shift has two steps, because a single shift by 64

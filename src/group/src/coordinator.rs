@@ -23,7 +23,7 @@ use crate::consumer::{AssignmentJob, ComputedAssignment};
 use crate::group::Group;
 use crate::groups::Groups;
 use crate::modern::GroupKind as _;
-use crate::offsets::TopicOffsets;
+use crate::offsets::{OffsetsCursor, TopicOffsets};
 use crate::reply::Reply;
 use crate::request::Request;
 use crate::share::ShareGroup;
@@ -61,8 +61,12 @@ impl CoordinatorShard for GroupCoordinatorShard {
         }
     }
 
-    fn batch_and_snapshot_bytes(&self) -> (u64, u64) {
-        (self.config.batch_bytes_max, self.config.snapshot_bytes_min)
+    fn batch_bytes_max(&self) -> u64 {
+        self.config.batch_bytes_max
+    }
+
+    fn snapshot_bytes_min(&self) -> u64 {
+        self.config.snapshot_bytes_min
     }
 
     fn may_write(request: &Request) -> bool {
@@ -225,7 +229,7 @@ impl GroupCoordinatorShard {
     /// steps may run between calls.
     pub fn offsets_after(
         &self,
-        after: Option<(&str, &str)>,
+        after: Option<&OffsetsCursor>,
         topics: &dyn Topics,
     ) -> Option<TopicOffsets> {
         self.groups.offsets.next_topic(after, topics)

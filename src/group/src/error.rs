@@ -151,7 +151,7 @@ pub enum GroupError {
     /// A later leader has used the share partition's state.
     #[error("A later leader has used the share partition's state.")]
     FencedLeaderEpoch,
-    /// The member does not hold an acknowledged record. Its lock may have expired.
+    /// The member does not hold the record that it acknowledges. Its lock may have expired.
     #[error("The member does not hold an acknowledged record. Its lock may have expired.")]
     InvalidRecordState,
     /// This connection has no share session for the member.
@@ -214,51 +214,104 @@ impl GroupError {
     /// Returns the Kafka error code.
     pub const fn code(&self) -> i16 {
         match self {
-            GroupError::RecordsTooLarge => -1,
-            GroupError::UnknownTopicOrPartition => 3,
-            GroupError::OffsetMetadataTooLarge => 12,
+            GroupError::RecordsTooLarge => code::UNKNOWN_SERVER_ERROR,
+            GroupError::UnknownTopicOrPartition => code::UNKNOWN_TOPIC_OR_PARTITION,
+            GroupError::OffsetMetadataTooLarge => code::OFFSET_METADATA_TOO_LARGE,
             // The broker resolves a regular expression and repeats the request. A client that sees
             // `UnresolvedRegex` anyway gets the retriable COORDINATOR_LOAD_IN_PROGRESS.
-            GroupError::CoordinatorLoadInProgress | GroupError::UnresolvedRegex(_) => 14,
-            GroupError::CoordinatorNotAvailable => 15,
-            GroupError::NotCoordinator => 16,
-            GroupError::IllegalGeneration => 22,
-            GroupError::InconsistentGroupProtocol | GroupError::WrongProtocol(_) => 23,
-            GroupError::InvalidGroupId => 24,
-            GroupError::ResponseTooLarge => 44,
-            GroupError::UnknownMemberId => 25,
-            GroupError::InvalidSessionTimeout => 26,
-            GroupError::TopicDenied => 29,
-            GroupError::Denied => 30,
-            GroupError::ClusterDenied => 31,
-            GroupError::RebalanceInProgress => 27,
-            GroupError::UnsupportedVersion | GroupError::FeatureDisabled(_) => 35,
-            // INVALID_COMMIT_OFFSET_SIZE, as for a commit too large for the log. Clients do not
-            // retry it.
-            GroupError::CommitLimitReached(_) => 28,
-            GroupError::InvalidRequest(_) => 42,
-            GroupError::TransactionEnded => 48,
-            GroupError::NonEmptyGroup => 68,
-            GroupError::GroupIdNotFound(_) => 69,
-            GroupError::MemberIdRequired => 79,
+            GroupError::CoordinatorLoadInProgress | GroupError::UnresolvedRegex(_) => {
+                code::COORDINATOR_LOAD_IN_PROGRESS
+            }
+            GroupError::CoordinatorNotAvailable => code::COORDINATOR_NOT_AVAILABLE,
+            GroupError::NotCoordinator => code::NOT_COORDINATOR,
+            GroupError::IllegalGeneration => code::ILLEGAL_GENERATION,
+            GroupError::InconsistentGroupProtocol | GroupError::WrongProtocol(_) => {
+                code::INCONSISTENT_GROUP_PROTOCOL
+            }
+            GroupError::InvalidGroupId => code::INVALID_GROUP_ID,
+            // Other APIs return the same code for entries that do not fit in a response
+            // (docs/decisions/request-limits.md).
+            GroupError::ResponseTooLarge => code::POLICY_VIOLATION,
+            GroupError::UnknownMemberId => code::UNKNOWN_MEMBER_ID,
+            GroupError::InvalidSessionTimeout => code::INVALID_SESSION_TIMEOUT,
+            GroupError::TopicDenied => code::TOPIC_AUTHORIZATION_FAILED,
+            GroupError::Denied => code::GROUP_AUTHORIZATION_FAILED,
+            GroupError::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
+            GroupError::RebalanceInProgress => code::REBALANCE_IN_PROGRESS,
+            GroupError::UnsupportedVersion | GroupError::FeatureDisabled(_) => {
+                code::UNSUPPORTED_VERSION
+            }
+            // Clients do not retry a commit that fails with this code.
+            GroupError::CommitLimitReached(_) => code::INVALID_COMMIT_OFFSET_SIZE,
+            GroupError::InvalidRequest(_) => code::INVALID_REQUEST,
+            GroupError::TransactionEnded => code::INVALID_TXN_STATE,
+            GroupError::NonEmptyGroup => code::NON_EMPTY_GROUP,
+            GroupError::GroupIdNotFound(_) => code::GROUP_ID_NOT_FOUND,
+            GroupError::MemberIdRequired => code::MEMBER_ID_REQUIRED,
             // Clients of both group protocols treat GROUP_MAX_SIZE_REACHED as fatal.
-            GroupError::GroupMaxSizeReached | GroupError::LimitReached(_) => 81,
-            GroupError::FencedInstanceId => 82,
-            GroupError::GroupSubscribedToTopic => 86,
-            GroupError::UnstableOffsetCommit => 88,
-            GroupError::UnknownTopicId => 100,
-            GroupError::FencedMemberEpoch(_) => 110,
-            GroupError::UnreleasedInstanceId(_) => 111,
-            GroupError::UnsupportedAssignor(_) => 112,
-            GroupError::StaleMemberEpoch => 113,
-            GroupError::InvalidRegularExpression(_) => 128,
-            GroupError::FencedLeaderEpoch => 74,
-            GroupError::InvalidRecordState => 121,
-            GroupError::ShareSessionNotFound => 122,
-            GroupError::InvalidShareSessionEpoch => 123,
-            GroupError::FencedStateEpoch => 124,
-            GroupError::InvalidTopology(_) => 130,
-            GroupError::ShareSessionLimitReached => 133,
+            GroupError::GroupMaxSizeReached | GroupError::LimitReached(_) => {
+                code::GROUP_MAX_SIZE_REACHED
+            }
+            GroupError::FencedInstanceId => code::FENCED_INSTANCE_ID,
+            GroupError::GroupSubscribedToTopic => code::GROUP_SUBSCRIBED_TO_TOPIC,
+            GroupError::UnstableOffsetCommit => code::UNSTABLE_OFFSET_COMMIT,
+            GroupError::UnknownTopicId => code::UNKNOWN_TOPIC_ID,
+            GroupError::FencedMemberEpoch(_) => code::FENCED_MEMBER_EPOCH,
+            GroupError::UnreleasedInstanceId(_) => code::UNRELEASED_INSTANCE_ID,
+            GroupError::UnsupportedAssignor(_) => code::UNSUPPORTED_ASSIGNOR,
+            GroupError::StaleMemberEpoch => code::STALE_MEMBER_EPOCH,
+            GroupError::InvalidRegularExpression(_) => code::INVALID_REGULAR_EXPRESSION,
+            GroupError::FencedLeaderEpoch => code::FENCED_LEADER_EPOCH,
+            GroupError::InvalidRecordState => code::INVALID_RECORD_STATE,
+            GroupError::ShareSessionNotFound => code::SHARE_SESSION_NOT_FOUND,
+            GroupError::InvalidShareSessionEpoch => code::INVALID_SHARE_SESSION_EPOCH,
+            GroupError::FencedStateEpoch => code::FENCED_STATE_EPOCH,
+            GroupError::InvalidTopology(_) => code::STREAMS_INVALID_TOPOLOGY,
+            GroupError::ShareSessionLimitReached => code::SHARE_SESSION_LIMIT_REACHED,
         }
     }
+}
+
+/// The Kafka error codes that [`GroupError::code`] returns, under Kafka's names.
+mod code {
+    pub(super) const UNKNOWN_SERVER_ERROR: i16 = -1;
+    pub(super) const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+    pub(super) const OFFSET_METADATA_TOO_LARGE: i16 = 12;
+    pub(super) const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
+    pub(super) const COORDINATOR_NOT_AVAILABLE: i16 = 15;
+    pub(super) const NOT_COORDINATOR: i16 = 16;
+    pub(super) const ILLEGAL_GENERATION: i16 = 22;
+    pub(super) const INCONSISTENT_GROUP_PROTOCOL: i16 = 23;
+    pub(super) const INVALID_GROUP_ID: i16 = 24;
+    pub(super) const UNKNOWN_MEMBER_ID: i16 = 25;
+    pub(super) const INVALID_SESSION_TIMEOUT: i16 = 26;
+    pub(super) const REBALANCE_IN_PROGRESS: i16 = 27;
+    pub(super) const INVALID_COMMIT_OFFSET_SIZE: i16 = 28;
+    pub(super) const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+    pub(super) const GROUP_AUTHORIZATION_FAILED: i16 = 30;
+    pub(super) const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
+    pub(super) const UNSUPPORTED_VERSION: i16 = 35;
+    pub(super) const INVALID_REQUEST: i16 = 42;
+    pub(super) const POLICY_VIOLATION: i16 = 44;
+    pub(super) const INVALID_TXN_STATE: i16 = 48;
+    pub(super) const NON_EMPTY_GROUP: i16 = 68;
+    pub(super) const GROUP_ID_NOT_FOUND: i16 = 69;
+    pub(super) const FENCED_LEADER_EPOCH: i16 = 74;
+    pub(super) const MEMBER_ID_REQUIRED: i16 = 79;
+    pub(super) const GROUP_MAX_SIZE_REACHED: i16 = 81;
+    pub(super) const FENCED_INSTANCE_ID: i16 = 82;
+    pub(super) const GROUP_SUBSCRIBED_TO_TOPIC: i16 = 86;
+    pub(super) const UNSTABLE_OFFSET_COMMIT: i16 = 88;
+    pub(super) const UNKNOWN_TOPIC_ID: i16 = 100;
+    pub(super) const FENCED_MEMBER_EPOCH: i16 = 110;
+    pub(super) const UNRELEASED_INSTANCE_ID: i16 = 111;
+    pub(super) const UNSUPPORTED_ASSIGNOR: i16 = 112;
+    pub(super) const STALE_MEMBER_EPOCH: i16 = 113;
+    pub(super) const INVALID_RECORD_STATE: i16 = 121;
+    pub(super) const SHARE_SESSION_NOT_FOUND: i16 = 122;
+    pub(super) const INVALID_SHARE_SESSION_EPOCH: i16 = 123;
+    pub(super) const FENCED_STATE_EPOCH: i16 = 124;
+    pub(super) const INVALID_REGULAR_EXPRESSION: i16 = 128;
+    pub(super) const STREAMS_INVALID_TOPOLOGY: i16 = 130;
+    pub(super) const SHARE_SESSION_LIMIT_REACHED: i16 = 133;
 }

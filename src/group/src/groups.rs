@@ -56,11 +56,11 @@ pub(crate) struct Groups {
     /// The timer for the next scan for expired offsets.
     pub(crate) retention_timer: Option<TimerId>,
     /// The timer that resumes an unfinished removal of deleted topics' offsets.
-    pub(crate) deleted_timer: Option<TimerId>,
+    pub(crate) deleted_topics_timer: Option<TimerId>,
     /// The position of the scan for expired offsets, if one is in progress.
-    pub(crate) expiring: Option<ScanPosition>,
+    pub(crate) expiry_scan: Option<ScanPosition>,
     /// The position of the scan for offsets of deleted topics, if one is in progress.
-    pub(crate) removing: Option<DeletionScan>,
+    pub(crate) deleted_topics_scan: Option<DeletionScan>,
     /// The last group, in ID order, whose session timers have been started after loading.
     last_started_group: Option<Arc<str>>,
     /// The estimated memory usage of the groups, excluding offsets.
@@ -132,14 +132,14 @@ impl Groups {
     }
 
     /// Creates an empty group if none exists with this ID.
-    pub(crate) fn ensure(&mut self, id: &Arc<str>) {
+    pub(crate) fn create_if_missing(&mut self, id: &Arc<str>) {
         if !self.by_id.contains_key(id) {
             self.insert(id.clone(), Group::Classic(ClassicGroup::new(id.clone())));
         }
     }
 
     /// Checks that the ID's length, the group limit and the memory budget allow a new group.
-    pub(crate) fn may_create(&self, step: &Step<'_>, group: &str) -> Result<(), GroupError> {
+    pub(crate) fn check_can_create(&self, step: &Step<'_>, group: &str) -> Result<(), GroupError> {
         if group.len() > STRING_BYTES_MAX {
             Err(GroupError::InvalidGroupId)
         } else if self.by_id.len() >= step.config.groups_max {
@@ -174,11 +174,11 @@ impl Groups {
                     let value = OffsetValue::decode(value)?;
                     self.offsets.put(&group, &topic, partition, value);
                     self.pending.supersede(&group, &topic, partition);
-                    self.ensure(&group);
+                    self.create_if_missing(&group);
                 } else {
                     self.offsets.remove(&group, &topic, partition);
                     self.pending.remove(&group, &topic, partition);
-                    self.drop_if_unused(&group);
+                    self.remove_if_unused_in_replay(&group);
                 }
             }
             (Key::Group { group }, Some(value)) => {
@@ -190,7 +190,7 @@ impl Groups {
                 // This tombstone deletes only a classic group. After a change of protocol, the ID
                 // may already belong to a group of another kind.
                 if matches!(self.find(&group), Some(Group::Classic(_))) {
-                    self.drop_replayed(&group);
+                    self.replay_group_tombstone(&group);
                 }
             }
             (key, value) => self.replay_consumer(&key, value.as_deref())?,
@@ -212,7 +212,7 @@ impl Groups {
             && let Some(value) = &record.value
         {
             let value = OffsetValue::decode(value)?;
-            self.ensure(&group);
+            self.create_if_missing(&group);
             self.pending.put(
                 producer_id,
                 OffsetKey {
@@ -237,23 +237,23 @@ impl Groups {
             if let Some(value) = value {
                 self.offsets.put(&group, &topic, partition, value);
             }
-            self.drop_if_unused(&group);
+            self.remove_if_unused_in_replay(&group);
         }
     }
 
     /// Removes a group whose tombstone was replayed. If it still has offsets, an empty group takes
     /// its place.
-    pub(crate) fn drop_replayed(&mut self, id: &Arc<str>) {
+    pub(crate) fn replay_group_tombstone(&mut self, id: &Arc<str>) {
         if let Some(old) = self.by_id.remove(id) {
             self.bytes -= old.bytes();
         }
         if self.has_offsets(id) {
-            self.ensure(id);
+            self.create_if_missing(id);
         }
     }
 
     /// Like [`Groups::remove_if_unused`], for use during replay when no timers are scheduled.
-    fn drop_if_unused(&mut self, id: &str) {
+    fn remove_if_unused_in_replay(&mut self, id: &str) {
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(Group::is_disposable) {
             let old = self.by_id.remove(id);
             self.bytes -= old.map_or(0, |old| old.bytes());
@@ -348,7 +348,7 @@ impl Groups {
             group.base().store.tombstones(&mut step.outcome.records);
             self.remove_group(step, &join.group);
             if self.has_offsets(&join.group) {
-                self.ensure(&join.group);
+                self.create_if_missing(&join.group);
             }
         }
 
@@ -370,7 +370,7 @@ impl Groups {
         } else if self.has_offsets(&join.group) {
             // The join was rejected after an empty consumer-protocol group had made way for it.
             // Offsets without a group would be left out of the next snapshot.
-            self.ensure(&join.group);
+            self.create_if_missing(&join.group);
         }
     }
 
@@ -405,7 +405,7 @@ impl Groups {
         if self.by_id.contains_key(&join.group) {
             Ok(())
         } else if join.member.is_empty() {
-            self.may_create(step, &join.group)
+            self.check_can_create(step, &join.group)
         } else {
             Err(GroupError::UnknownMemberId)
         }
@@ -590,7 +590,7 @@ impl Groups {
         let bytes: u64 = self.by_id.values().map(Group::bytes).sum();
         assert_eq!(bytes, self.bytes, "memory accounting of groups is wrong");
 
-        let scan_timers = [self.retention_timer, self.deleted_timer];
+        let scan_timers = [self.retention_timer, self.deleted_topics_timer];
         let mut timers: Vec<TimerId> = scan_timers.into_iter().flatten().collect();
         let mut waiting = Vec::new();
         for (id, group) in &self.by_id {

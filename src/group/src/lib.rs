@@ -41,18 +41,19 @@ mod streams;
 #[cfg(test)]
 mod testing;
 mod timers;
+mod topic_id_partition;
 
 pub use assignor::{Assignor, Partitions, Subscriber};
 pub use config::{GroupConfig, MigrationPolicy};
 pub use consumer::{AssignmentJob, ComputedAssignment};
 pub use coordinator::GroupCoordinatorShard;
 pub use error::GroupError;
-pub use offsets::TopicOffsets;
+pub use offsets::{OffsetsCursor, TopicOffsets};
 pub use pattern::Matcher;
 pub use reply::{
     ClassicMember, ConsumerDescription, ConsumerHeartbeatReply, ConsumerMember, Description,
-    FetchedOffset, FetchedOffsets, Joined, JoinedMember, Listed, MemberResult, Reply, Synced,
-    TopicAssignment,
+    FetchedOffset, FetchedOffsets, JoinRejection, Joined, JoinedMember, Listed, MemberResult,
+    Reply, Synced, TopicAssignment,
 };
 pub use request::{
     CommitOffsets, CommitTransaction, ConsumerHeartbeat, DeleteOffsets, FetchOffsets, Heartbeat,
@@ -65,6 +66,7 @@ pub use share::{
 };
 pub use snapshot::SnapshotCursor;
 pub use streams::{StreamsHeartbeatReply, topology_topics};
+pub use topic_id_partition::TopicIdPartition;
 
 /// The result of one step of the group coordinator.
 pub type CoordinatorResult = tailwater_coordinator::CoordinatorResult<Reply, AssignmentJob>;

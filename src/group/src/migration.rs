@@ -26,7 +26,7 @@ use crate::groups::{Groups, STRING_BYTES_MAX};
 use crate::modern::wrong_kind;
 use crate::offsets::not_found;
 use crate::records::Key;
-use crate::reply::{ConsumerDescription, ConsumerHeartbeatReply, Reply};
+use crate::reply::{ConsumerDescription, ConsumerHeartbeatReply, JoinRejection, Reply};
 use crate::request::{ConsumerHeartbeat, Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
 use crate::step::Step;
 
@@ -42,9 +42,6 @@ fn context<'a>(step: &Step<'a>) -> Context<'a> {
         topics: step.topics,
     }
 }
-
-/// A consumer-protocol group's reply to an event, with any protocol change that it requires.
-type EventResult<R> = Result<(R, ProtocolChange), GroupError>;
 
 impl Groups {
     /// Handles ConsumerGroupHeartbeat.
@@ -77,8 +74,13 @@ impl Groups {
                 "Consumer group {id} not found."
             ))),
             None => {
-                self.may_create(step, id)?;
-                self.begin(step, request, ConsumerGroup::new(id.clone()), Vec::new())
+                self.check_can_create(step, id)?;
+                self.install_with_first_heartbeat(
+                    step,
+                    request,
+                    ConsumerGroup::new(id.clone()),
+                    Vec::new(),
+                )
             }
         }
     }
@@ -120,12 +122,12 @@ impl Groups {
             )));
         };
 
-        self.begin(step, request, group, records)
+        self.install_with_first_heartbeat(step, request, group, records)
     }
 
     /// Applies the first heartbeat to a newly built consumer-protocol group. On success, the group
     /// replaces any existing group with the same ID.
-    fn begin(
+    fn install_with_first_heartbeat(
         &mut self,
         step: &mut Step<'_>,
         request: &ConsumerHeartbeat,
@@ -158,7 +160,11 @@ impl Groups {
         &mut self,
         step: &mut Step<'_>,
         id: &str,
-        handle: impl FnOnce(&mut ConsumerGroup, &Context<'_>, &mut Vec<Record>) -> EventResult<R>,
+        handle: impl FnOnce(
+            &mut ConsumerGroup,
+            &Context<'_>,
+            &mut Vec<Record>,
+        ) -> Result<(R, ProtocolChange), GroupError>,
     ) -> Result<R, GroupError> {
         let acted = self.change(id, |group| match group {
             Group::Classic(_) => None,
@@ -259,13 +265,17 @@ impl Groups {
         // An error response has a member ID, which the group may just have generated.
         let mut rejected = None;
         let joined = self.with_consumer(step, &join.group, |group, context, out| {
-            group.join(context, join, out).map_err(|(error, member)| {
-                rejected = Some(member);
-                error
-            })
+            group
+                .join(context, join, out)
+                .map_err(|JoinRejection { error, member }| {
+                    rejected = Some(member);
+                    error
+                })
         });
-        let reply =
-            joined.map_err(|error| (error, rejected.unwrap_or_else(|| join.member.clone())));
+        let reply = joined.map_err(|error| JoinRejection {
+            error,
+            member: rejected.unwrap_or_else(|| join.member.clone()),
+        });
         step.reply(to, Reply::Joined(reply));
         true
     }
@@ -344,13 +354,12 @@ impl Groups {
             self.insert(id.clone(), Group::Consumer(group));
         }
 
-        // `replay` returns true for the tombstone of the group itself.
-        let removed = self.change(id, |group| match group {
+        let is_group_deleted = self.change(id, |group| match group {
             Group::Classic(_) | Group::Modern(_) => Ok(false),
             Group::Consumer(group) => group.replay(key, value),
         });
-        if removed.unwrap_or(Ok(false))? {
-            self.drop_replayed(id);
+        if is_group_deleted.unwrap_or(Ok(false))? {
+            self.replay_group_tombstone(id);
         }
         Ok(())
     }

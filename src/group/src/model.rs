@@ -15,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_coordinator::{CoordinatorShard, ReplyTo};
 
+use crate::reply::JoinRejection;
 use crate::testing::{Harness, heartbeat, join, leave, simple_commit, sync, to_commit};
 use crate::{CommitOffsets, GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};
 
@@ -177,7 +178,7 @@ impl Model {
                 client.owned = None;
                 return;
             }
-            (RequestKind::Join, Reply::Joined(Err((error, id)))) => {
+            (RequestKind::Join, Reply::Joined(Err(JoinRejection { error, member: id }))) => {
                 if error == GroupError::MemberIdRequired {
                     client.id = id;
                     return;

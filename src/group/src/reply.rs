@@ -22,8 +22,8 @@ use crate::{ShareOffset, ShareState, StreamsHeartbeatReply};
 /// variant.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// The reply to `Join`. An error includes a member ID, which may be empty.
-    Joined(Result<Joined, (GroupError, Arc<str>)>),
+    /// The reply to `Join`.
+    Joined(Result<Joined, JoinRejection>),
     /// The reply to `Sync`.
     Synced(Result<Synced, GroupError>),
     /// The reply to `Heartbeat`.
@@ -137,7 +137,7 @@ impl Reply {
     /// Returns whether a coordinator-wide limit caused all or part of the request to be rejected.
     pub fn is_at_limit(&self) -> bool {
         match self {
-            Reply::Joined(Err((error, _)))
+            Reply::Joined(Err(JoinRejection { error, .. }))
             | Reply::Synced(Err(error))
             | Reply::ConsumerHeartbeat(Err(error))
             | Reply::ShareHeartbeat(Err(error))
@@ -150,6 +150,15 @@ impl Reply {
             _ => false,
         }
     }
+}
+
+/// The reply to a rejected JoinGroup request.
+#[derive(Debug, Clone, PartialEq)]
+pub struct JoinRejection {
+    /// Why the request was rejected.
+    pub error: GroupError,
+    /// The member ID, which may be empty. With `MemberIdRequired` it is the ID to rejoin with.
+    pub member: Arc<str>,
 }
 
 /// The result of a successful JoinGroup.

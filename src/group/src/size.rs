@@ -10,7 +10,7 @@ use tailwater_coordinator::ReplyTo;
 
 use crate::error::GroupError;
 use crate::groups::Groups;
-use crate::reply::Reply;
+use crate::reply::{JoinRejection, Reply};
 use crate::request::{CommitOffsets, ConsumerHeartbeat, JoinGroup, Request, SyncGroup, TopicRef};
 use crate::step::Step;
 
@@ -91,7 +91,10 @@ impl Groups {
                     &join.instance,
                 ) =>
             {
-                Reply::Joined(Err((GroupError::RecordsTooLarge, join.member.clone())))
+                Reply::Joined(Err(JoinRejection {
+                    error: GroupError::RecordsTooLarge,
+                    member: join.member.clone(),
+                }))
             }
             Request::Sync(sync) if assignment_bytes(sync) > max => {
                 Reply::Synced(Err(GroupError::RecordsTooLarge))

@@ -11,6 +11,7 @@ use tailwater_coordinator::{
 };
 use uuid::Uuid;
 
+use crate::reply::JoinRejection;
 use crate::{
     AssignmentJob, CommitOffsets, CoordinatorResult, FetchOffsets, GroupConfig,
     GroupCoordinatorShard, GroupError, Heartbeat, Identity, JoinGroup, LeaveGroup, LeavingMember,
@@ -297,7 +298,7 @@ impl Harness {
         }
     }
 
-    pub(crate) fn rejected_join(&mut self, join: JoinGroup) -> (GroupError, Arc<str>) {
+    pub(crate) fn rejected_join(&mut self, join: JoinGroup) -> JoinRejection {
         match self.call(Request::Join(join)) {
             Reply::Joined(Err(error)) => error,
             other => panic!("expected an error reply, got {other:?}"),
@@ -306,7 +307,7 @@ impl Harness {
 
     /// Obtains a member ID for a new dynamic member.
     pub(crate) fn member_id(&mut self, group: &str) -> Arc<str> {
-        let (error, id) = self.rejected_join(join(group, ""));
+        let JoinRejection { error, member: id } = self.rejected_join(join(group, ""));
         assert_eq!(error, GroupError::MemberIdRequired);
         id
     }

@@ -4,6 +4,8 @@ use jaq_core::load::{Arena, Error as LoadError, File, Loader};
 use jaq_core::{Compiler, data};
 use jaq_json::Val;
 
+use crate::JqError;
+
 /// Filters that jaq lacks, or defines differently from jq: its `del` fails below null.
 const DEFINITIONS: &str = "
     def del(f): . as $all | try (f |= empty) catch ($all | delpaths([path(f) | select(. as $p | \
@@ -14,7 +16,7 @@ pub(crate) type Filter = jaq_core::Filter<data::JustLut<Val>>;
 
 /// Compiles `code` with jq's standard library. The `env` filter is available only with
 /// `reads_environment`.
-pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, String> {
+pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, JqError> {
     let defs = jaq_core::defs()
         .chain(jaq_std::defs())
         .chain(jaq_json::defs())
@@ -27,20 +29,26 @@ pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, Str
         .chain(jaq_json::funs())
         .filter(|(name, ..)| reads_environment || *name != "env");
 
+    let invalid = || JqError::Invalid {
+        code: code.to_owned(),
+    };
+
     // Parse the expression, and report only the first error.
     let arena = Arena::default();
     let modules = Loader::new(defs).load(&arena, File { code, path: () });
     let modules = modules.map_err(|errors| {
         let first = errors.first().and_then(|(_, error)| match error {
-            LoadError::Io(all) => all.first().map(|(at, reason)| (*at, reason.clone())),
-            LoadError::Lex(all) => all
+            LoadError::Io(all) => all
                 .first()
-                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
-            LoadError::Parse(all) => all
-                .first()
-                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
+                .map(|(at, reason)| syntax_error(code, at, reason.clone())),
+            LoadError::Lex(all) => all.first().map(|(expected, at)| {
+                syntax_error(code, at, format!("expected {}", expected.as_str()))
+            }),
+            LoadError::Parse(all) => all.first().map(|(expected, at)| {
+                syntax_error(code, at, format!("expected {}", expected.as_str()))
+            }),
         });
-        syntax_error(code, first)
+        first.unwrap_or_else(invalid)
     })?;
 
     // Resolve the names of filters and variables.
@@ -50,31 +58,24 @@ pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, Str
         .compile(modules);
     compiled.map_err(|errors| {
         let first = errors.first().and_then(|(_, all)| all.first());
-        syntax_error(
-            code,
-            first.map(|(name, kind)| (*name, format!("undefined {} `{name}`", kind.as_str()))),
-        )
+        first.map_or_else(invalid, |(name, kind)| {
+            syntax_error(code, name, format!("undefined {} `{name}`", kind.as_str()))
+        })
     })
 }
 
-/// Describes an error in the jq expression `code`. `found` is the slice of `code` at which the
-/// error is, and the reason.
-fn syntax_error(code: &str, found: Option<(&str, String)>) -> String {
-    let Some((part, reason)) = found else {
-        return format!("invalid jq expression `{code}`");
-    };
-
+/// Returns the error at `part`, which is a slice of the jq expression `code`.
+fn syntax_error(code: &str, part: &str, reason: String) -> JqError {
     // jaq reports a position as a slice of the source, so the slice's address gives the offset.
     let offset = part.as_ptr().addr().checked_sub(code.as_ptr().addr());
     let before = offset.and_then(|offset| code.get(..offset)).unwrap_or(code);
     let line = before.matches('\n').count();
     let column = before.chars().rev().take_while(|c| *c != '\n').count();
 
-    format!(
-        "invalid jq expression at line {}, column {}: {reason}\n{}\n{}^",
-        line + 1,
-        column + 1,
-        code.lines().nth(line).unwrap_or_default(),
-        " ".repeat(column)
-    )
+    JqError::Syntax {
+        line: line + 1,
+        column: column + 1,
+        reason,
+        line_text: code.lines().nth(line).unwrap_or_default().to_owned(),
+    }
 }

@@ -8,10 +8,11 @@
 //! let program = tailwater_jq::Program::new(".value.n + 1", None)?;
 //! let input = tailwater_jq::from_record("numbers", 0, &tailwater_client::Record::new(r#"{"n": 1}"#));
 //! assert_eq!(tailwater_jq::to_json(&program.run(input).next().unwrap()?), b"2");
-//! # Ok::<(), String>(())
+//! # Ok::<(), tailwater_jq::JqError>(())
 //! ```
 
 mod compiler;
+mod error;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -20,9 +21,10 @@ use jaq_json::{Num, read, write};
 use serde::de::IgnoredAny;
 use tailwater_client::Record;
 
+pub use error::JqError;
 pub use jaq_json::Val;
 
-/// A compiled expression. Its errors are messages for the user.
+/// A compiled expression.
 pub struct Program {
     filter: compiler::Filter,
     variables: Vec<(String, String)>,
@@ -34,7 +36,7 @@ impl Program {
     ///
     /// # Errors
     /// The expression is invalid.
-    pub fn new(code: &str, variables: Option<Vec<(String, String)>>) -> Result<Self, String> {
+    pub fn new(code: &str, variables: Option<Vec<(String, String)>>) -> Result<Self, JqError> {
         let filter = compiler::compile(code, variables.is_none())?;
         let variables = match variables {
             Some(variables) => variables,
@@ -47,7 +49,7 @@ impl Program {
     }
 
     /// Returns the results for one input. Nothing limits their number, time or memory.
-    pub fn run(&self, input: Val) -> impl Iterator<Item = Result<Val, String>> {
+    pub fn run(&self, input: Val) -> impl Iterator<Item = Result<Val, JqError>> {
         let variables = object(
             self.variables
                 .iter()
@@ -57,8 +59,8 @@ impl Program {
         self.filter.id.run((context, input)).map(|result| {
             result.map_err(|exception| {
                 exception.get_err().map_or_else(
-                    |_| "the expression halted".to_owned(),
-                    |error| error.to_string(),
+                    |_| JqError::Halted,
+                    |error| JqError::Raised(error.to_string()),
                 )
             })
         })
@@ -157,20 +159,18 @@ pub fn to_json(value: &Val) -> Vec<u8> {
 ///
 /// # Errors
 /// The value has invalid Base64, or something that JSON lacks.
-pub fn to_bytes(value: &Val) -> Result<Option<Bytes>, String> {
+pub fn to_bytes(value: &Val) -> Result<Option<Bytes>, JqError> {
     let bytes = match (value, member(value, "base64")) {
         (Val::Null, _) => return Ok(None),
         (Val::TStr(text) | Val::BStr(text), _) => Bytes::clone(text),
         (Val::Obj(members), Some(Val::TStr(text))) if members.len() == 1 => BASE64_STANDARD
             .decode(&**text)
-            .map_err(|error| format!("invalid Base64: {error}"))?
+            .map_err(JqError::InvalidBase64)?
             .into(),
         _ => {
             let json = to_json(value);
             if !is_json(&json) {
-                return Err(
-                    "the result is not valid JSON: it may have NaN or an infinity".to_owned(),
-                );
+                return Err(JqError::NotJson);
             }
             json.into()
         }

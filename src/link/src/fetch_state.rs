@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::error::LinkError;
 use crate::failure::FetchFailure;
-use crate::tombstones::TombstoneClock;
+use crate::tombstones::{Progress, TombstoneClock};
 
 /// If the source has not responded for longer than this, the elapsed time is reported as lag.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -160,13 +160,13 @@ impl MirrorFetchState {
     pub(crate) fn retire_if_obsolete(&self) -> bool {
         let is_obsolete = !self.replica.follows() && !self.state.borrow().is_claimed;
         if is_obsolete {
-            self.route(None);
+            self.set_source_leader(None);
         }
         is_obsolete
     }
 
     /// Sets the source leader. A leader change cancels any backoff.
-    pub(crate) fn route(&self, leader: Option<Leader>) {
+    pub(crate) fn set_source_leader(&self, leader: Option<Leader>) {
         let mut state = self.state.borrow_mut();
         if leader.is_none() {
             state.verified_leader = None;
@@ -265,17 +265,14 @@ impl MirrorFetchState {
         Vec::from_iter(MirrorMarks::warnings(&[(self.index(), marks)].into())).join("; ")
     }
 
-    /// Returns the progress to store in the metadata, and whether it is time to store it. Only a
-    /// compacted partition has any, because the progress serves to detect missed tombstones.
-    pub(crate) fn pending_marks(&self) -> Option<(MirrorMarks, bool)> {
+    /// Returns the progress to store in the metadata, and whether it is time to store it. Returns
+    /// `None` unless the partition is compacted, because the progress is only used to detect missed
+    /// tombstones.
+    pub(crate) fn pending_progress(&self) -> Option<Progress> {
         let is_compacted = self.may_have_gaps();
         let state = self.state.borrow();
-        let (reached, is_due) = state.tombstone_clock.progress(&self.replica)?;
-        let marks = MirrorMarks {
-            reached: Some(reached),
-            ..MirrorMarks::default()
-        };
-        is_compacted.then_some((marks, is_due))
+        let progress = state.tombstone_clock.progress(&self.replica)?;
+        is_compacted.then_some(progress)
     }
 
     pub(crate) fn has_failed_with(&self, problem: &LinkError) -> bool {
@@ -286,14 +283,14 @@ impl MirrorFetchState {
             .is_some_and(|failure| failure.problem == *problem)
     }
 
-    /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's
+    /// Records a response to the fetch sent at `requested_at`. `offsets` is `None` if the source's
     /// offsets are unchanged.
-    pub(crate) fn record_response(&self, ends: Option<SourceOffsets>, requested_at: Instant) {
+    pub(crate) fn record_response(&self, offsets: Option<SourceOffsets>, requested_at: Instant) {
         let mut state = self.state.borrow_mut();
-        let ends = ends.or(state.last_response.map(|(ends, _)| ends));
-        state.last_response = ends.map(|ends| (ends, requested_at));
-        if let Some(ends) = ends {
-            let offset = ends.high_watermark;
+        let offsets = offsets.or(state.last_response.map(|(offsets, _)| offsets));
+        state.last_response = offsets.map(|offsets| (offsets, requested_at));
+        if let Some(offsets) = offsets {
+            let offset = offsets.high_watermark;
             let at_ms = wall_clock_ms() - requested_at.elapsed().as_millis() as i64;
             state
                 .tombstone_clock
@@ -349,8 +346,8 @@ impl MirrorFetchState {
         let Some((source, requested_at)) = state.last_response else {
             return;
         };
-        let silent = requested_at.elapsed();
-        let silent_ms = silent.as_millis() as u64;
+        let silence = requested_at.elapsed();
+        let silent_ms = silence.as_millis() as u64;
 
         // While records are missing, the lag is the age of the newest mirrored record. Its
         // timestamp may be in the future, so the time since the mirror fell behind counts too.
@@ -363,11 +360,11 @@ impl MirrorFetchState {
         }
         status.source_end = Some(source.high_watermark.max(status.end));
         status.silent_ms = status.silent_ms.max(silent_ms);
-        status.lag_ms = age_ms.max(if silent > SILENCE_MAX { silent_ms } else { 0 });
+        status.lag_ms = age_ms.max(if silence > SILENCE_MAX { silent_ms } else { 0 });
 
-        // A mirror that looks caught up is only so if the source has confirmed that recently.
-        if silent > CAUGHT_UP_AGE_MAX && source.high_watermark <= status.end {
-            report.add_problem(&self.topic, index, LinkError::Silent(silent.as_secs()));
+        // Do not trust a lag of zero that the source has not confirmed recently.
+        if silence > CAUGHT_UP_AGE_MAX && source.high_watermark <= status.end {
+            report.add_problem(&self.topic, index, LinkError::Silent(silence.as_secs()));
         }
 
         // All records are mirrored, yet a transaction that has ended on the source is still open

@@ -48,7 +48,7 @@ use tailwater_broker::Broker;
 use tailwater_metadata::link::LinkStatus;
 
 use shared_state::SharedState;
-pub use source::LinkSecrets;
+pub use source::{LinkSecrets, SecretError};
 
 /// The process-wide state of all links.
 #[derive(Debug)]

@@ -23,9 +23,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tailwater_backoff::Backoff;
-use tailwater_broker::link::LinkReport;
+use tailwater_broker::link::{LinkReport, UsableOverrides};
 use tailwater_client::kafka_protocol::messages::ApiKey;
-use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetQuery, Topic};
+use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetLookup, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, has_failed_over, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
@@ -54,7 +54,7 @@ const DESCRIBE_CONFIGS_BATCH: usize = 100;
 const PAUSED_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time that a switchover may take from its promotion until the source is a mirror.
-const REVERSAL_TIME: Duration = Duration::from_secs(3);
+const REVERSAL_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Runs the metadata sync until it is dropped.
 pub(crate) async fn run(link: Rc<ShardLink>) {
@@ -104,9 +104,9 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             .map_or(PAUSED_INTERVAL, |config| config.refresh);
         if unreversed
             .values()
-            .any(|since| since.elapsed() < REVERSAL_TIME)
+            .any(|since| since.elapsed() < REVERSAL_TIME_MAX)
         {
-            refresh = refresh.min(REVERSAL_TIME);
+            refresh = refresh.min(REVERSAL_TIME_MAX);
         }
         // Back off exponentially during an outage, and while fetchers keep reporting stale
         // metadata.
@@ -232,7 +232,7 @@ impl MetadataSync<'_> {
         for topic in image.topics_of_link(&link.name) {
             if config.selects(&topic.name) {
                 let checked = self.delete_if_removed(client, cluster, topic).await;
-                self.note(&topic.name, checked);
+                self.record_problem(&topic.name, checked);
             }
         }
 
@@ -252,12 +252,12 @@ impl MetadataSync<'_> {
                 };
                 match self.relation(&image, topic, &configs) {
                     Relation::Ordinary => {}
-                    Relation::Cycle => self.note(&topic.name, Err(LinkError::Cycle)),
+                    Relation::Cycle => self.record_problem(&topic.name, Err(LinkError::Cycle)),
                     Relation::FailedOver(handovers) => promoted.push((topic, handovers)),
                     Relation::Unreversed => unreversed.push(Arc::clone(&topic.name)),
                 }
-                let followed = self.follow(cluster, topic, configs).await;
-                self.note(&topic.name, followed);
+                let synced = self.sync_mirror(cluster, topic, configs).await;
+                self.record_problem(&topic.name, synced);
                 yield_now().await;
             }
             if let Err(error) = Box::pin(self.note_later_records(client, &promoted)).await {
@@ -274,7 +274,7 @@ impl MetadataSync<'_> {
         let missing: Vec<&str> = config.topics.names().filter(is_missing).collect();
         if !missing.is_empty() {
             for (name, topic) in client.describe(Some(&missing)).await?.topics {
-                self.note(&name, check(&topic));
+                self.record_problem(&name, check_topic_error(&topic));
             }
         }
 
@@ -340,7 +340,7 @@ impl MetadataSync<'_> {
         let earlier = std::mem::take(self.unreversed);
         for name in topics {
             let since = earlier.get(&name).copied().unwrap_or_else(now);
-            if since.elapsed() >= REVERSAL_TIME {
+            if since.elapsed() >= REVERSAL_TIME_MAX {
                 let note = "the source does not mirror this topic; repeat the switchover if it \
                             was interrupted. After a restore or failover of the source, both are \
                             writable: compare them with `tailwater links verify`";
@@ -369,7 +369,7 @@ impl MetadataSync<'_> {
                 let handover = usize::try_from(partition.index)
                     .ok()
                     .and_then(|index| handovers.get(index));
-                queries.push((
+                queries.push(OffsetLookup::new(
                     Arc::clone(&topic.name),
                     partition.index,
                     OffsetQuery::HighWatermark,
@@ -382,7 +382,8 @@ impl MetadataSync<'_> {
         }
 
         let ends = client.offsets(&queries).await?;
-        for (((name, ..), end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
+        for ((lookup, end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
+            let name = &lookup.topic;
             if end.is_some_and(|end| end != mirrored_end) {
                 let note = "the source has later records or was restored, and is no longer \
                             mirrored; stop its producers, and compare it with `tailwater links \
@@ -396,7 +397,7 @@ impl MetadataSync<'_> {
     }
 
     /// Records the problem of `topic`, if `outcome` is one.
-    fn note(&mut self, topic: &str, outcome: Result<(), LinkError>) {
+    fn record_problem(&mut self, topic: &str, outcome: Result<(), LinkError>) {
         if let Err(problem) = outcome {
             self.report
                 .topic_problems
@@ -449,7 +450,7 @@ impl MetadataSync<'_> {
                 .topics
                 .get(&topic.name)
                 .ok_or(LinkError::MaybeDeleted)?;
-            match check(at_source) {
+            match check_topic_error(at_source) {
                 Ok(()) if origin.is_topic(at_source.id) => return Err(LinkError::MaybeDeleted),
                 Ok(()) | Err(LinkError::NoSuchTopic) => {}
                 Err(problem) => return Err(problem),
@@ -473,7 +474,7 @@ impl MetadataSync<'_> {
     }
 
     /// Creates or updates the local mirror of source `topic`, which has `configs`.
-    async fn follow(
+    async fn sync_mirror(
         &mut self,
         cluster: &Cluster,
         topic: &Topic,
@@ -492,7 +493,7 @@ impl MetadataSync<'_> {
             return Ok(());
         }
 
-        check(topic)?;
+        check_topic_error(topic)?;
         if topic.partitions.is_empty() {
             return Err(LinkError::NoLeader);
         }
@@ -504,7 +505,10 @@ impl MetadataSync<'_> {
             topic,
             configs.as_deref().unwrap_or_default(),
         );
-        let (mut overrides, note) = match configs {
+        let CopiedConfigs {
+            mut overrides,
+            note,
+        } = match configs {
             Ok(configs) => self.overrides(configs),
             Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
                 let retain_all =
@@ -515,7 +519,10 @@ impl MetadataSync<'_> {
                     Some(local) => local.overrides.clone(),
                     None => retain_all.into(),
                 };
-                (overrides, Some(note.to_owned()))
+                CopiedConfigs {
+                    overrides,
+                    note: Some(note.to_owned()),
+                }
             }
             Err(error) => return Err(error.into()),
         };
@@ -555,7 +562,7 @@ impl MetadataSync<'_> {
 
     /// Returns the source configurations to apply locally, and a warning that lists the unsupported
     /// ones.
-    fn overrides(&self, configs: Vec<ConfigEntry>) -> (BTreeMap<String, String>, Option<String>) {
+    fn overrides(&self, configs: Vec<ConfigEntry>) -> CopiedConfigs {
         let is_compacted = configs.iter().any(|entry| {
             entry.name == "cleanup.policy"
                 && entry
@@ -582,22 +589,32 @@ impl MetadataSync<'_> {
             .filter_map(|entry| Some((entry.name, entry.value?)))
             .collect();
 
-        let (overrides, left_out) = self.link.broker.usable_overrides(&pairs);
+        let UsableOverrides {
+            overrides,
+            notes: left_out,
+        } = self.link.broker.usable_overrides(&pairs);
         if left_out.is_empty() {
-            return (overrides, None);
+            return CopiedConfigs {
+                overrides,
+                note: None,
+            };
         }
         let note = format!(
             "unsupported configurations were not copied: {}",
             left_out.join(", ")
         );
-        (overrides, Some(note))
+        CopiedConfigs {
+            overrides,
+            note: Some(note),
+        }
     }
 }
 
 /// Returns the history ID of a mirror, which identifies a sequence of records across clusters.
 ///
 /// The ID that the source reports comes first. An existing mirror otherwise keeps its own, because
-/// sinks have stored their offsets under it. A new mirror takes the source topic's ID.
+/// consumers that store their offsets externally have stored them under that ID. A new mirror takes
+/// the source topic's ID.
 fn inherited_history(
     local: Option<&tailwater_metadata::Topic>,
     source: &Topic,
@@ -611,6 +628,13 @@ fn inherited_history(
         (None, Some(local)) => local.overrides.get(HISTORY_CONFIG).cloned(),
         (None, None) => (!source.id.is_nil()).then(|| source.id.to_string()),
     }
+}
+
+/// The configurations that a mirror takes from its source topic.
+struct CopiedConfigs {
+    overrides: BTreeMap<String, String>,
+    /// A warning for the link's status about the configurations that were left out.
+    note: Option<String>,
 }
 
 /// Returns whether syncing `source` would leave the local topic unchanged.
@@ -646,7 +670,7 @@ fn check_cluster(origin: &Origin, cluster: &Cluster) -> Result<(), LinkError> {
     }
 }
 
-fn check(topic: &Topic) -> Result<(), LinkError> {
+fn check_topic_error(topic: &Topic) -> Result<(), LinkError> {
     match topic.error {
         error_code::NONE => Ok(()),
         code => Err(LinkError::of_code(code)),

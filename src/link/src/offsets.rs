@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::link::LinkReport;
-use tailwater_client::{Client, Commit};
+use tailwater_client::{Client, Commit, TopicPartition};
 use tailwater_client_shards::OnShard;
 use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, ListGroups, OffsetSelection, OffsetToCommit,
-    OffsetsChange, Reply, Request, TopicRef,
+    OffsetsChange, Reply, Request, TopicIdPartition, TopicRef,
 };
 use tailwater_metadata::SHARE_FEATURE;
 use tailwater_metadata::link::{Pattern, TopicState};
@@ -39,9 +39,6 @@ use crate::source::CachedClient;
 
 /// The longest wait for a local coordinator to load.
 const LOAD_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// A topic name and partition index.
-type Partition = (Arc<str>, i32);
 
 /// The end of the mirrored data in a partition.
 #[derive(Debug, Clone, Copy)]
@@ -64,17 +61,17 @@ impl SourceOffset {
     /// Returns whether to commit this offset locally. `before` is the offset seen by the previous
     /// sync, and `local` is the local group's offset. `had_members` says whether the local group
     /// has ever had a member.
-    fn is_due(
+    fn should_commit(
         self,
         before: Option<SourceOffset>,
         local: Option<i64>,
-        copied: MirroredEnd,
+        mirrored: MirroredEnd,
         had_members: bool,
     ) -> bool {
         let is_ahead = local.is_none_or(|local| self.clamped > local);
 
         // After a promotion local consumers own the offset, so follow only the source's progress.
-        if copied.is_promoted {
+        if mirrored.is_promoted {
             return is_ahead
                 && before.map_or(local.is_none(), |before| self.clamped > before.clamped);
         }
@@ -110,7 +107,7 @@ struct Offsets {
     topics: BTreeSet<Uuid>,
     /// The offsets seen by the previous sync, by group. Limited by the number of groups at the
     /// source.
-    seen: BTreeMap<String, BTreeMap<Partition, SourceOffset>>,
+    seen: BTreeMap<String, BTreeMap<TopicPartition, SourceOffset>>,
     /// A group with a local offset that is ahead of the source's, or that the source lacks, as
     /// found by this sync.
     group_ahead: Option<String>,
@@ -167,18 +164,18 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
 impl Offsets {
     /// Syncs the matching groups, continuing after failures. Returns the first error.
     ///
-    /// `is_final` is set for a sync that an operator's command has requested. Such a sync waits for
-    /// the offsets of transactions that are completing.
+    /// With `waits_for_transactions`, the sync waits for the offsets of transactions that are
+    /// completing. A sync that an operator's command has requested does that.
     async fn sync_groups(
         &mut self,
         cached: &mut CachedClient,
         groups: &Pattern,
-        is_final: bool,
+        waits_for_transactions: bool,
     ) -> Result<(), LinkError> {
         let routes = self.link.routes().ok_or(LinkError::NoMetadata)?;
-        let mut copied = BTreeMap::new();
-        let mut outcome = self.find_ends(&routes, &mut copied).await;
-        if copied.is_empty() {
+        let mut mirrored_ends = BTreeMap::new();
+        let mut outcome = self.find_ends(&routes, &mut mirrored_ends).await;
+        if mirrored_ends.is_empty() {
             return outcome;
         }
 
@@ -189,13 +186,13 @@ impl Offsets {
         if !listed.is_empty() {
             self.broker.ensure_group_coordinators().await?;
         }
-        let mut own = BTreeMap::new();
+        let mut coordinated_here = BTreeMap::new();
         for listing in &listed {
             let group = Group::new(&listing.group, &listing.kind);
             let name = group.name;
             match self.broker.group_coordinator_node(name) {
                 Some(node) if self.broker.has_broker_id(node) => {
-                    own.insert(name, group);
+                    coordinated_here.insert(name, group);
                 }
                 Some(_) => {}
                 None => {
@@ -205,15 +202,16 @@ impl Offsets {
                 }
             }
         }
-        self.seen.retain(|name, _| own.contains_key(name.as_str()));
+        self.seen
+            .retain(|name, _| coordinated_here.contains_key(name.as_str()));
 
-        let stable = is_final.then(|| Vec::from_iter(copied.keys().cloned()));
-        for &group in own.values() {
-            let taken = match fetch_source_offsets(client, group, stable.as_deref()).await {
-                Ok(commits) => self.copy_commits(group, commits, &copied).await,
+        let stable = waits_for_transactions.then(|| Vec::from_iter(mirrored_ends.keys().cloned()));
+        for &group in coordinated_here.values() {
+            let synced = match fetch_source_offsets(client, group, stable.as_deref()).await {
+                Ok(commits) => self.copy_commits(group, commits, &mirrored_ends).await,
                 Err(error) => Err(error),
             };
-            outcome = outcome.and(taken);
+            outcome = outcome.and(synced);
         }
 
         // Look for local groups that the source lacks, only to report them. A coordinator that is
@@ -223,9 +221,11 @@ impl Offsets {
             let group = Group::new(&listing.group, listing.kind);
             if self.group_ahead.is_none()
                 && groups.matches(group.name)
-                && !own.contains_key(group.name)
+                && !coordinated_here.contains_key(group.name)
             {
-                _ = self.copy_commits(group, BTreeMap::new(), &copied).await;
+                _ = self
+                    .copy_commits(group, BTreeMap::new(), &mirrored_ends)
+                    .await;
                 yield_now().await;
             }
         }
@@ -237,7 +237,7 @@ impl Offsets {
     async fn find_ends(
         &mut self,
         routes: &Routes,
-        ends: &mut BTreeMap<Partition, MirroredEnd>,
+        ends: &mut BTreeMap<TopicPartition, MirroredEnd>,
     ) -> Result<(), LinkError> {
         let status = self.broker.link_status(&self.link.name).await?;
         let image = self.broker.image();
@@ -277,22 +277,23 @@ impl Offsets {
                     end,
                     is_promoted,
                 };
-                ends.insert((topic.name.clone(), index), mirrored);
+                ends.insert(TopicPartition::new(topic.name.clone(), index), mirrored);
             }
         }
         outcome
     }
 
-    /// Copies the source group's `commits` to the local group, wherever [`SourceOffset::is_due`]
-    /// says so. `copied` has the end of the mirrored data in each partition.
+    /// Copies the source group's `commits` to the local group, wherever
+    /// [`SourceOffset::should_commit`] says so. `mirrored_ends` has the end of the mirrored data in
+    /// each partition.
     async fn copy_commits(
         &mut self,
         group: Group<'_>,
-        mut commits: BTreeMap<Partition, Commit>,
-        copied: &BTreeMap<Partition, MirroredEnd>,
+        mut commits: BTreeMap<TopicPartition, Commit>,
+        mirrored_ends: &BTreeMap<TopicPartition, MirroredEnd>,
     ) -> Result<(), LinkError> {
         let name = group.name;
-        commits.retain(|partition, _| copied.contains_key(partition));
+        commits.retain(|partition, _| mirrored_ends.contains_key(partition));
         let failed = |error| match error {
             GroupError::UnknownMemberId | GroupError::NonEmptyGroup => {
                 LinkError::GroupInUse(name.to_owned())
@@ -305,8 +306,10 @@ impl Offsets {
 
         // Report a local group that has offsets which the source group lacks.
         let local = self.fetch_local_offsets(group).await.map_err(failed)?;
-        let is_local_only = |partition: &Partition| {
-            let is_mirrored = copied.get(partition).is_some_and(|end| !end.is_promoted);
+        let is_local_only = |partition: &TopicPartition| {
+            let is_mirrored = mirrored_ends
+                .get(partition)
+                .is_some_and(|end| !end.is_promoted);
             is_mirrored && !commits.contains_key(partition)
         };
         if local.keys().any(is_local_only) {
@@ -320,8 +323,8 @@ impl Offsets {
         let mut due = Vec::new();
         let had_members = group.is_share || self.had_members(name).await.map_err(failed)?;
         for (partition, commit) in commits {
-            let copied = copied[&partition];
-            let end = copied.end;
+            let mirrored = mirrored_ends[&partition];
+            let end = mirrored.end;
 
             // The mutant is a deliberate bug, which only the simulator's self-test enables.
             let seen = SourceOffset {
@@ -334,19 +337,19 @@ impl Offsets {
             };
             let before = self.seen.get(name).and_then(|all| all.get(&partition));
             let committed = local.get(&partition).copied();
-            if seen.is_due(before.copied(), committed, copied, had_members) {
+            if seen.should_commit(before.copied(), committed, mirrored, had_members) {
                 // A consumer waits until its metadata reaches the leader epoch that was committed
                 // with its offset, so omit a leader epoch that the local partition has not reached.
                 let has_epoch = seen.at_source <= end
                     && self.has_reached_epoch(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
-                    topic: TopicRef::Id(copied.topic),
-                    partition: partition.1,
+                    topic: TopicRef::Id(mirrored.topic),
+                    partition: partition.partition,
                     offset: seen.clamped,
                     leader_epoch: if has_epoch { commit.leader_epoch } else { -1 },
                     metadata: commit.metadata,
                 });
-            } else if !copied.is_promoted && committed > Some(seen.at_source) {
+            } else if !mirrored.is_promoted && committed > Some(seen.at_source) {
                 self.group_ahead = Some(name.to_owned());
             }
             all.insert(partition, seen);
@@ -360,13 +363,17 @@ impl Offsets {
         // truncation.
         let seen = self.seen.entry(name.to_owned()).or_default();
         let image = self.broker.image();
-        seen.retain(|(topic, _), _| image.topic(topic).is_some());
+        seen.retain(|partition, _| image.topic(&partition.topic).is_some());
         seen.extend(all);
         Ok(())
     }
 
     /// Returns whether the local partition has reached the source's leader epoch `epoch`.
-    fn has_reached_epoch(&self, (topic, index): &Partition, epoch: i32) -> bool {
+    fn has_reached_epoch(&self, partition: &TopicPartition, epoch: i32) -> bool {
+        let TopicPartition {
+            topic,
+            partition: index,
+        } = partition;
         let image = self.broker.image();
         let origin = image.topic(topic).and_then(|topic| topic.origin.as_ref());
         origin.is_some_and(|origin| epoch <= origin.epoch(*index))
@@ -403,7 +410,7 @@ impl Offsets {
     async fn fetch_local_offsets(
         &self,
         group: Group<'_>,
-    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+    ) -> Result<BTreeMap<TopicPartition, i64>, GroupError> {
         let Group {
             name: group,
             is_share,
@@ -429,11 +436,12 @@ impl Offsets {
             let TopicRef::Name(name) = topic else {
                 continue;
             };
-            local.extend(
-                offsets
-                    .iter()
-                    .map(|fetched| ((Arc::clone(&name), fetched.partition), fetched.offset)),
-            );
+            local.extend(offsets.iter().map(|fetched| {
+                (
+                    TopicPartition::new(Arc::clone(&name), fetched.partition),
+                    fetched.offset,
+                )
+            }));
         }
         Ok(local)
     }
@@ -485,7 +493,7 @@ impl Offsets {
     async fn fetch_start_offsets(
         &self,
         group: &str,
-    ) -> Result<BTreeMap<Partition, i64>, GroupError> {
+    ) -> Result<BTreeMap<TopicPartition, i64>, GroupError> {
         let request = Request::ShareOffsets(group.into());
         let Reply::ShareOffsets(offsets) = self.call_coordinator(group, request).await? else {
             unreachable!("reply type does not match the request")
@@ -496,9 +504,15 @@ impl Offsets {
         let image = self.broker.image();
         let mut named = BTreeMap::new();
         for offset in offsets.iter().filter(|offset| offset.start_offset >= 0) {
-            let (id, index) = offset.partition;
+            let TopicIdPartition {
+                topic_id: id,
+                index,
+            } = offset.partition;
             if let Some(topic) = image.topic_by_id(id) {
-                named.insert((Arc::clone(&topic.name), index), offset.start_offset);
+                named.insert(
+                    TopicPartition::new(Arc::clone(&topic.name), index),
+                    offset.start_offset,
+                );
             }
         }
         Ok(named)
@@ -515,7 +529,7 @@ impl Offsets {
         }
 
         let offsets = BTreeMap::from_iter(offsets.iter().filter_map(|offset| match offset.topic {
-            TopicRef::Id(id) => Some(((id, offset.partition), offset.offset)),
+            TopicRef::Id(id) => Some((TopicIdPartition::new(id, offset.partition), offset.offset)),
             TopicRef::Name(_) => None,
         }));
         let partitions = offsets.keys().copied().collect();
@@ -539,8 +553,8 @@ impl Offsets {
 async fn fetch_source_offsets(
     client: &mut Client<OnShard>,
     group: Group<'_>,
-    stable: Option<&[Partition]>,
-) -> Result<BTreeMap<Partition, Commit>, LinkError> {
+    stable: Option<&[TopicPartition]>,
+) -> Result<BTreeMap<TopicPartition, Commit>, LinkError> {
     if !group.is_share {
         return Ok(client.fetch_commits(group.name, stable).await?);
     }
@@ -581,23 +595,23 @@ mod tests {
 
     #[test]
     fn local_offset_rewinds_only_if_source_rewound() {
-        assert!(at(5).is_due(None, None, FOLLOWS, true));
+        assert!(at(5).should_commit(None, None, FOLLOWS, true));
         assert!(
-            at(5).is_due(None, Some(9), FOLLOWS, false),
+            at(5).should_commit(None, Some(9), FOLLOWS, false),
             "a source rewind before the first sync must be applied"
         );
-        assert!(at(5).is_due(Some(at(5)), Some(3), FOLLOWS, true));
-        assert!(!at(5).is_due(None, Some(9), FOLLOWS, true));
-        assert!(!at(6).is_due(Some(at(5)), Some(9), FOLLOWS, true));
-        assert!(at(2).is_due(Some(at(5)), Some(5), FOLLOWS, true));
+        assert!(at(5).should_commit(Some(at(5)), Some(3), FOLLOWS, true));
+        assert!(!at(5).should_commit(None, Some(9), FOLLOWS, true));
+        assert!(!at(6).should_commit(Some(at(5)), Some(9), FOLLOWS, true));
+        assert!(at(2).should_commit(Some(at(5)), Some(5), FOLLOWS, true));
     }
 
     #[test]
     fn after_promotion_only_new_source_commits_are_synced() {
-        assert!(at(6).is_due(Some(at(5)), Some(5), PROMOTED, true));
-        assert!(!at(2).is_due(Some(at(5)), Some(5), PROMOTED, true));
+        assert!(at(6).should_commit(Some(at(5)), Some(5), PROMOTED, true));
+        assert!(!at(2).should_commit(Some(at(5)), Some(5), PROMOTED, true));
         assert!(
-            !at(5).is_due(Some(at(5)), Some(0), PROMOTED, true),
+            !at(5).should_commit(Some(at(5)), Some(0), PROMOTED, true),
             "a local offset reset must be preserved"
         );
     }

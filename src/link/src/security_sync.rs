@@ -18,6 +18,7 @@ use serde::Serialize;
 use tailwater_broker::BrokerError;
 use tailwater_client::Client;
 use tailwater_client_shards::OnShard;
+use tailwater_metadata::QuotaAlteration;
 use tailwater_metadata::link::{IMPORTS_MAX, ImportKind};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_security::{
@@ -91,7 +92,7 @@ struct AclSync<'a> {
     /// The local ACLs that the link has imported.
     imported: BTreeSet<Acl>,
     /// The local ACLs that an operator has created.
-    own: BTreeSet<Acl>,
+    operator_acls: BTreeSet<Acl>,
 }
 
 impl<'a> AclSync<'a> {
@@ -106,7 +107,7 @@ impl<'a> AclSync<'a> {
         let mut work = YieldBudget::default();
         let imports = image.link_imports(&link.name, ImportKind::Acls);
         let mut imported = BTreeSet::new();
-        let mut own = BTreeSet::new();
+        let mut operator_acls = BTreeSet::new();
         for acl in image.security().acls.iter() {
             work.spend(1).await;
             let is_included = scope.includes(&acl);
@@ -118,21 +119,21 @@ impl<'a> AclSync<'a> {
             if (is_included || is_dangling) && imports.contains(&fingerprint(&acl)) {
                 imported.insert(acl);
             } else if is_included {
-                own.insert(acl);
+                operator_acls.insert(acl);
             }
         }
         Self {
             scope,
             source: BTreeSet::from_iter(source),
             imported,
-            own,
+            operator_acls,
         }
     }
 
     /// Returns the source's broad grants, except those that an operator has also created here.
     fn grants_to_narrow(&self) -> impl Iterator<Item = &Acl> {
         self.source
-            .difference(&self.own)
+            .difference(&self.operator_acls)
             .filter(|acl| is_broad_grant(acl))
     }
 
@@ -200,7 +201,9 @@ impl<'a> AclSync<'a> {
             // Skip a grant that one of the operator's broad grants covers already. After a
             // switchover, the other cluster is the source, and its narrowed grants would otherwise
             // be copied back here.
-            if self.imported.contains(&acl) || !is_covered(&acl, &self.own, &mut work).await {
+            if self.imported.contains(&acl)
+                || !is_covered(&acl, &self.operator_acls, &mut work).await
+            {
                 wanted.insert(acl);
             }
         }
@@ -244,7 +247,7 @@ impl<'a> AclSync<'a> {
         .await?;
         let added = wanted
             .difference(&self.imported)
-            .filter(|acl| !self.own.contains(acl));
+            .filter(|acl| !self.operator_acls.contains(acl));
         let mut added = Vec::from_iter(added.cloned());
         added.sort_by_key(|acl| acl.permission != Permission::Deny);
         for acls in added.chunks(ACLS_PER_REQUEST) {
@@ -253,7 +256,7 @@ impl<'a> AclSync<'a> {
         delete_acls(link, &denials).await?;
 
         let extra = self
-            .own
+            .operator_acls
             .difference(&self.source)
             .filter(|acl| !wanted.contains(acl));
         let notes = [
@@ -359,9 +362,12 @@ async fn sync_quotas(link: &ShardLink, client: &mut Client<OnShard>) -> Result<(
         return Ok(());
     }
 
-    // Apply the changes. The argument `false` is `validate_only`.
-    let changes = changes.into_iter().collect();
-    for result in link.broker.alter_quotas(changes, false).await? {
+    let validate_only = false;
+    let alterations = changes
+        .into_iter()
+        .map(|(entity, quotas)| QuotaAlteration { entity, quotas })
+        .collect();
+    for result in link.broker.alter_quotas(alterations, validate_only).await? {
         result.map_err(BrokerError::from)?;
     }
     Ok(())

@@ -114,9 +114,9 @@ async fn record_marks(link: Rc<ShardLink>) {
             let mut all = Vec::new();
             let mut is_any_due = false;
             for state in states.iter().filter(|state| state.replica.follows()) {
-                if let Some((marks, is_due)) = state.pending_marks() {
-                    all.push((state.index(), marks));
-                    is_any_due |= is_due;
+                if let Some(progress) = state.pending_progress() {
+                    all.push((state.index(), progress.marks()));
+                    is_any_due |= progress.is_due;
                 }
                 work.spend(1).await;
             }
@@ -250,7 +250,7 @@ impl ShardLink {
                     }
                     Rc::new(MirrorFetchState::new(replica))
                 });
-                state.route(leader);
+                state.set_source_leader(leader);
                 if let Some(leader) = leader {
                     led_by
                         .entry(leader.node)

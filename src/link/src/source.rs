@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Client, Config, Error};
+use tailwater_client::{Client, Config, Error, InvalidAddress};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::LinkConfig;
 use tailwater_shards::spawn_blocking_io;
@@ -19,14 +19,31 @@ use crate::error::LinkError;
 /// sync tries again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A link's secret that cannot be turned into a client configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use secret {name}: {}", with_sources(.cause.as_ref()))]
+pub struct SecretError {
+    /// The secret's name.
+    pub name: String,
+    /// The error of the secret's provider. It appears in the link's status, so it must not contain
+    /// the secret.
+    pub cause: Box<dyn std::error::Error + Send + Sync>,
+}
+
+/// Joins the messages of an error and of its chain of sources.
+fn with_sources(error: &(dyn std::error::Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |error| error.source());
+    Vec::from_iter(chain.map(ToString::to_string)).join(": ")
+}
+
 /// A node's store of the credentials that links name.
 pub trait LinkSecrets: Debug + Send + Sync {
     /// Returns the client configuration for the servers `bootstrap`, with the secret `name`. May
     /// block.
     ///
     /// # Errors
-    /// A message for the link's status, which must not contain the secret.
-    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, String>;
+    /// The secret cannot be read, or is not a valid configuration.
+    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, SecretError>;
 }
 
 /// A link's configuration, with its secret resolved.
@@ -47,18 +64,21 @@ impl Source {
             (None, _) => bootstrap
                 .split_terminator(',')
                 .map(|address| address.trim().parse())
-                .collect::<Result<_, String>>()
-                .map(Config::new),
+                .collect::<Result<_, InvalidAddress>>()
+                .map(Config::new)
+                .map_err(|error| LinkError::Source(error.to_string())),
             (Some(name), Some(secrets)) => {
-                spawn_blocking_io(move || secrets.client_config(&name, &bootstrap)).await
+                spawn_blocking_io(move || secrets.client_config(&name, &bootstrap))
+                    .await
+                    .map_err(|error| LinkError::Source(error.to_string()))
             }
-            (Some(name), None) => Err(format!(
+            (Some(name), None) => Err(LinkError::Source(format!(
                 "cannot read secret {name}: a node has no --link-secrets-dir"
-            )),
+            ))),
         };
         Ok(Arc::new(Self {
             link,
-            client: client.map_err(LinkError::Source)?,
+            client: client?,
         }))
     }
 }

@@ -11,7 +11,7 @@
 //! cannot serve for this, because producers choose them.
 
 use tailwater_broker::link::MirrorPartition;
-use tailwater_metadata::link::SourceEnd;
+use tailwater_metadata::link::{MirrorMarks, SourceEnd};
 use tailwater_shards::{random_uuid, wall_clock_ms};
 use uuid::{Builder, Uuid};
 
@@ -59,6 +59,24 @@ pub(crate) enum Tombstones {
     /// Retained, unless `delete.retention.ms` was lower than it is now.
     Uncertain,
     Expired,
+}
+
+/// How far a compacted partition's mirror has come.
+pub(crate) struct Progress {
+    /// The source's end that the mirror has reached and replicated.
+    pub(crate) reached: SourceEnd,
+    /// Whether it is time to record that end in the metadata.
+    pub(crate) is_due: bool,
+}
+
+impl Progress {
+    /// Returns the marks that record this progress in the metadata.
+    pub(crate) fn marks(&self) -> MirrorMarks {
+        MirrorMarks {
+            reached: Some(self.reached),
+            ..MirrorMarks::default()
+        }
+    }
 }
 
 /// What one leader has observed of its mirror's progress. Times are in Unix ms.
@@ -152,12 +170,15 @@ impl TombstoneClock {
 
     /// Returns the reached end if it is replicated, so that any later leader has it too, and
     /// whether it is time to record that end in the metadata.
-    pub(crate) fn progress(&self, replica: &MirrorPartition) -> Option<(SourceEnd, bool)> {
+    pub(crate) fn progress(&self, replica: &MirrorPartition) -> Option<Progress> {
         let reached = self
             .reached
             .filter(|reached| reached.offset <= replica.high_watermark().0)?;
         let interval_ms = replica.topic().config.delete_retention_ms / MARKS_PER_RETENTION;
         let gain_ms = reached.at_ms.saturating_sub(stored_safe_ms(replica));
-        Some((reached, gain_ms >= interval_ms.max(MARK_INTERVAL_MIN_MS)))
+        Some(Progress {
+            reached,
+            is_due: gain_ms >= interval_ms.max(MARK_INTERVAL_MIN_MS),
+        })
     }
 }

@@ -98,9 +98,30 @@ pub struct IsrChange {
     pub leader_epoch: i32,
     /// The partition epoch of that state.
     pub partition_epoch: i32,
-    /// Each member's broker ID and broker epoch (KIP-903). The epoch may be -1 for a member that is
-    /// already in the ISR.
-    pub new_isr: Vec<(i32, i64)>,
+    /// The members of the proposed ISR.
+    pub new_isr: Vec<IsrMember>,
+}
+
+/// A member of a proposed ISR. Serialized as a pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(i32, i64)", into = "(i32, i64)")]
+pub struct IsrMember {
+    /// The broker's ID.
+    pub id: i32,
+    /// The broker's epoch (KIP-903). It may be -1 for a broker that is already in the ISR.
+    pub broker_epoch: i64,
+}
+
+impl From<(i32, i64)> for IsrMember {
+    fn from((id, broker_epoch): (i32, i64)) -> Self {
+        Self { id, broker_epoch }
+    }
+}
+
+impl From<IsrMember> for (i32, i64) {
+    fn from(member: IsrMember) -> Self {
+        (member.id, member.broker_epoch)
+    }
 }
 
 /// A broker's report that some of its replicas are corrupt. The controller removes it from their

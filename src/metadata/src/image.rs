@@ -232,7 +232,7 @@ impl MetadataImage {
     }
 
     /// Applies a change to the ACLs, credentials, quotas or delegation tokens.
-    pub(crate) fn secure(&mut self, change: &SecurityRecord) {
+    pub(crate) fn apply_security_record(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
         self.raise_access_version();
     }

@@ -195,7 +195,10 @@ impl ControllerRequest {
             }
             Self::AlterQuotas(request) => {
                 let alterations = request.alterations.iter();
-                sum_exceeds(alterations.map(|(_, quotas)| 1 + quotas.len()), limit)
+                sum_exceeds(
+                    alterations.map(|alteration| 1 + alteration.quotas.len()),
+                    limit,
+                )
             }
             Self::AlterPartition(request) => request.changes.len() > limit,
             // A mark costs a fraction of any other item, and producers wait for it.

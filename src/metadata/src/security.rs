@@ -21,7 +21,20 @@ use super::limits::{Usage, acl_bytes, credential_bytes, entity_bytes};
 use crate::MetadataError;
 
 /// A credential's owner and mechanism.
-pub type CredentialKey = (Arc<str>, Scram);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CredentialKey {
+    /// The user's name.
+    pub user: Arc<str>,
+    /// The SCRAM mechanism.
+    pub mechanism: Scram,
+}
+
+impl CredentialKey {
+    /// Identifies the credential of `user` for `mechanism`.
+    pub fn new(user: Arc<str>, mechanism: Scram) -> Self {
+        Self { user, mechanism }
+    }
+}
 
 /// The quotas of one entity.
 pub type Quotas = std::collections::BTreeMap<QuotaKey, f64>;
@@ -97,7 +110,9 @@ impl Security {
     /// Looks up the account of a user. An unknown user gets a decoy that resembles the existing
     /// credentials.
     pub fn account(&self, user: &str, mechanism: Scram) -> Account {
-        let credential = self.credentials.get(&(Arc::from(user), mechanism));
+        let credential = self
+            .credentials
+            .get(&CredentialKey::new(Arc::from(user), mechanism));
         if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
             return Account::Known(principal, credential.clone());
         }
@@ -127,7 +142,10 @@ impl Security {
     /// Returns the SCRAM mechanisms for which `user` has a credential.
     pub fn mechanisms_of(&self, user: &str) -> impl Iterator<Item = Scram> {
         let user: Arc<str> = Arc::from(user);
-        let has = move |scram: &Scram| self.credentials.contains_key(&(Arc::clone(&user), *scram));
+        let has = move |scram: &Scram| {
+            self.credentials
+                .contains_key(&CredentialKey::new(Arc::clone(&user), *scram))
+        };
         Scram::ALL.into_iter().filter(has)
     }
 
@@ -149,7 +167,7 @@ impl Security {
                     credential.as_ref(),
                 );
 
-                let key = (Arc::clone(user), *mechanism);
+                let key = CredentialKey::new(Arc::clone(user), *mechanism);
                 match credential {
                     Some(credential) => {
                         let shape = (*mechanism, credential.shape());
@@ -203,7 +221,9 @@ impl Security {
         mechanism: Scram,
         new: Option<&Credential>,
     ) -> Usage {
-        let old = self.credentials.get(&(Arc::clone(user), mechanism));
+        let old = self
+            .credentials
+            .get(&CredentialKey::new(Arc::clone(user), mechanism));
         let bytes = |credential| credential_bytes(user, credential);
         usage.replacing(old.map(bytes), new.map(bytes))
     }
@@ -228,7 +248,9 @@ impl Security {
         changes.retain(|change| match change {
             SecurityRecord::SetSecret(secret) => *secret != self.secret,
             SecurityRecord::SetCredential(user, scram, new) => {
-                self.credentials.get(&(Arc::clone(user), *scram)) != new.as_ref()
+                self.credentials
+                    .get(&CredentialKey::new(Arc::clone(user), *scram))
+                    != new.as_ref()
             }
             SecurityRecord::SetToken(new) => {
                 self.tokens.get(&new.id).is_none_or(|old| **old != *new)
@@ -247,7 +269,11 @@ impl Security {
         }
 
         // Remove the credentials, tokens and quotas that the target does not have.
-        for key @ (user, scram) in self.credentials.keys() {
+        for key @ CredentialKey {
+            user,
+            mechanism: scram,
+        } in self.credentials.keys()
+        {
             if !target.credentials.contains_key(key) {
                 changes.push(SecurityRecord::SetCredential(
                     Arc::clone(user),
@@ -272,7 +298,7 @@ impl Security {
     /// Returns the changes that rebuild this state from scratch, for a snapshot.
     pub(crate) fn changes(&self) -> Vec<SecurityRecord> {
         let mut changes = vec![SecurityRecord::SetSecret(self.secret)];
-        for ((user, mechanism), credential) in &self.credentials {
+        for (CredentialKey { user, mechanism }, credential) in &self.credentials {
             let credential = Some(credential.clone());
             changes.push(SecurityRecord::SetCredential(
                 Arc::clone(user),
@@ -293,21 +319,36 @@ impl Security {
 
 /// The encoded size of an ACL with empty strings.
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
+/// The encoded size of an empty string, which is its length prefix.
+const STRING_BYTES_MIN: usize = 4;
+/// The encoded size of a quota with an empty name.
+const QUOTA_BYTES_MIN: usize = STRING_BYTES_MIN + size_of::<u64>();
+
+/// The byte that identifies each kind of record. These numbers are stored, so they never change.
+mod tag {
+    pub(super) const ADD_ACLS: u8 = 1;
+    pub(super) const REMOVE_ACLS: u8 = 2;
+    pub(super) const SET_CREDENTIAL: u8 = 3;
+    pub(super) const SET_SECRET: u8 = 4;
+    pub(super) const SET_TOKEN: u8 = 5;
+    pub(super) const REMOVE_TOKEN: u8 = 6;
+    pub(super) const SET_QUOTAS: u8 = 7;
+}
 
 impl SecurityRecord {
     /// Writes one byte that identifies the variant, and then the variant's fields.
     pub(crate) fn encode(&self, out: &mut Writer) {
         match self {
             Self::AddAcls(acls) => {
-                out.u8(1);
+                out.u8(tag::ADD_ACLS);
                 encode_acls(acls, out);
             }
             Self::RemoveAcls(acls) => {
-                out.u8(2);
+                out.u8(tag::REMOVE_ACLS);
                 encode_acls(acls, out);
             }
             Self::SetCredential(user, mechanism, credential) => {
-                out.u8(3);
+                out.u8(tag::SET_CREDENTIAL);
                 out.str(user);
                 out.u8(mechanism.code().unsigned_abs());
                 out.u8(u8::from(credential.is_some()));
@@ -319,11 +360,11 @@ impl SecurityRecord {
                 }
             }
             Self::SetSecret(secret) => {
-                out.u8(4);
+                out.u8(tag::SET_SECRET);
                 out.bytes(secret);
             }
             Self::SetToken(token) => {
-                out.u8(5);
+                out.u8(tag::SET_TOKEN);
                 out.str(&token.id);
                 out.str(&token.owner);
                 out.str(&token.requester);
@@ -336,11 +377,11 @@ impl SecurityRecord {
                 out.i64(token.max_ms);
             }
             Self::RemoveToken(id) => {
-                out.u8(6);
+                out.u8(tag::REMOVE_TOKEN);
                 out.str(id);
             }
             Self::SetQuotas(entity, quotas) => {
-                out.u8(7);
+                out.u8(tag::SET_QUOTAS);
                 for name in [&entity.user, &entity.client, &entity.ip] {
                     match name {
                         None => out.u8(0),
@@ -363,9 +404,9 @@ impl SecurityRecord {
 
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, MetadataError> {
         Ok(match from.u8()? {
-            1 => Self::AddAcls(decode_acls(from)?),
-            2 => Self::RemoveAcls(decode_acls(from)?),
-            3 => {
+            tag::ADD_ACLS => Self::AddAcls(decode_acls(from)?),
+            tag::REMOVE_ACLS => Self::RemoveAcls(decode_acls(from)?),
+            tag::SET_CREDENTIAL => {
                 let user = Arc::from(from.str()?);
                 let mechanism = Scram::from_code(from.i8()?).ok_or_else(unknown)?;
                 let credential = match from.u8()? {
@@ -379,13 +420,13 @@ impl SecurityRecord {
                 };
                 Self::SetCredential(user, mechanism, credential)
             }
-            4 => Self::SetSecret(from.bytes()?.try_into().map_err(|_| unknown())?),
-            5 => Self::SetToken(Token {
+            tag::SET_SECRET => Self::SetSecret(from.bytes()?.try_into().map_err(|_| unknown())?),
+            tag::SET_TOKEN => Self::SetToken(Token {
                 id: Arc::from(from.str()?),
                 owner: Arc::from(from.str()?),
                 requester: Arc::from(from.str()?),
                 renewers: {
-                    let count = from.count(4)?;
+                    let count = from.count(STRING_BYTES_MIN)?;
                     let renewers = (0..count).map(|_| from.str().map(Arc::from));
                     renewers.collect::<Result<_, _>>()?
                 },
@@ -393,8 +434,8 @@ impl SecurityRecord {
                 expires_ms: from.i64()?,
                 max_ms: from.i64()?,
             }),
-            6 => Self::RemoveToken(Arc::from(from.str()?)),
-            7 => {
+            tag::REMOVE_TOKEN => Self::RemoveToken(Arc::from(from.str()?)),
+            tag::SET_QUOTAS => {
                 let mut name = || -> Result<_, MetadataError> {
                     Ok(match from.u8()? {
                         0 => None,
@@ -409,7 +450,7 @@ impl SecurityRecord {
                 };
 
                 let mut quotas = Quotas::new();
-                for _ in 0..from.count(12)? {
+                for _ in 0..from.count(QUOTA_BYTES_MIN)? {
                     let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
                     quotas.insert(key, f64::from_bits(from.u64()?));
                 }

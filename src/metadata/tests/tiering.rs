@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tailwater_metadata::config::{
-    Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind, SET,
+    Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
 use tailwater_metadata::request::{
     AlterConfigsRequest, CreateTopicsRequest, DeleteTopicsRequest, FinishRemoteDeletionsRequest,
@@ -129,7 +129,7 @@ impl Fixture {
 fn operations(configs: &str) -> Alteration {
     Alteration::Operations(
         pairs(configs)
-            .map(|(name, value)| (name, SET, Some(value)))
+            .map(|(name, value)| ConfigOperation::set(name, value))
             .collect(),
     )
 }

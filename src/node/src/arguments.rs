@@ -46,12 +46,12 @@ pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Comma
 /// Runs the command `name`. Returns `None` if the caller must run the command itself, which is the
 /// case for `serve` and for any command that this module does not define.
 ///
-/// The error is a message for the user. A usage error exits the process.
+/// A usage error exits the process.
 pub fn run(
     name: &str,
     matches: &ArgMatches,
     service_keys: &'static [Key],
-) -> Option<Result<(), String>> {
+) -> Option<anyhow::Result<()>> {
     Some(match name {
         "config" => {
             print_output(&example(service_keys, boot::kafka_keys()));
@@ -154,7 +154,7 @@ fn verify_command() -> Command {
         )
 }
 
-fn run_verify(matches: &ArgMatches) -> Result<(), String> {
+fn run_verify(matches: &ArgMatches) -> anyhow::Result<()> {
     let dir: PathBuf = matches.get_one("dir").cloned().expect("clap requires it");
     let wal_dir: Option<PathBuf> = matches.get_one("wal-dir").cloned();
     let cluster_id: Option<uuid::Uuid> = matches.get_one("cluster-id").copied();

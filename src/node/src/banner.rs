@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use tailwater_server::{ClusterInfo, ListenerInfo, PollMode, RunningServer, ShardInfo};
 use tailwater_shards::SkippedEngine;
-use tailwater_terminal::{build_line, service_lines, version};
+use tailwater_terminal::{ServiceLink, build_line, service_lines, version};
 
 /// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data
 /// directory, admin API and service addresses, configuration keys that have no effect, and the
@@ -23,7 +23,7 @@ use tailwater_terminal::{build_line, service_lines, version};
 pub(crate) fn startup_banner(
     running: &RunningServer,
     admin: Option<String>,
-    service_urls: &[(String, String)],
+    service_urls: &[ServiceLink],
     ignored_kafka_keys: &[String],
 ) -> String {
     let info = running.info();

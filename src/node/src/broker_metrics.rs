@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tailwater_admin::{MetricFamily, SampleValue};
 use tailwater_server::{
-    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals, ShareProgress,
-    TopicSeries, error_name,
+    ApiError, BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals,
+    SeriesKey, ShareProgress, TopicSeries, error_name,
 };
 
 /// Converts a report to the metric families that the admin API renders.
@@ -89,8 +89,9 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
     let memory = totals.memory.iter();
     let memory = memory.map(|(pool, bytes)| ([(*pool).to_owned()], *bytes));
     let errors = totals.errors.iter();
-    let errors =
-        errors.map(|((api, code), count)| ([api.name().to_owned(), error_name(*code)], *count));
+    let errors = errors.map(|(ApiError { api, code }, count)| {
+        ([api.name().to_owned(), error_name(*code)], *count)
+    });
 
     let gauge = MetricFamily::gauge;
     [
@@ -325,7 +326,7 @@ fn clients(totals: &BrokerTotals) -> MetricFamily {
         client
             .series
             .iter()
-            .map(move |((attributes, name), value)| {
+            .map(move |(SeriesKey { attributes, name }, value)| {
                 (
                     [&client.client_id, &client.instance, name, attributes].map(String::clone),
                     *value,

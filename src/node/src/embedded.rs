@@ -5,12 +5,14 @@
 //! environment and sets up no logging, signal handlers or panic hook.
 
 use tailwater_admin::Admin;
-use tailwater_server::{RunningServer, Server};
+use tailwater_server::{RunningServer, Server, StartError};
 use tailwater_settings::{Settings, SettingsError, Source, Warning, logging};
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::version;
 
-use crate::boot::{self, KafkaKeys, in_memory};
+use crate::boot::in_memory::{self, MemoryDirError};
+use crate::boot::{self, AdminAuthError, KafkaKeys};
+use crate::monitoring::MonitoringError;
 use crate::{admin_views, diagnostics};
 
 /// Prefixes of the keys that only the `tailwater` binary applies.
@@ -35,19 +37,24 @@ pub struct EmbeddedServer {
     pub memory_dir: Option<MemoryDir>,
 }
 
-/// The reason why an embedded server did not start, as a message for the user.
-#[derive(Debug)]
+/// The reason why an embedded server did not start.
+#[derive(Debug, thiserror::Error)]
 pub enum EmbeddedError {
     /// A setting is unknown or invalid.
-    Settings(String),
-    /// The settings are valid, but startup failed.
-    Start(String),
-}
-
-impl From<SettingsError> for EmbeddedError {
-    fn from(error: SettingsError) -> Self {
-        Self::Settings(error.to_string())
-    }
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    /// The settings of the admin API are invalid.
+    #[error(transparent)]
+    AdminAuth(#[from] AdminAuthError),
+    /// The data directory of an in-memory broker cannot be created.
+    #[error(transparent)]
+    MemoryDir(#[from] MemoryDirError),
+    /// The admin API did not start.
+    #[error(transparent)]
+    Monitoring(#[from] MonitoringError),
+    /// The server did not start.
+    #[error(transparent)]
+    Server(#[from] StartError),
 }
 
 /// Starts a server from keys and values. A later pair overrides an earlier one.
@@ -56,10 +63,10 @@ impl From<SettingsError> for EmbeddedError {
 /// A setting is invalid or startup failed. Nothing is left running.
 pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError> {
     let mut settings = settings(pairs)?;
-    let memory_dir = in_memory::create_dir(&mut settings).map_err(EmbeddedError::Start)?;
+    let memory_dir = in_memory::create_dir(&mut settings)?;
     let mut config = boot::server_config(&settings)?;
     let admin_address = boot::admin_address(&settings)?;
-    let guard = boot::admin_auth(&settings, &config).map_err(EmbeddedError::Settings)?;
+    let guard = boot::admin_auth(&settings, &config)?;
 
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
@@ -70,16 +77,15 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     let uses_tls = guard.tls.is_some();
     let admin = admin_address.map(|address| {
         Admin::start(address, version(), guard)
-            .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
+            .map_err(|error| MonitoringError::AdminApi { address, error })
     });
-    let admin = admin.transpose().map_err(EmbeddedError::Start)?;
+    let admin = admin.transpose()?;
     if let Some(admin) = &admin {
         // Pass no diagnostics callback, so the admin API does not serve `/v1/diagnostics`.
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }
 
-    let running =
-        Server::start_embedded(config).map_err(|error| EmbeddedError::Start(error.to_string()))?;
+    let running = Server::start_embedded(config)?;
     // Log the skipped engines, because an embedded broker prints no banner that would list them.
     for skipped in running.skipped_engines() {
         tracing::warn!(
@@ -112,7 +118,7 @@ fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
     let mut settings = Settings::load_embedded(&pairs, &KafkaKeys)?;
     if let Some((name, value)) = binary_only.first() {
         let reason = "not available in an embedded broker: remove it, or run `tailwater serve`";
-        return Err(settings.bad(name, value, &Source::Builder, reason.to_owned()));
+        return Err(settings.bad(name, value, &Source::Builder, reason));
     }
 
     // Default to a free port, little memory, and one shard (broker thread) that is not pinned to a

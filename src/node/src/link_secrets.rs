@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use tailwater_client::Config;
-use tailwater_link::LinkSecrets;
+use tailwater_link::{LinkSecrets, SecretError};
 use tailwater_settings::client::client_config_from_secret;
 
 /// A directory with one file for each secret.
@@ -14,8 +14,11 @@ use tailwater_settings::client::client_config_from_secret;
 pub(crate) struct SecretsDirectory(pub(crate) PathBuf);
 
 impl LinkSecrets for SecretsDirectory {
-    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, String> {
-        client_config_from_secret(&self.0.join(name), bootstrap)
-            .map_err(|error| format!("cannot use secret {name}: {error:#}"))
+    fn client_config(&self, name: &str, bootstrap: &str) -> Result<Config, SecretError> {
+        client_config_from_secret(&self.0.join(name), bootstrap).map_err(|error| SecretError {
+            name: name.to_owned(),
+            // Format the chain now, because a boxed `anyhow::Error` shows only its first message.
+            cause: format!("{error:#}").into(),
+        })
     }
 }

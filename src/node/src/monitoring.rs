@@ -5,10 +5,25 @@
 //! API. `tailwater serve` calls [`Monitoring::start`] before it starts the server, and
 //! [`Monitoring::start_exporter`] once the server is serving.
 
+use std::io;
 use std::net::SocketAddr;
 
 use tailwater_admin::{Admin, AdminAuth, AdminThread, OtlpConfig, OtlpExporter, StatusHandle};
 use tailwater_terminal::version;
+
+/// The reason why the admin API or the exporter did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum MonitoringError {
+    #[error("cannot start the admin API on {address}: {error}")]
+    AdminApi {
+        address: SocketAddr,
+        error: io::Error,
+    },
+    #[error("cannot start the admin thread: {0}")]
+    AdminThread(io::Error),
+    #[error("cannot start the OTLP exporter: {0}")]
+    Exporter(io::Error),
+}
 
 /// The admin thread, if anything needs it, and the exporter. Dropping it stops both.
 pub(crate) struct Monitoring {
@@ -23,23 +38,22 @@ pub(crate) struct Monitoring {
 }
 
 impl Monitoring {
-    /// Starts the admin API, which reports "starting" until the broker is serving. The error is a
-    /// message for the user.
+    /// Starts the admin API, which reports "starting" until the broker is serving.
     pub(crate) fn start(
         address: Option<SocketAddr>,
         auth: AdminAuth,
         otlp: Option<OtlpConfig>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, MonitoringError> {
         let mut admin = None;
         let mut without_listener = None;
         if let Some(address) = address {
             let started = Admin::start(address, version(), auth)
-                .map_err(|error| format!("cannot start the admin API on {address}: {error}"))?;
+                .map_err(|error| MonitoringError::AdminApi { address, error })?;
             admin = Some(started);
         } else if otlp.is_some() {
             // The exporter reads the metrics through the admin thread.
-            let started = AdminThread::without_listener(version())
-                .map_err(|error| format!("cannot start the admin thread: {error}"))?;
+            let started =
+                AdminThread::without_listener(version()).map_err(MonitoringError::AdminThread)?;
             without_listener = Some(started);
         }
 
@@ -71,13 +85,12 @@ impl Monitoring {
     }
 
     /// Starts the exporter, if it is configured. The broker must have been marked as serving.
-    pub(crate) fn start_exporter(&mut self) -> Result<(), String> {
+    pub(crate) fn start_exporter(&mut self) -> Result<(), MonitoringError> {
         if let Some(config) = self.otlp.take()
             && let Some(status) = self.status()
         {
             let started = OtlpExporter::start(config, &status);
-            self.exporter =
-                Some(started.map_err(|error| format!("cannot start the OTLP exporter: {error}"))?);
+            self.exporter = Some(started.map_err(MonitoringError::Exporter)?);
         }
         Ok(())
     }

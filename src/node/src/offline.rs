@@ -7,14 +7,24 @@
 use std::sync::{Arc, Mutex, mpsc};
 
 use tailwater_shards as shards;
-use tailwater_terminal::to_message;
 
 use crate::machine;
 
-/// Runs `work` on a new shard and returns its output. The error is a message for the user.
+/// The reason why the temporary shard did not finish its work.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfflineError {
+    #[error("{0}")]
+    Start(shards::BootError),
+    #[error("{0}")]
+    Panicked(shards::ShardPanicked),
+    #[error("the command ended without a result")]
+    NoResult,
+}
+
+/// Runs `work` on a new shard and returns its output.
 pub(crate) fn run_on_shard<T: Send + 'static>(
     work: impl AsyncFnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, OfflineError> {
     // `shards::run` takes a closure that every shard may call. There is only one shard here, so
     // that shard takes the work out of a mutex.
     let (sender, receiver) = mpsc::channel();
@@ -31,8 +41,7 @@ pub(crate) fn run_on_shard<T: Send + 'static>(
         }
     });
 
-    running.map_err(to_message)?.join().map_err(to_message)?;
-    receiver
-        .try_recv()
-        .map_err(|_| "the command ended without a result".to_owned())
+    let running = running.map_err(OfflineError::Start)?;
+    running.join().map_err(OfflineError::Panicked)?;
+    receiver.try_recv().map_err(|_| OfflineError::NoResult)
 }

@@ -65,7 +65,7 @@ impl Recover {
     /// The directory is unusable, or another node is still running.
     pub fn run(&self, confirm: impl FnOnce(&[String]) -> io::Result<bool>) -> anyhow::Result<()> {
         let config = StorageConfig {
-            encryption: self.keys.load().map_err(anyhow::Error::msg)?,
+            encryption: self.keys.load()?,
             wal_dir: self.wal_dir.clone(),
             ..StorageConfig::new(&self.data_dir)
         };
@@ -74,10 +74,9 @@ impl Recover {
         // outer error means that the shard failed, and the inner one that the recovery did.
         let recover = |is_dry_run| -> anyhow::Result<Survivor> {
             let config = config.clone();
-            Ok(
-                run_on_shard(async move || recover_quorum(config, is_dry_run).await)
-                    .map_err(anyhow::Error::msg)??,
-            )
+            Ok(run_on_shard(async move || {
+                recover_quorum(config, is_dry_run).await
+            })??)
         };
 
         // Begin with a dry run, to show the user what the recovery would lose.
@@ -143,8 +142,7 @@ fn print_next_steps(survivor: &Survivor) {
 /// Fails if the verification of the data directory finds a problem.
 fn check_intact(config: StorageConfig) -> anyhow::Result<()> {
     notice!("verifying the data directory; --skip-verify saves that time");
-    let report =
-        run_on_shard(async move || verify_directory(&config).await).map_err(anyhow::Error::msg)?;
+    let report = run_on_shard(async move || verify_directory(&config).await)?;
     if let Some(problem) = report.problems.first() {
         bail!(
             "this node's data is damaged: {problem}; `tailwater verify` lists all problems. \

@@ -15,39 +15,78 @@ use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
 use tailwater_shards::timeout;
-use tailwater_terminal::to_message;
+
 use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
-use crate::offline::run_on_shard;
+use crate::offline::{OfflineError, run_on_shard};
+
+/// The reason why an object store cannot be opened. It omits the URL, which may contain
+/// credentials.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error(
+        "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH"
+    )]
+    InvalidUrl,
+    #[cfg(feature = "cloud")]
+    #[error("{0}")]
+    Cloud(tailwater_cloud::OpenError),
+    #[cfg(not(feature = "cloud"))]
+    #[error(
+        "this build supports only file://; for {scheme}://, build with `--features cloud` or \
+         `--features full`"
+    )]
+    NotBuilt { scheme: String },
+}
+
+/// The reason why a bucket failed a check.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BucketCheckError {
+    #[error(transparent)]
+    Offline(#[from] OfflineError),
+    #[error("{0}")]
+    Unreadable(BackupError),
+    #[error("cannot serve --read-only: {0}")]
+    ReadOnly(Box<Self>),
+    #[error("cannot use {url}: {error}")]
+    Prerelease { url: String, error: RemoteError },
+}
+
+/// The error for a text that is not a cluster ID.
+#[derive(Debug, thiserror::Error)]
+#[error("expected a cluster ID as `tailwater info` prints it, or as a UUID")]
+pub(crate) struct InvalidClusterId;
 
 /// Opens the store at `url` without sending it a request. Do not call this on a shard, because the
 /// store's threads would inherit the shard's CPU affinity.
 ///
 /// # Errors
 /// The URL or the provider's environment variables are invalid, or the build lacks the `cloud`
-/// feature. The message does not repeat the URL, which may contain credentials.
-pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, String> {
+/// feature.
+pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, OpenError> {
     match url.split_once("://") {
         Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path))),
         #[cfg(feature = "cloud")]
-        Some(("s3" | "gs" | "az", _)) => match tailwater_cloud::CloudStore::open(url, std::env::vars_os()) {
-            Ok(store) => Ok(Arc::new(store)),
-            Err(error) => Err(error.to_string()),
-        },
+        Some(("s3" | "gs" | "az", _)) => {
+            match tailwater_cloud::CloudStore::open(url, std::env::vars_os()) {
+                Ok(store) => Ok(Arc::new(store)),
+                Err(error) => Err(OpenError::Cloud(error)),
+            }
+        }
         #[cfg(not(feature = "cloud"))]
-        Some((scheme @ ("s3" | "gs" | "az"), _)) => Err(format!(
-            "this build supports only file://; for {scheme}://, build with `--features cloud` or `--features full`"
-        )),
-        _ => Err("expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH".to_owned()),
+        Some((scheme @ ("s3" | "gs" | "az"), _)) => Err(OpenError::NotBuilt {
+            scheme: scheme.to_owned(),
+        }),
+        _ => Err(OpenError::InvalidUrl),
     }
 }
 
 /// Checks that the bucket can be listed and, for a read-only broker, that its metadata backup can
-/// be loaded. Writes nothing. The error is a message for the user.
+/// be loaded. Writes nothing.
 pub(crate) fn check_readable(
     remote: &RemoteConfig,
     keys: Option<&MasterKeys>,
-) -> Result<(), String> {
+) -> Result<(), BucketCheckError> {
     let remote = RemoteConfig {
         keys: keys.cloned(),
         ..remote.clone()
@@ -64,7 +103,7 @@ pub(crate) fn check_readable(
         let backup = MetadataBackup::load_latest(&Bucket::new(remote, cluster_id)).await?;
         backup.map(drop).ok_or(not_found)
     };
-    run_on_shard(check)?.map_err(to_message)
+    run_on_shard(check)?.map_err(BucketCheckError::Unreadable)
 }
 
 /// Checks the bucket before a broker's first startup.
@@ -72,7 +111,7 @@ pub(crate) fn check_readable(
 /// A read-only broker must be able to read the bucket with its master encryption key. Without this
 /// check, the new data directory would record a wrong or missing key, and would later reject the
 /// right key.
-pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), String> {
+pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), BucketCheckError> {
     let Some(remote) = &config.remote else {
         return Ok(());
     };
@@ -85,7 +124,7 @@ pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), St
 
     if remote.is_read_only {
         return check_readable(remote, config.encryption.as_ref())
-            .map_err(|reason| format!("cannot serve --read-only: {reason}"));
+            .map_err(|reason| BucketCheckError::ReadOnly(Box::new(reason)));
     }
     check_not_prerelease(remote)
 }
@@ -95,7 +134,7 @@ pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), St
 /// The check passes if the bucket times out or fails, because a broker must be able to start while
 /// its bucket is unavailable. That is safe: the new cluster reads and writes only objects under its
 /// own cluster ID.
-fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
+fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), BucketCheckError> {
     const WAIT_MAX: Duration = Duration::from_secs(2);
 
     let config = remote.clone();
@@ -106,7 +145,10 @@ fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
     };
     match run_on_shard(check)? {
         Some(Err(error @ RemoteError::PrereleaseFormat { .. })) => {
-            Err(format!("cannot use {}: {error}", remote.url))
+            Err(BucketCheckError::Prerelease {
+                url: remote.url.clone(),
+                error,
+            })
         }
         _ => Ok(()),
     }
@@ -114,9 +156,9 @@ fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
 
 /// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's
 /// prefix in a bucket.
-pub(crate) fn parse_cluster_id(text: &str) -> Result<uuid::Uuid, String> {
+pub(crate) fn parse_cluster_id(text: &str) -> Result<uuid::Uuid, InvalidClusterId> {
     use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
     let from_base64 = || uuid::Uuid::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();
     let id = text.parse().ok().or_else(from_base64);
-    id.ok_or_else(|| "expected a cluster ID as `tailwater info` prints it, or as a UUID".to_owned())
+    id.ok_or(InvalidClusterId)
 }

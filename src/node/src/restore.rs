@@ -15,7 +15,6 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::anyhow;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use serde_json::{Value, json};
@@ -108,16 +107,16 @@ impl Restore {
     /// # Errors
     /// The bucket or the keys are unusable, or the target cannot be written.
     pub fn run(&self) -> anyhow::Result<()> {
-        let keys = self.keys.load().map_err(anyhow::Error::msg)?;
+        let keys = self.keys.load()?;
         let is_encrypted = keys.is_some();
-        let store = remote_storage::open(&self.url).map_err(Usage)?;
+        let store = remote_storage::open(&self.url).map_err(|error| Usage(error.to_string()))?;
         let remote = RemoteConfig {
             keys: keys.clone(),
             ..RemoteConfig::new(store, self.url.clone())
         };
 
         // `--topic` without `--data-dir` restores into a running cluster. Only that case may have
-        // flags that name a cluster, such as `-b`.
+        // the flags for connecting to a running cluster, such as `-b`.
         if let (Some(topic), None) = (&self.topic, &self.data_dir) {
             return self.copy_to_cluster(remote, topic.clone());
         }
@@ -144,8 +143,7 @@ impl Restore {
 
         // Run the restore on a shard, which is a thread with the broker's async executor.
         let progress = Progress::waiting("reading the bucket");
-        let report =
-            run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
+        let report = run_on_shard(async move || restore(config).await)??;
         drop(progress);
 
         let text = if self.format.is_json() {
@@ -172,7 +170,7 @@ impl Restore {
             let rows = restore_topic::copy_topic(&backup, target.connect()?, &name, is_dry_run);
             Ok((rows.await?, backup.is_diskless))
         };
-        let (rows, is_diskless) = run_on_shard(copy).map_err(|error| anyhow!(error))??;
+        let (rows, is_diskless) = run_on_shard(copy)??;
         drop(progress);
 
         let columns = &restore_topic::COLUMNS;
@@ -348,7 +346,8 @@ impl Restore {
             );
         } else if replicas != 1 {
             notice!(
-                "the old cluster had {replicas} replicas; to get them back, restore with --cluster"
+                "the old cluster's topics had {replicas} replicas; to get them back, restore with \
+                 --cluster"
             );
         }
     }

@@ -214,7 +214,7 @@ fn check_existing(
         "topic {name} has partitions without a leader"
     );
     ensure!(
-        bounds.values().all(|(_, end)| *end == 0),
+        bounds.values().all(|offsets| offsets.end == 0),
         "topic {name} exists and is not empty; choose another name with --as"
     );
 

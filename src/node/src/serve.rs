@@ -23,7 +23,7 @@ use tailwater_settings::logging::{self, COUNTERS_TARGET, LogConfig, LogFormat};
 use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards::MemoryDir;
 use tailwater_storage::{StorageConfig, is_standalone_directory};
-use tailwater_terminal::{print_banner, to_message};
+use tailwater_terminal::{ServiceLink, print_banner};
 
 use crate::diagnostics::{self, ProcessLoggers};
 use crate::monitoring::Monitoring;
@@ -44,7 +44,7 @@ pub struct Node {
     pub admin_auth: AdminAuth,
     /// The name and URL of each service that runs beside the broker, for the banner and the admin
     /// API.
-    pub service_urls: Vec<(String, String)>,
+    pub service_urls: Vec<ServiceLink>,
     /// Whether SIGHUP stops the broker. It does not by default, because a broker may be meant to
     /// outlive its terminal.
     pub stops_on_hangup: bool,
@@ -64,7 +64,7 @@ pub struct RunningNode {
     /// The handle that stops the signal thread.
     signals: Handle,
     admin_url: Option<String>,
-    service_urls: Vec<(String, String)>,
+    service_urls: Vec<ServiceLink>,
     /// The Kafka configuration keys that the user has set but that this broker ignores. The banner
     /// lists them.
     ignored_kafka_keys: Vec<String>,
@@ -79,11 +79,9 @@ pub struct RunningNode {
 ///
 /// Recovery makes the same check, but too late for `--secure`, which by then has written its files
 /// into the directory.
-fn check_root_file(settings: &Settings) -> Result<(), String> {
-    let data_dir = settings.parse("data-dir", |text| {
-        std::path::absolute(text).map_err(to_message)
-    });
-    let data_dir = data_dir.map_err(to_message)?.unwrap_or_default();
+fn check_root_file(settings: &Settings) -> anyhow::Result<()> {
+    let data_dir = settings.parse("data-dir", |text| std::path::absolute(text))?;
+    let data_dir = data_dir.unwrap_or_default();
     if !data_dir.join("root").exists() {
         return Ok(());
     }
@@ -91,8 +89,8 @@ fn check_root_file(settings: &Settings) -> Result<(), String> {
     // The file is loaded for its errors only. Whether the broker is standalone does not matter
     // here.
     let config = StorageConfig::new(data_dir);
-    let loaded = run_on_shard(async move || is_standalone_directory(&config).await)?;
-    loaded.map(drop).map_err(to_message)
+    run_on_shard(async move || is_standalone_directory(&config).await)??;
+    Ok(())
 }
 
 impl Node {
@@ -100,8 +98,8 @@ impl Node {
     /// an admin user.
     ///
     /// # Errors
-    /// A setting is invalid. The error is a message for the user.
-    pub fn configure(line: &CommandLine, secure: bool) -> Result<Self, String> {
+    /// A setting is invalid.
+    pub fn configure(line: &CommandLine, secure: bool) -> anyhow::Result<Self> {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
 
@@ -138,8 +136,8 @@ impl Node {
     /// Starts the broker. A process can call this only once.
     ///
     /// # Errors
-    /// A port, the data directory or the host is unusable. The error is a message for the user.
-    pub fn start(mut self) -> Result<RunningNode, String> {
+    /// A port, the data directory or the host is unusable.
+    pub fn start(mut self) -> anyhow::Result<RunningNode> {
         // Start logging, and let Kafka clients change the log levels at run time (KIP-412).
         let log_config = LogConfig::of(&self.settings)?;
         let log = logging::start(&log_config)?;
@@ -154,11 +152,11 @@ impl Node {
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
-        let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
+        let is_starting = exit_on_signal_during_startup()?;
 
         // Check the object storage bucket, if this is a new data directory.
         remote_storage::check_before_first_startup(&self.config)?;
-        let signals = signals().map_err(to_message)?;
+        let signals = signals()?;
 
         // Note what the banner needs, before the configuration is moved into the server.
         let uses_tls = self.admin_auth.tls.is_some();
@@ -176,7 +174,7 @@ impl Node {
 
         // Recover the data directory and open the listeners.
         let dirs_in_memory = dirs_in_memory(&self.config);
-        let server = Server::start(self.config).map_err(to_message)?;
+        let server = Server::start(self.config)?;
         for dir in dirs_in_memory {
             tracing::warn!(
                 dir = %dir.display(),
@@ -187,15 +185,14 @@ impl Node {
 
         // From here on, a signal starts a graceful shutdown instead of ending the process.
         if self.stops_on_hangup {
-            signals.handle().add_signal(SIGHUP).map_err(to_message)?;
+            signals.handle().add_signal(SIGHUP)?;
         }
         let signals = listen(
             signals,
             server.shutdown_handle(),
             server.counters(),
             monitoring.status(),
-        )
-        .map_err(to_message)?;
+        )?;
         is_starting.store(false, Ordering::SeqCst);
 
         if let Some(status) = monitoring.status() {
@@ -203,8 +200,8 @@ impl Node {
             // before reporting "serving", or a fenced cluster node would briefly appear ready.
             status.set_views(admin_views::views(&server));
             status.set_serving(server.metrics());
-            if let Some((_, url)) = self.service_urls.iter().find(|(name, _)| name == "console") {
-                status.set_console_url(url.clone());
+            if let Some(console) = self.service_urls.iter().find(|link| link.name == "console") {
+                status.set_console_url(console.url.clone());
             }
         }
         monitoring.start_exporter()?;
@@ -251,14 +248,14 @@ impl RunningNode {
     /// in-memory data directory still exist.
     ///
     /// # Errors
-    /// The broker failed. The error is a message for the user.
-    pub fn join(self, on_stopped: impl FnOnce()) -> Result<(), String> {
+    /// The broker failed.
+    pub fn join(self, on_stopped: impl FnOnce()) -> anyhow::Result<()> {
         let counters = self.server.counters();
-        let ended = self.server.join().map_err(to_message);
+        let ended = self.server.join();
         self.signals.close();
         log_counters(&counters);
         on_stopped();
-        ended
+        Ok(ended?)
     }
 }
 

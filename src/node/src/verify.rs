@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::bail;
 use serde_json::{Value, json};
 use tailwater_broker::recovery_topics;
 use tailwater_metadata::MetadataState;
@@ -26,13 +27,13 @@ pub(crate) fn verify(
     wal_dir: Option<&Path>,
     keys: &KeyArgs,
     is_json: bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     // Every data directory has a file named `root`, which the first startup creates.
     if !dir.join("root").is_file() {
-        return Err(format!(
+        bail!(
             "{} is not a data directory: it has no root file; to check a bucket, give its URL, such as file:///PATH",
             dir.display()
-        ));
+        );
     }
 
     let report = run(StorageConfig {
@@ -49,7 +50,7 @@ pub(crate) fn verify(
 
     match report.problems.len() {
         0 => Ok(()),
-        count => Err(format!("{} found", counted(count, "problem"))),
+        count => bail!("{} found", counted(count, "problem")),
     }
 }
 
@@ -100,7 +101,7 @@ fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
 }
 
 /// Verifies the directory on a new shard, and shows a progress bar meanwhile.
-fn run(config: StorageConfig) -> Result<VerifyReport, String> {
+fn run(config: StorageConfig) -> anyhow::Result<VerifyReport> {
     let show_progress = progress_bar();
     run_on_shard(async move || {
         // Fail at once for a wrong key or an unsupported format, because neither is corruption. The
@@ -108,7 +109,7 @@ fn run(config: StorageConfig) -> Result<VerifyReport, String> {
         if let Err(error @ (StorageError::MasterKey { .. } | StorageError::Foreign { .. })) =
             check_keys(&config).await
         {
-            return Err(error.to_string());
+            return Err(error.into());
         }
 
         // Replay the metadata log to learn which topics must exist. The set of topics does not
@@ -117,7 +118,7 @@ fn run(config: StorageConfig) -> Result<VerifyReport, String> {
             let settings = Arc::new(BrokerSettings::default());
             let snapshot = replay.snapshot.as_deref();
             let state = MetadataState::replay(settings, snapshot, &replay.entries);
-            Ok(recovery_topics(&state.map_err(|error| error.to_string())?))
+            Ok(recovery_topics(&state?))
         };
         Ok(verify_with_progress(&config, known_topics, show_progress).await)
     })?

@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use serde_json::{Value, json};
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_metadata::MetadataState;
@@ -67,14 +68,14 @@ pub(crate) fn verify(
     keys: &KeyArgs,
     target: Target,
     is_json: bool,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let config = RemoteConfig {
         keys: keys.load()?,
         is_read_only: true,
         ..RemoteConfig::new(remote_storage::open(url)?, url)
     };
     let checked = run_on_shard(async move || check(config, cluster_id, &target).await)?;
-    let findings = checked.map_err(|error| format!("{error:#}"))?;
+    let findings = checked.map_err(|error| anyhow!("{error:#}"))?;
 
     if is_json {
         print_line!("{:#}", to_json(&findings))
@@ -84,7 +85,7 @@ pub(crate) fn verify(
 
     match findings.problem_count() {
         0 => Ok(()),
-        count => Err(format!("{} found", counted(count, "problem"))),
+        count => bail!("{} found", counted(count, "problem")),
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use tailwater_client::{Error, ErrorCode, OffsetQuery, Topic, block_on};
+use tailwater_client::{Error, ErrorCode, OffsetLookup, OffsetQuery, Topic, block_on};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -111,7 +111,8 @@ impl HighWatermarks {
 }
 
 fn high_watermarks(client: &mut BlockingClient, topic: &Topic) -> Result<Vec<i64>, Error> {
-    let query = |index| (Arc::clone(&topic.name), index, OffsetQuery::HighWatermark);
+    let query =
+        |index| OffsetLookup::new(Arc::clone(&topic.name), index, OffsetQuery::HighWatermark);
     let queries = Vec::from_iter(
         topic
             .partitions

@@ -39,9 +39,10 @@ impl Acks {
         }
     }
 
-    /// Returns whether the in-sync followers must have the records too.
+    /// Returns whether the records must be below the high watermark, so that the in-sync followers
+    /// or a diskless partition's journal have them too.
     #[inline]
-    pub fn needs_followers(self) -> bool {
+    pub fn needs_high_watermark(self) -> bool {
         matches!(self, Self::All | Self::Durable)
     }
 }

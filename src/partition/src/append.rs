@@ -3,14 +3,17 @@
 //! An append is synchronous: it assigns offsets and fixes the order. The caller then
 //! [waits](Partition::wait_committed) for the end offset before it acknowledges anything.
 //!
-//! Local terms:
+//! [`Partition::append_as_leader`] takes a client's batch through these steps:
 //!
-//! - A *mirror* topic copies a topic of another cluster, and rejects local writes.
-//! - A *frozen* topic is read-only, so that its clients can switch to another cluster.
-//! - A *diskless* partition also appends each batch to the *journal*, which uploads it to object
-//!   storage.
-//! - A *guard* is the time at which the broker began to verify a transaction with its coordinator
-//!   (KIP-890). A later marker expires the guard, because the transaction may have ended.
+//! 1. It rejects the batch if the topic is a *mirror*, a copy of another cluster's topic.
+//! 2. It checks the producer's sequence, and returns the original offsets for a duplicate.
+//! 3. It checks a transactional batch's *guard*: the time at which the broker began to verify the
+//!    transaction with its coordinator (KIP-890). A later marker expires the guard, because the
+//!    transaction may have ended.
+//! 4. It rejects the batch if the partition is full, or if the topic is *frozen*: read-only except
+//!    for open transactions, so that its clients can switch to another cluster.
+//! 5. It appends the batch to the log. A *diskless* partition also appends it to the *journal*,
+//!    which uploads it to object storage.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.
@@ -21,6 +24,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::now;
 use tailwater_storage::{Durability, StorageError};
 
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::producer_state::SequenceCheck;
 use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
@@ -89,10 +93,11 @@ impl Partition {
                 // explains the gap in the sequence. Return a retriable error for this batch too. On
                 // an out-of-order error, librdkafka would bump its epoch and send its
                 // unacknowledged batches again. Any of them that a failed leader had already stored
-                // would then be duplicated.
+                // would then be duplicated. This applies only where another leader can take over
+                // the records: from a replica, or from a diskless partition's journal.
                 Err(ProducerError::OutOfOrderSequence { .. })
                     if (self.log().is_replicated() || self.is_diskless())
-                        && producers.follows_rejection(header.producer_id) =>
+                        && producers.take_out_of_order_allowance(header.producer_id) =>
                 {
                     return Err(PartitionError::NotEnoughReplicas);
                 }
@@ -118,7 +123,7 @@ impl Partition {
                     .check_copied_markers(verification.guard)
                     .and_then(|()| producers.check_transaction(header, verification));
                 if checked == Err(ProducerError::VerificationExpired) {
-                    producers.rejected(header);
+                    producers.record_rejection(header);
                 }
                 checked?;
             }
@@ -162,7 +167,7 @@ impl Partition {
     /// Records that a batch was rejected with a transient error. If the batch was its producer's
     /// first, the producer's later batches are rejected until the first has been retried.
     pub fn expect_retry(&self, header: &BatchHeader) {
-        self.producers().rejected(header);
+        self.producers().record_rejection(header);
     }
 
     /// Appends a batch that a coordinator built, without checking sequences. `now_ms` is in Unix
@@ -182,9 +187,12 @@ impl Partition {
 
         // Track the open transaction, which holds back the last stable offset.
         if header.attributes.is_transactional() {
-            let never_expires = i64::MAX;
-            self.producers()
-                .append(header, appended.base_offset, now_ms, never_expires);
+            self.producers().append(
+                header,
+                appended.base_offset,
+                now_ms,
+                NO_PRODUCER_EXPIRATION_MS,
+            );
         }
         Ok(appended)
     }
@@ -205,6 +213,10 @@ impl Partition {
         // A read-only or overfull log does not store a marker that ends no transaction here. Report
         // success, so that the coordinator can complete the transaction.
         if self.skips_marker(marker) {
+            // The marker's transaction has ended all the same. Expire the guards that were taken
+            // before now, so that a late batch cannot reopen the transaction.
+            self.verifications_valid_from_ns.set(now().as_nanos() + 1);
+
             let end_offset = self.log_end();
             return Ok(AppendedBatch {
                 base_offset: end_offset,
@@ -213,10 +225,11 @@ impl Partition {
             });
         }
 
-        // Fence a stale marker. If the transaction has already ended here, `check_marker` returns
-        // the offset of the existing marker. Only a cluster's metadata has a state for the
-        // partition.
+        // A standalone broker's metadata has no partition states (leader, ISR and so on).
         let is_in_cluster = self.topic().state(self.tp().partition).is_some();
+
+        // Fence a stale marker. If the transaction has already ended here, `check_marker` returns
+        // the offset of the existing marker.
         if let Some(offset) = self.producers().check_marker(marker, is_in_cluster)? {
             return Ok(AppendedBatch {
                 base_offset: offset,
@@ -278,8 +291,8 @@ impl Partition {
         self.is_leader() && self.producers().has_open_transaction(producer_id, epoch)
     }
 
-    /// Rejects a guard that is older than the last marker that this replica copied as a follower.
-    /// That marker may have ended the guard's transaction.
+    /// Rejects a guard that is older than the last marker that this replica copied as a follower,
+    /// or skipped as the leader. That marker may have ended the guard's transaction.
     fn check_copied_markers(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
         if guard.taken_ns < self.verifications_valid_from_ns.get()
             && !mutant::is_injected(Mutant::VerificationGuardIgnored)

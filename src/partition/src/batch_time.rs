@@ -1,4 +1,4 @@
-//! The timestamp of the oldest record that a consumer has yet to read, for the consumer lag
+//! The largest timestamp in the oldest batch that a consumer has yet to read, for the consumer lag
 //! metrics.
 
 use tailwater_record::{BatchHeader, HEADER_BYTES};

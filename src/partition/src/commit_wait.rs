@@ -40,7 +40,8 @@ impl Partition {
     /// below the high watermark. Each partition commits independently of the others.
     ///
     /// If the replica may have lost and regained the leadership since the append, `end_offset` may
-    /// name other records. Call this without an await after the append, or rule that out.
+    /// name other records. So either call this without an await after the append, or check that the
+    /// leader epoch has not changed since.
     ///
     /// # Errors
     /// The wait fails if this replica is a follower or its leader epoch ends, if the broker shuts
@@ -105,8 +106,8 @@ impl CommitWait {
     }
 
     /// Registers the wait with the log now, for a caller whose first poll may come late. Until a
-    /// wait is registered, the log does not know that it should stage a write or fsync write-cached
-    /// data. Returns whether the log has anything left to do.
+    /// wait is registered, the log does not know that it should copy the records to the staging
+    /// buffer, or fsync write-cached data. Returns whether the log has anything left to do.
     #[inline]
     pub fn start(&mut self) -> bool {
         // The next poll finds the result again.
@@ -133,12 +134,12 @@ impl CommitWait {
     }
 
     /// Returns the slowest follower of a wait that has just completed, or `None` if the local log
-    /// was slower than all followers or none was awaited. If the high watermark has advanced again
-    /// since, it describes that advance.
+    /// was slower than all followers or none was awaited. Only the latest advance of the high
+    /// watermark is remembered, so a late call may return the follower behind a later advance.
     #[inline]
     pub fn slowest_follower(&self) -> Option<FollowerAck> {
         let ack = self.partition.replica()?.last_ack;
-        if self.acks.needs_followers() {
+        if self.acks.needs_high_watermark() {
             ack
         } else {
             None
@@ -148,7 +149,7 @@ impl CommitWait {
     /// Returns whether this is a wait for the journal of a diskless partition.
     #[inline]
     pub fn awaits_journal(&self) -> bool {
-        self.partition.is_diskless() && self.acks.needs_followers()
+        self.partition.is_diskless() && self.acks.needs_high_watermark()
     }
 
     /// Polls the local log. The required level is computed on every poll, because `write.caching`
@@ -183,14 +184,14 @@ impl CommitWait {
     /// above it.
     fn poll_high_watermark(&mut self, cx: &Context<'_>) -> Poll<Result<(), PartitionError>> {
         let partition = &*self.partition;
-        if !self.acks.needs_followers() || self.end_offset <= partition.high_watermark().0 {
+        if !self.acks.needs_high_watermark() || self.end_offset <= partition.high_watermark().0 {
             return Poll::Ready(Ok(()));
         }
 
         // A diskless partition waits for its journal instead of followers.
         if let Some(diskless) = &partition.diskless {
             partition.check_available()?;
-            diskless.check_marks_progress()?;
+            diskless.check_controller_responds()?;
             if diskless.is_stalled() {
                 return Poll::Ready(Err(PartitionError::NotEnoughReplicasAfterAppend));
             }

@@ -80,7 +80,7 @@ impl Diskless {
 
     /// Fails while no controller responds to the shard's marks. This broker may have been replaced
     /// as the leader, so the error sends clients to look for the current one.
-    pub(crate) fn check_marks_progress(&self) -> Result<(), PartitionError> {
+    pub(crate) fn check_controller_responds(&self) -> Result<(), PartitionError> {
         if self.marks.get().is_some_and(|marks| marks.is_stalled.get()) {
             Err(PartitionError::WrongRole)
         } else {
@@ -198,7 +198,7 @@ impl Partition {
         let Some(stream) = diskless.stream() else {
             return Ok(());
         };
-        diskless.check_marks_progress()?;
+        diskless.check_controller_responds()?;
 
         let journal = stream.journal();
         let limit_multiple = if is_marker { 2 } else { 1 };

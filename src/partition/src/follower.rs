@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{wall_clock_ms, yield_now};
-use tailwater_storage::{BatchSummary, Durability};
+use tailwater_storage::{BatchSummary, Durability, EpochEnd};
 
 use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
@@ -28,6 +28,9 @@ pub enum Truncation {
     /// Deletes all records and restarts the log at this offset.
     RestartAt(i64),
 }
+
+/// A producer expiration time with which no producer ever expires.
+pub(crate) const NO_PRODUCER_EXPIRATION_MS: i64 = i64::MAX;
 
 impl Partition {
     /// Returns the leader epoch of the last batch, or `None` if there has been none.
@@ -122,8 +125,11 @@ impl Partition {
         let log_end = self.log_end();
 
         // The logs agree up to the end of `epoch` here or on the leader, whichever is lower.
-        let (local_epoch, local_end) = log.epoch_end(epoch, log_end).unwrap_or((epoch, log_end));
-        let offset = local_end.min(end);
+        let local = log.epoch_end(epoch, log_end).unwrap_or(EpochEnd {
+            leader_epoch: epoch,
+            end_offset: log_end,
+        });
+        let offset = local.end_offset.min(end);
 
         // Fetch the whole log again in two cases:
         //
@@ -136,7 +142,7 @@ impl Partition {
         let may_be_compacted = offset < log.cleaned_end() || (offset < log_end && leader_compacts);
         if diverges_in_remote || may_be_compacted {
             Truncation::RestartAt(offset.min(self.log_start()))
-        } else if local_epoch < epoch {
+        } else if local.leader_epoch < epoch {
             Truncation::StepTo(offset)
         } else {
             Truncation::TruncateTo(offset)
@@ -176,14 +182,15 @@ impl Partition {
             .filter(|replica| replica.context.image().settings().has_remote_storage())
             .and_then(|replica| replica.state.reset);
 
-        // The adopted records are those before the reset's epoch. No abort markers follow them,
-        // hence the 0.
+        // The adopted records are those before the reset's epoch.
         if let Some(reset) = reset.filter(|reset| reset.adopts_bucket)
-            && let Some((_, end)) = self
+            && let Some(adopted) = self
                 .log()
                 .epoch_end(reset.leader_epoch.saturating_sub(1), self.log_end())
         {
-            self.producers().forget_mirrored(end, 0);
+            let abort_marker_count = 0;
+            self.producers()
+                .forget_mirrored(adopted.end_offset, abort_marker_count);
         }
     }
 
@@ -191,9 +198,9 @@ impl Partition {
     /// cluster.
     pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
-        if (self.is_leader() && !self.is_mirroring())
-            || (self.is_follower() && self.followed_leader().is_none())
-        {
+        let writes_own_records = self.is_leader() && !self.is_mirroring();
+        let lacks_leader = self.is_follower() && self.followed_leader().is_none();
+        if writes_own_records || lacks_leader {
             Err(PartitionError::WrongRole)
         } else {
             Ok(())
@@ -249,7 +256,7 @@ impl Partition {
             }
             for batch in batches(&step.bytes).flatten() {
                 if let Some(batch) = BatchSummary::of(&batch.header, &step.bytes[batch.range]) {
-                    producers.copy(&batch, wall_clock_ms(), i64::MAX);
+                    producers.copy(&batch, wall_clock_ms(), NO_PRODUCER_EXPIRATION_MS);
                 }
             }
             position = step.next;
@@ -263,8 +270,10 @@ impl Partition {
     /// state.
     fn on_truncated(&self, mut producers: ProducerStates, end: i64) {
         let before = std::mem::take(&mut *self.producers());
+
+        // If the truncation has emptied the log, none of the old producers is kept.
         if end > self.log_start() {
-            producers.take_idle(before, end, wall_clock_ms());
+            producers.merge_from_before_truncation(before, end, wall_clock_ms());
         }
         if self.log().is_replicated() {
             producers.enable_undo();

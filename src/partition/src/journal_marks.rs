@@ -1,17 +1,15 @@
-//! How a leader tells the controller which of its records are in object storage. A later leader
-//! that loads the records from there can then notice that some were lost.
+//! How the leader of a diskless partition tells the controller which of its records are in the
+//! *bucket* (object storage), so that a later leader notices if some are lost.
 //!
-//! - The *bucket* is the object store.
-//! - The *journal* is a log of objects in the bucket.
-//! - A *diskless* partition commits its records by uploading them to the journal.
-//! - A *mark* ([`JournalMark`]) is an entry in the cluster's metadata which says "the bucket has
-//!   this partition's records up to this offset".
-//! - A *takeover* is a new leader's loading of the records from the bucket. If they end below the
-//!   mark, records were lost.
-//! - A *shard* is one of the broker's per-core threads.
+//! 1. The leader uploads new batches, say up to offset 150, to the *journal*, a log of objects in
+//!    the bucket. The partition then joins its shard's [`MarkQueue`].
+//! 2. A broker task sends [`Partition::next_mark`] to the controller. This *mark* ([`JournalMark`])
+//!    says "the bucket has this partition's records up to offset 150".
+//! 3. When the controller has accepted the mark, the task calls [`Partition::confirm_mark`], and
+//!    the high watermark advances to 150.
 //!
-//! After each upload, the partition joins the shard's [`MarkQueue`]. A broker task sends
-//! [`Partition::next_mark`] to the controller, and then calls [`Partition::confirm_mark`].
+//! The next leader loads the records from the bucket, which is called a *takeover*. If they end
+//! below 150, it knows that records were lost.
 //!
 //! # Invariants
 //!
@@ -29,7 +27,8 @@ use crate::{Partition, PartitionQueue};
 
 /// A takeover's access to the marks in the metadata.
 pub trait MarkStore {
-    /// Returns a partition's mark, from metadata that is at least as new as the partition's role.
+    /// Returns a partition's mark, from metadata that already has the partition's current leader
+    /// epoch.
     fn journal_mark(&self, tp: TopicPartition) -> JournalMark;
 
     /// Records marks durably, and returns for each whether it was accepted, or `None` if no
@@ -50,6 +49,15 @@ pub struct MarkQueue {
     pub is_stalled: Cell<bool>,
 }
 
+/// Returns the number of the oldest manifest (the partition's index in the bucket) that leads to
+/// the records of `stream`.
+///
+/// A takeover commits two manifests. Manifest N, whose number identifies the session, fences the
+/// previous leader. Manifest N+1 names this leader's journal.
+fn journal_manifest(stream: &JournalStream) -> u64 {
+    stream.entry().session + 1
+}
+
 impl Partition {
     /// Returns the mark for all that the journal has committed, or `None` unless this is a serving
     /// diskless leader.
@@ -63,12 +71,10 @@ impl Partition {
             partition: self.tp().partition,
             leader_epoch: self.leader_epoch(),
             mark: JournalMark {
-                // The mark also names the oldest manifest (the partition's index in the bucket)
-                // that leads to these records. A takeover commits two manifests. Number `session`
-                // only fences the previous leader, and the next one names this leader's journal.
-                manifest: stream.entry().session + 1,
+                manifest: journal_manifest(stream),
                 end_offset: stream.committed_end(),
             },
+            // Only a takeover that has found records missing sets `lost`, to lower the stored mark.
             lost: None,
         }
     }
@@ -85,7 +91,8 @@ impl Partition {
         }
     }
 
-    /// Fails the writes that wait for a mark. Call it after setting [`MarkQueue::is_stalled`].
+    /// Wakes the writes that wait for a mark. Call it after setting [`MarkQueue::is_stalled`]: the
+    /// writes then see that flag and fail.
     pub fn handle_mark_stall(&self) {
         if let Some(diskless) = &self.diskless {
             diskless.waiters.borrow_mut().wake_upto(i64::MAX);

@@ -13,7 +13,7 @@
 //! `is_injected(..)` as false.
 
 use tailwater_metadata::PartitionState;
-use tailwater_metadata::cluster_request::IsrChange;
+use tailwater_metadata::cluster_request::{IsrChange, IsrMember};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count_many};
 
@@ -58,8 +58,9 @@ impl Partition {
         // Remember whether this log is known to be current, which spares it the comparison with the
         // bucket when it is elected. Sharing the ISR with another replica shows that. A new *reset*
         // (a break in the history, such as an unclean election) voids what was known.
-        replica.has_been_in_sync = (replica.has_been_in_sync && before.reset == state.reset)
-            || (state.isr.len() > 1 && state.isr.contains(&replica.context.broker_id()));
+        let is_still_current = replica.has_been_in_sync && before.reset == state.reset;
+        let shares_isr = state.isr.len() > 1 && state.isr.contains(&replica.context.broker_id());
+        replica.has_been_in_sync = is_still_current || shares_isr;
 
         // Within a leader epoch the role stays the same, so only update the ISR.
         if (before.leader_epoch, before.leader) == (state.leader_epoch, state.leader) {
@@ -73,10 +74,10 @@ impl Partition {
             drop(replica);
 
             let high_watermark = self.high_watermark();
-            self.update_min_isr();
+            self.update_min_isr_and_advance();
 
             // If a removal advanced the high watermark, the pending requests were waiting for the
-            // removed follower.
+            // removed follower. Record it as their slowest follower.
             if self.high_watermark() > high_watermark
                 && let Some(removed) = before.isr.iter().find(|id| !state.isr.contains(id))
                 && let Some(mut replica) = self.replica()
@@ -149,14 +150,15 @@ impl Partition {
         // If the log has records from another cluster, abort their open transactions and forget
         // their producers. This cluster's coordinators do not know them.
         self.forget_adopted_producers();
-        self.try_take_over_from_source();
+        self.try_take_over_if_promoted();
         // Ignore a failure, because the task that uploads segments calls this function again.
         drop(self.abort_lost_transactions());
         true
     }
 
-    /// Applies a change of `min.insync.replicas`, of the replicas or of the ISR.
-    pub(crate) fn update_min_isr(&self) {
+    /// Applies a change of `min.insync.replicas`, of the replicas or of the ISR, and recomputes the
+    /// high watermark. If the ISR is now too small, wakes the acks=all waits so that they fail.
+    pub(crate) fn update_min_isr_and_advance(&self) {
         if let Some(mut replica) = self.replica() {
             let min_isr = self.min_isr(&replica.state);
             if let Some(isr) = &mut replica.isr {
@@ -203,12 +205,19 @@ impl Partition {
     /// same until a state with a higher partition epoch is applied.
     pub fn isr_proposal(&self) -> Option<IsrChange> {
         let replica = self.replica()?;
+        let members = replica.isr.as_ref()?.proposal()?;
         Some(IsrChange {
             topic_id: self.tp().topic,
             partition: self.tp().partition,
             leader_epoch: replica.state.leader_epoch,
             partition_epoch: replica.state.partition_epoch,
-            new_isr: replica.isr.as_ref()?.proposal()?.to_vec(),
+            new_isr: members
+                .iter()
+                .map(|member| IsrMember {
+                    id: member.id,
+                    broker_epoch: member.broker_epoch,
+                })
+                .collect(),
         })
     }
 

@@ -18,7 +18,7 @@
 use tailwater_metadata::Handover;
 use tailwater_record::{BatchHeader, TxnMarker};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{now, wall_clock_ms};
+use tailwater_shards::wall_clock_ms;
 
 use crate::{Partition, PartitionError};
 
@@ -46,7 +46,7 @@ impl Partition {
         let end = self.log_end();
         self.check_serves_as_leader().is_ok()
             && self.last_stable_offset().0 == end
-            && self.producers().aborts().is_empty()
+            && self.producers().abort_markers().is_empty()
             && !self.is_below_min_isr()
             && self
                 .followers()
@@ -111,17 +111,20 @@ impl Partition {
         }
 
         // Find the offset at which the source's records end.
-        let offset = log
+        let source_end_in_log = log
             .epoch_end(source_epoch, end)
-            .map_or(end, |(_, offset)| offset);
-        // Use the recorded handover if it is lower, because retention raises the start of the first
-        // local epoch. Use the log's offset if that is lower, as it can be after an unclean
-        // election.
-        let offset = recorded.map_or(offset, |handover| handover.offset.min(offset));
+            .map_or(end, |epoch_end| epoch_end.end_offset);
+
+        // The log and the recorded handover can disagree, and the lower offset is right. The log's
+        // is too high if retention has deleted the first local records, which moves the start of
+        // their epoch up. The recorded one is too high if an unclean election has lost records.
+        let offset = recorded.map_or(source_end_in_log, |handover| {
+            handover.offset.min(source_end_in_log)
+        });
 
         // Abort the open transactions. Their coordinator is in the source cluster, and will never
         // write markers here.
-        let aborts = self.producers().aborts_below(offset);
+        let aborts = self.producers().abort_markers_below(offset);
         if !mutant::is_injected(Mutant::SourceTransactionsKept) {
             for abort in &aborts {
                 self.write_marker(abort, wall_clock_ms())?;
@@ -140,7 +143,7 @@ impl Partition {
 
     /// Like [`Self::take_over_if_promoted`], for callers that cannot fail. A promotion retries
     /// until it succeeds.
-    pub(crate) fn try_take_over_from_source(&self) {
+    pub(crate) fn try_take_over_if_promoted(&self) {
         if self.check_available().is_ok()
             && let Err(error) = self.take_over_if_promoted()
         {
@@ -170,19 +173,12 @@ impl Partition {
     /// frozen or overfull log skips a marker whose producer has no open transaction here.
     pub(crate) fn skips_marker(&self, marker: &TxnMarker) -> bool {
         let is_open_here = || {
-            let open_transactions = self.producers().aborts();
+            let open_transactions = self.producers().abort_markers();
             open_transactions
                 .iter()
                 .any(|open| open.producer_id == marker.producer_id)
         };
-        let skips = self.topic().mirror().is_some()
-            || ((self.topic().config.is_frozen || self.is_out_of_marker_room()) && !is_open_here());
-
-        // The marker's transaction has ended all the same. Expire the verifications that began
-        // before now (KIP-890), so that a late batch cannot reopen the transaction.
-        if skips {
-            self.verifications_valid_from_ns.set(now().as_nanos() + 1);
-        }
-        skips
+        self.topic().mirror().is_some()
+            || ((self.topic().config.is_frozen || self.is_out_of_marker_room()) && !is_open_here())
     }
 }

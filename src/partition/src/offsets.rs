@@ -1,12 +1,15 @@
 //! Offset lookups and record deletion: ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 //!
-//! The broker's handlers call these functions on the partition's shard. Local terms:
+//! The broker's handlers call these functions on the partition's shard.
 //!
-//! - The *bucket* is the object store of tiered storage, and a *manifest* lists a partition's
-//!   segments there.
-//! - A *survivor* is a replica that serves reads although no leader can be elected, because the
-//!   metadata quorum is lost.
-//! - The *low watermark* is, as in Kafka, the lowest log start offset among the live replicas.
+//! The lookups normally run on the leader. While no leader can be elected because the metadata
+//! quorum is lost, a replica that still serves reads (a *survivor*) responds too, but only with
+//! results that a higher high watermark could not change.
+//!
+//! DeleteRecords advances the log start offset at once, and responds when no failover can undo
+//! that. As in Kafka, it waits for the *low watermark*, the lowest log start offset among the live
+//! replicas. A diskless partition also waits for its *manifest*, the list of its segments in the
+//! *bucket* (object storage).
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.
@@ -14,7 +17,7 @@
 use std::rc::Rc;
 
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_storage::TimestampHit;
+use tailwater_storage::{EpochEnd, TimestampHit};
 
 use crate::{Isolation, Partition, PartitionError};
 
@@ -65,15 +68,6 @@ impl From<Option<TimestampHit>> for OffsetFound {
     }
 }
 
-/// The end of a leader epoch in a log (KIP-101, KIP-279).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EpochEnd {
-    /// The highest epoch that is not above the requested one, or -1 if there is none.
-    pub leader_epoch: i32,
-    /// The end offset of that epoch, or -1 if there is none.
-    pub end_offset: i64,
-}
-
 impl Partition {
     /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an
     /// error. Timestamps are searched in the local log only; see [`Self::needs_remote_lookup`].
@@ -97,10 +91,12 @@ impl Partition {
 
         // The high watermark may be below one that clients have seen, on a new leader or on a
         // replica that serves reads without a quorum.
-        let may_be_stale = is_survivor
-            || self.replica().is_some()
+        let is_new_leader = || {
+            self.replica().is_some()
                 && !self.has_committed_epoch_start()
-                && !mutant::is_injected(Mutant::StaleHighWatermarkListed);
+                && !mutant::is_injected(Mutant::StaleHighWatermarkListed)
+        };
+        let may_be_stale = is_survivor || is_new_leader();
         let found = self.find_offset(spec, self.visible_end(isolation)).await?;
 
         // Fail only the lookups whose result a higher high watermark could change.
@@ -244,11 +240,10 @@ impl Partition {
         };
 
         let end = self.log().epoch_end(leader_epoch, upto);
-        let (leader_epoch, end_offset) = end.unwrap_or((-1, -1));
-        Ok(EpochEnd {
-            leader_epoch,
-            end_offset,
-        })
+        Ok(end.unwrap_or(EpochEnd {
+            leader_epoch: -1,
+            end_offset: -1,
+        }))
     }
 
     /// Advances the log start offset to `offset`, or to the high watermark if `offset` is -1

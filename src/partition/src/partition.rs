@@ -6,17 +6,14 @@
 //! fetches and commit waits that the new high watermark satisfies. The other modules of this crate
 //! add the operations on [`Partition`].
 //!
-//! Terms:
+//! For example, the leader has fsynced up to offset 30, and its two in-sync followers have
+//! acknowledged 30 and 20. When the second follower fetches at 30, the high watermark moves from 20
+//! to 30. The partition then publishes its *tail snapshot* (its offsets and newest batches, for the
+//! other shards) and signals its *watchers* (the fetches that wait for it to change).
 //!
-//! - A *shard* is one of the broker's per-core threads.
-//! - The *WAL* is the write-ahead log that all logs of a shard share.
-//! - The *bucket* is the object store.
-//! - The *journal* is a log of objects in the bucket.
-//! - A *diskless* partition commits its records by uploading them to the journal.
-//! - A *mirror* is a read-only topic that copies a topic of another cluster, its *source*.
-//! - To *promote* a mirror is to make it an ordinary topic.
-//! - A *watcher* is a fetch that waits for this partition to change.
-//! - The *tail snapshot* is a copy of the offsets and newest batches that other shards can read.
+//! A *diskless* partition waits for the *journal* instead of followers. The journal is a log of
+//! objects in the *bucket* (object storage). A *mirror* is a read-only topic that copies a topic of
+//! another cluster, its *source*, until it is *promoted* to an ordinary topic.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
@@ -216,7 +213,7 @@ impl Partition {
         partition.log.set_observer(Rc::new(observer));
 
         // If the topic is a promoted mirror, abort the transactions that its source left open.
-        partition.try_take_over_from_source();
+        partition.try_take_over_if_promoted();
         Ok(partition)
     }
 
@@ -233,8 +230,8 @@ impl Partition {
         self.apply_state(state);
 
         // If the change promotes a mirror, abort the transactions that its source left open.
-        self.try_take_over_from_source();
-        self.update_min_isr();
+        self.try_take_over_if_promoted();
+        self.update_min_isr_and_advance();
     }
 
     fn set_topic(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
@@ -301,11 +298,8 @@ impl Partition {
             //   the batch that contains the log start offset.
             // - The log is being replaced by the bucket's records, because the controller has
             //   ordered that (`is_adopting`) or because the partition is diskless.
-            if end < before
-                && self.notified_log_start.get() < before
-                && !is_adopting
-                && !self.is_diskless()
-            {
+            let had_committed_records = self.notified_log_start.get() < before;
+            if end < before && had_committed_records && !is_adopting && !self.is_diskless() {
                 count(Counter::CommittedTruncations);
                 tracing::error!(
                     partition = %self.name(),
@@ -315,11 +309,15 @@ impl Partition {
                 );
             }
 
+            // A replica's remaining records are not all committed, so keep its high watermark if
+            // it lies within the new local log. Anything below that log is remote or deleted.
             high_watermark = before.min(end).max(self.local_log_start());
             replica.leader_high_watermark = 0;
         }
 
-        let stable_end = producers.stable_end(high_watermark).max(self.log_start());
+        let stable_end = producers
+            .advance_stable_end(high_watermark)
+            .max(self.log_start());
         self.high_watermark.set(HighWatermark(high_watermark));
         self.last_stable_offset.set(LastStableOffset(stable_end));
         self.producers.replace(producers);
@@ -687,7 +685,7 @@ impl Partition {
         let before = self.high_watermark().0;
         let high_watermark = self.advance_committed_end().max(log_start).max(before);
         self.high_watermark.set(HighWatermark(high_watermark));
-        let stable_end = self.producers().stable_end(high_watermark);
+        let stable_end = self.producers().advance_stable_end(high_watermark);
         self.last_stable_offset
             .set(LastStableOffset(stable_end.max(log_start)));
 

@@ -39,11 +39,10 @@ impl Partition {
     /// concludes that the log was truncated and rewinds.
     pub(crate) fn epoch_end_on_survivor(&self, leader_epoch: i32) -> EpochEnd {
         let end = self.log().epoch_end(leader_epoch, self.log_end());
-        let committed = end.filter(|(_, end)| *end < self.high_watermark().0);
-        let (leader_epoch, end_offset) = committed.unwrap_or((leader_epoch, i64::MAX));
-        EpochEnd {
+        let committed = end.filter(|end| end.end_offset < self.high_watermark().0);
+        committed.unwrap_or(EpochEnd {
             leader_epoch,
-            end_offset,
-        }
+            end_offset: i64::MAX,
+        })
     }
 }

@@ -132,12 +132,10 @@ impl Partition {
         // the fetch offset here (KIP-595).
         if position.last_fetched_epoch >= 0 {
             let epoch_end = self.log().epoch_end(position.last_fetched_epoch, end);
-            let (leader_epoch, end_offset) = epoch_end.ok_or_else(out_of_range)?;
-            if leader_epoch < position.last_fetched_epoch || end_offset < offset {
-                return Ok(FetchStart::Diverging(EpochEnd {
-                    leader_epoch,
-                    end_offset,
-                }));
+            let epoch_end = epoch_end.ok_or_else(out_of_range)?;
+            if epoch_end.leader_epoch < position.last_fetched_epoch || epoch_end.end_offset < offset
+            {
+                return Ok(FetchStart::Diverging(epoch_end));
             }
         }
 

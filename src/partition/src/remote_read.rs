@@ -22,9 +22,14 @@ use crate::{
     BatchTime, Isolation, OffsetFound, OffsetSpec, Partition, PartitionError, ReadRange, Records,
 };
 
-/// A partition's [`RemoteLog`], opened by the first remote read, with the timeline that it is valid
-/// for.
-pub(crate) type RemoteLogSlot = RefCell<Option<(Timeline, Rc<RemoteLog>)>>;
+/// A partition's [`RemoteLog`], opened by the first remote read.
+pub(crate) type RemoteLogSlot = RefCell<Option<OpenRemoteLog>>;
+
+/// A [`RemoteLog`] with the timeline that it is valid for.
+pub(crate) struct OpenRemoteLog {
+    timeline: Timeline,
+    log: Rc<RemoteLog>,
+}
 
 impl Partition {
     /// Sets whether a read-only broker, which serves another cluster's bucket, serves this
@@ -94,7 +99,7 @@ impl Partition {
     #[inline]
     pub(crate) fn skip_remote_gaps(&self, offset: i64) -> i64 {
         match &*self.remote_log.borrow() {
-            Some((timeline, log)) if *timeline == self.log().timeline() => log.skip_gaps(offset),
+            Some(open) if open.timeline == self.log().timeline() => open.log.skip_gaps(offset),
             _ => offset,
         }
     }
@@ -133,41 +138,45 @@ impl Partition {
         // Repeat the lookup until no segment deletion has interfered with it.
         loop {
             let timeline = self.log().timeline();
-            let remote = self.remote_offsets();
+            let remote_range = self.remote_offsets();
 
             // Search the local log first.
-            let mut local = local().await;
-            if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
+            let mut local_result = local().await;
+            if spec == OffsetSpec::MaxTimestamp
+                && matches!(&local_result, Ok(found) if found.offset < 0)
+            {
                 // The local search found nothing visible, but an open transaction may hide the
                 // local record with the largest timestamp. That record must still be compared with
                 // the remote ones.
                 let hidden = self.log().max_timestamp(self.high_watermark().0).await;
-                local = hidden.map(OffsetFound::from).map_err(PartitionError::from);
+                local_result = hidden.map(OffsetFound::from).map_err(PartitionError::from);
             }
-            if remote != self.remote_offsets() {
+            if remote_range != self.remote_offsets() {
                 // Segments were deleted during the search, which may have missed their records.
                 continue;
             }
 
             // Search the bucket for a record that takes precedence over the local result.
-            let local_timestamp = match &local {
+            let local_timestamp = match &local_result {
                 Ok(found) => found.timestamp,
                 // A new leader cannot tell yet whether it has a matching local record, but any
                 // remote match would come first.
                 Err(PartitionError::OffsetNotAvailable) if spec != OffsetSpec::MaxTimestamp => -1,
-                Err(_) => return local,
+                Err(_) => return local_result,
             };
             let hit = self
-                .search_remote(reader, spec, remote.clone(), local_timestamp)
+                .search_remote(reader, spec, remote_range.clone(), local_timestamp)
                 .await;
             self.log().check_timeline(timeline)?;
 
             match hit {
-                Ok(None) => return local.map(if_visible),
+                Ok(None) => return local_result.map(if_visible),
                 Ok(Some(hit)) if hit.offset >= self.log_start() => {
                     return Ok(if_visible(Some(hit).into()));
                 }
-                Err(error) if remote.start == self.log_start() => return Err(read_error(error)),
+                Err(error) if remote_range.start == self.log_start() => {
+                    return Err(read_error(error));
+                }
                 // Retention deleted the searched records meanwhile, so search again.
                 Ok(Some(_)) | Err(_) => {}
             }
@@ -185,6 +194,7 @@ impl Partition {
         local_timestamp: i64,
     ) -> Result<Option<TimestampHit>, RemoteError> {
         let log = self.remote_log(reader);
+        // No remote record has a larger timestamp than this bound.
         let bound = self.remote_max_timestamp();
         match spec {
             OffsetSpec::Timestamp(timestamp) => {
@@ -242,13 +252,16 @@ impl Partition {
     fn remote_log(self: &Rc<Self>, reader: &RemoteReader) -> Rc<RemoteLog> {
         let mut slot = self.remote_log.borrow_mut();
         let timeline = self.log().timeline();
-        slot.take_if(|(opened_in, _)| *opened_in != timeline);
+        slot.take_if(|open| open.timeline != timeline);
 
-        let (_, log) = slot.get_or_insert_with(|| {
+        let open = slot.get_or_insert_with(|| {
             let owner = Box::new(Owner(Rc::downgrade(self)));
-            (timeline, reader.open(self.tp(), owner))
+            OpenRemoteLog {
+                timeline,
+                log: reader.open(self.tp(), owner),
+            }
         });
-        Rc::clone(log)
+        Rc::clone(&open.log)
     }
 }
 

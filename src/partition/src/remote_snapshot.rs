@@ -1,14 +1,11 @@
-//! Keeps a copy of a compacted partition in object storage, for disaster recovery only. Each new
-//! leader first locks out the earlier leaders, and then calls [`RemoteSnapshot::update`]
-//! periodically.
+//! Keeps a copy of a compacted partition in the *bucket* (object storage), for disaster recovery
+//! only. This *snapshot* consists of segments and a *manifest* that lists them.
 //!
-//! - The *bucket* is the object store.
-//! - A *manifest* is the object that lists the uploaded segments.
-//! - The *snapshot* is the copy: a manifest and its segments.
-//! - To *fence* the earlier leaders is to write a manifest that keeps them from committing another.
-//! - An *incremental* update appends the new records to the snapshot.
-//! - A *full* update replaces the snapshot with a copy of the log, in one manifest commit.
-//! - A *sweep* periodically deletes the objects that no manifest lists.
+//! Each new leader first *fences* the earlier ones in [`RemoteSnapshot::open`], by writing a
+//! manifest that keeps them from committing another. It then calls [`RemoteSnapshot::update`]
+//! periodically. An *incremental* update appends the new records to the snapshot. A *full* update
+//! replaces the snapshot with a copy of the log, in one manifest commit. Now and then an update
+//! also *sweeps*: it deletes the objects that no manifest lists.
 //!
 //! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end
 //! offset. An update is therefore incremental only if compaction has removed none of the new
@@ -70,9 +67,9 @@ impl RemoteSnapshot {
 
         // Compare the existing snapshot's history with the log's.
         let mut is_discarded = false;
-        if let Some((latest, upto)) = &latest {
-            is_discarded = partition.check_history(latest, *upto, epoch)?
-                && latest.kind == ManifestKind::Snapshot;
+        if let Some(latest) = &latest {
+            is_discarded = partition.check_history(&latest.manifest, latest.unforked_end, epoch)?
+                && latest.manifest.kind == ManifestKind::Snapshot;
         }
         if is_discarded {
             count(Counter::RemoteTruncations);
@@ -83,7 +80,7 @@ impl RemoteSnapshot {
             );
         }
 
-        let latest = latest.map(|(manifest, _)| manifest);
+        let latest = latest.map(|latest| latest.manifest);
         let writer =
             ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
 
@@ -183,7 +180,7 @@ impl RemoteSnapshot {
         // start, and removes only tombstones whose older records an earlier pass has removed.
         let _pause = log.pause_compaction();
         let log_start = log.log_start();
-        let old_end = manifest.end_offset();
+        let snapshot_end = manifest.end_offset();
         let end = self
             .partition
             .last_stable_offset()
@@ -193,25 +190,34 @@ impl RemoteSnapshot {
             return Ok(None);
         }
 
-        // Choose between no update, an incremental update and a full copy. An incremental update
-        // needs every new record. `cleaned_end` shows what local compaction may have removed, but
-        // records that were copied from an earlier leader must be counted.
+        // The snapshot can be kept if the log continues it, and compaction has not made the log
+        // much smaller than the snapshot.
         let is_reusable = !self.is_discarded
             && is_prefix(manifest, log, end)
             && manifest.bytes() <= GROWTH_MAX * log.bytes();
-        if is_reusable && (manifest.log_start, old_end) == (log_start, end) {
+        let is_current = manifest.log_start == log_start && snapshot_end == end;
+        if is_reusable && is_current {
             return Ok(None);
         }
+
+        // An incremental update needs every new record. `cleaned_end` shows how far local
+        // compaction has reached. It says nothing about the records that an earlier leader may have
+        // compacted before this replica copied them, so `has_all_records` counts those.
+        let segments_max = SMALL_SEGMENTS_MAX + manifest.bytes() / BYTES_PER_SEGMENT;
         let is_incremental = is_reusable
-            && manifest.segment_count() < SMALL_SEGMENTS_MAX + manifest.bytes() / BYTES_PER_SEGMENT
-            && log.cleaned_end() <= old_end
-            && has_all_records(log, old_end, end.min(self.inherited_end)).await?;
+            && manifest.segment_count() < segments_max
+            && log.cleaned_end() <= snapshot_end
+            && has_all_records(log, snapshot_end, end.min(self.inherited_end)).await?;
 
         let mut epochs = log.epochs();
-        epochs.retain(|(_, start)| *start < end);
+        epochs.retain(|entry| entry.start_offset < end);
 
         // Upload one remote segment for each local segment.
-        let mut from = if is_incremental { old_end } else { log_start };
+        let mut from = if is_incremental {
+            snapshot_end
+        } else {
+            log_start
+        };
         let mut append = Vec::new();
         while from < end {
             self.check_leader()?;
@@ -241,23 +247,25 @@ impl RemoteSnapshot {
 /// leader epochs. After an unclean election it may not.
 fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
     let log_start = log.log_start();
-    let old_end = manifest.end_offset();
-    let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
+    let snapshot_end = manifest.end_offset();
+    let last_epoch = manifest.epochs.last().map(|last| last.leader_epoch);
     manifest.log_start <= log_start
-        && (log_start..=end).contains(&old_end)
-        && (old_end == log_start || log.epoch_at(old_end - 1) == last_epoch)
+        && (log_start..=end).contains(&snapshot_end)
+        && (snapshot_end == log_start || log.epoch_at(snapshot_end - 1) == last_epoch)
 }
 
 /// Returns whether the log began again after the snapshot was taken: its first leader epoch is
 /// later than all of the snapshot's, but reuses their offsets.
 fn is_of_lost_log(manifest: &Manifest, log: &Log) -> bool {
-    let Some(&(first_epoch, start)) = log.epochs().first() else {
+    let Some(&first) = log.epochs().first() else {
         return false;
     };
-    let Some(&(last_epoch, _)) = manifest.epochs.last() else {
+    let Some(last) = manifest.epochs.last() else {
         return false;
     };
-    manifest.bytes() > 0 && first_epoch > last_epoch && start < manifest.end_offset()
+    manifest.bytes() > 0
+        && first.leader_epoch > last.leader_epoch
+        && first.start_offset < manifest.end_offset()
 }
 
 /// Returns whether every offset in `from..upto` still has its record.

@@ -155,7 +155,8 @@ impl Partition {
             // Accept the fetch only if the follower needs none of those records, or if they were
             // mirrored from a cluster without leader epochs.
             let needs_no_epoch = is_trusted || log.epoch_at(offset - 1) == Some(-1);
-            return if offset == log_start || (offset <= end && needs_no_epoch) {
+            let copies_whole_log = offset == log_start;
+            return if copies_whole_log || (offset <= end && needs_no_epoch) {
                 Ok(None)
             } else {
                 Err(out_of_range)
@@ -164,12 +165,9 @@ impl Partition {
 
         // Find where the follower's last epoch ends in this log. The logs diverge if this log lacks
         // that epoch, or if the follower has more records in it.
-        let (leader_epoch, end_offset) = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
-        let diverges = leader_epoch < last_epoch || end_offset < offset;
-        Ok(diverges.then_some(EpochEnd {
-            leader_epoch,
-            end_offset,
-        }))
+        let epoch_end = log.epoch_end(last_epoch, end).ok_or(out_of_range)?;
+        let diverges = epoch_end.leader_epoch < last_epoch || epoch_end.end_offset < offset;
+        Ok(diverges.then_some(epoch_end))
     }
 
     /// Returns the offsets whose changes are signalled to followers' fetches.

@@ -12,8 +12,7 @@ const SWEEP_MIN: usize = 8;
 /// A fetch that waits for the high watermark or log start offset to advance, or for the partition
 /// to close.
 struct Watcher {
-    /// The watch set ID, which identifies the fetch.
-    set: u64,
+    fetch_id: u64,
     marker: ReadyMarker,
 }
 
@@ -49,29 +48,31 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Adds a watcher. A fetch session watches a partition only once, so its previous watcher is
     /// replaced.
-    pub(crate) fn add(&mut self, set: u64, marker: ReadyMarker, in_session: bool) {
+    pub(crate) fn add(&mut self, fetch_id: u64, marker: ReadyMarker, in_session: bool) {
         if in_session {
-            self.remove(set);
-        // Other fetches leave dead watchers behind. Remove them whenever the list has doubled,
-        // which keeps the cost per watcher constant.
+            self.remove(fetch_id);
         } else if self.watchers.len() >= self.sweep_at.max(SWEEP_MIN) {
+            // Fetches without a session leave dead watchers behind. Remove them whenever the list
+            // has doubled, which keeps the cost per watcher constant.
             self.watchers.retain(|watcher| !watcher.marker.is_dead());
             self.sweep_at = self.watchers.len() * 2;
         }
-        self.watchers.push(Watcher { set, marker });
+        self.watchers.push(Watcher { fetch_id, marker });
     }
 
     /// Adds the watcher of a follower's fetch session, replacing its previous one. `offsets` are
     /// the current ones.
     pub(crate) fn add_follower(
         &mut self,
-        set: u64,
+        fetch_id: u64,
         marker: ReadyMarker,
         offsets: ReplicatedOffsets,
         wakes_on_high_watermark: bool,
     ) {
-        self.remove(set);
-        // The offsets may have moved backwards while this replica did not lead.
+        self.remove(fetch_id);
+
+        // Bring `notified` up to date, because later changes are detected by comparing with it. The
+        // offsets may have moved backwards while this replica did not lead.
         self.notify_followers(|| offsets);
         let followers = self.followers.get_or_insert_with(|| {
             Box::new(FollowerWatchers {
@@ -80,12 +81,12 @@ impl Watchers {
                 wakes_on_high_watermark,
             })
         });
-        followers.watchers.push(Watcher { set, marker });
+        followers.watchers.push(Watcher { fetch_id, marker });
     }
 
     /// Removes the watchers of one fetch, and those of finished fetches.
-    pub(crate) fn remove(&mut self, set: u64) {
-        let remains = |watcher: &Watcher| watcher.set != set && !watcher.marker.is_dead();
+    pub(crate) fn remove(&mut self, fetch_id: u64) {
+        let remains = |watcher: &Watcher| watcher.fetch_id != fetch_id && !watcher.marker.is_dead();
         self.watchers.retain(remains);
         if let Some(followers) = &mut self.followers {
             followers.watchers.retain(remains);
@@ -106,7 +107,7 @@ impl Watchers {
         let high_watermark_moved = offsets.high_watermark != before.high_watermark;
         let wakes = offsets.readable != before.readable
             || offsets.log_start != before.log_start
-            || high_watermark_moved && followers.wakes_on_high_watermark;
+            || (high_watermark_moved && followers.wakes_on_high_watermark);
         if wakes || high_watermark_moved {
             for watcher in &followers.watchers {
                 // A follower's fetch waits for one byte. Reporting 1 therefore wakes it, while

@@ -39,7 +39,7 @@ use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
 use crate::runtime::ShardRuntime;
 use crate::storage::LogStore;
 use crate::types::{Entry, LogId, Raft, Snapshot, SnapshotMeta, Types, Vote, can_precede, term_of};
-use crate::{MemberId, RaftError};
+use crate::{LeaderContact, MemberId, RaftError};
 
 /// How long one write may take before all requests are rejected, so that the leader stops counting
 /// on this member.
@@ -67,7 +67,7 @@ fn stopped<E>(_: E) -> Rejection {
 }
 
 /// A partly received snapshot.
-struct Transfer {
+struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     total_bytes: usize,
@@ -83,8 +83,8 @@ pub(crate) struct Inbound {
     /// Held from the check of a request against the log until openraft has the request, so that no
     /// other request changes the log in between.
     log_lock: Semaphore,
-    transfer: RefCell<Option<Transfer>>,
-    last_leader_contact: Cell<Option<(MemberId, Instant)>>,
+    transfer: RefCell<Option<PartialSnapshot>>,
+    last_leader_contact: Cell<Option<LeaderContact>>,
     /// The number of entries that this member has acknowledged, according to the last heartbeat.
     acknowledged: Cell<u64>,
     /// The latest leader with a request that openraft has been given, but may not have processed
@@ -106,7 +106,7 @@ impl Inbound {
         }
     }
 
-    pub(crate) fn last_leader_contact(&self) -> Option<(MemberId, Instant)> {
+    pub(crate) fn last_leader_contact(&self) -> Option<LeaderContact> {
         self.last_leader_contact.get()
     }
 
@@ -117,7 +117,7 @@ impl Inbound {
     /// Frees a partly received snapshot whose sender has stopped.
     pub(crate) fn expire_transfer(&self) {
         let is_idle =
-            |transfer: &mut Transfer| transfer.last_chunk_at.elapsed() > TRANSFER_IDLE_MAX;
+            |transfer: &mut PartialSnapshot| transfer.last_chunk_at.elapsed() > TRANSFER_IDLE_MAX;
         self.transfer.borrow_mut().take_if(is_idle);
     }
 
@@ -171,7 +171,9 @@ impl Inbound {
                 let response = self.raft.pre_vote(VoteRequest::new(vote, last)).await;
                 response.map(ballot).map_err(stopped)
             }
-            Body::Transfer { successor, last } => self.take_over(vote, successor, last).await,
+            Body::Transfer { successor, last } => {
+                self.handle_leadership_transfer(vote, successor, last).await
+            }
             Body::Snapshot(chunk) => self.receive_chunk(vote, chunk).await,
         }
     }
@@ -186,7 +188,10 @@ impl Inbound {
     }
 
     fn record_contact(&self, leader: &Vote) {
-        let contact = (leader.leader_id.voted_for, now());
+        let contact = LeaderContact {
+            leader: leader.leader_id.voted_for,
+            at: now(),
+        };
         self.last_leader_contact.set(Some(contact));
     }
 
@@ -301,7 +306,7 @@ impl Inbound {
     }
 
     /// Handles the leader's request to transfer the leadership to `successor`.
-    async fn take_over(
+    async fn handle_leadership_transfer(
         &self,
         vote: Vote,
         successor: MemberId,
@@ -353,7 +358,7 @@ impl Inbound {
     fn add_chunk(&self, vote: Vote, chunk: SnapshotChunk) -> Result<Option<Snapshot>, Rejection> {
         let mut current = self.transfer.borrow_mut();
         if chunk.offset == 0 {
-            *current = Some(Transfer {
+            *current = Some(PartialSnapshot {
                 vote,
                 meta: chunk.meta.clone(),
                 total_bytes: chunk.total_bytes,
@@ -362,7 +367,7 @@ impl Inbound {
             });
         }
 
-        let is_continued = |transfer: &&mut Transfer| {
+        let is_continued = |transfer: &&mut PartialSnapshot| {
             transfer.vote == vote
                 && transfer.total_bytes == chunk.total_bytes
                 && transfer.data.len() == chunk.offset

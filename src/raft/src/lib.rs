@@ -94,6 +94,9 @@ pub struct Member {
     pub address: String,
 }
 
+/// An error of a [`StateMachine`] or a [`Link`], whose implementation chooses the type.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// The state that the committed entries build. It is not persistent: at startup it is restored from
 /// the last snapshot, and later entries are applied once they are known to be committed.
 pub trait StateMachine {
@@ -106,8 +109,8 @@ pub trait StateMachine {
     /// Replaces the state with a snapshot.
     ///
     /// # Errors
-    /// Fails with a message if the snapshot cannot be decoded. The state is then unchanged.
-    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), String>>;
+    /// Fails if the snapshot cannot be decoded. The state is then unchanged.
+    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), BoxError>>;
 }
 
 /// The network between members.
@@ -121,12 +124,12 @@ pub trait Link {
     /// Sends a request and returns the response. Dropping the future abandons the connection.
     ///
     /// # Errors
-    /// Fails with a message if there is no response within `timeout`.
+    /// Fails if there is no response within `timeout`.
     fn call(
         &mut self,
         request: Bytes,
         timeout: Duration,
-    ) -> LocalBoxFuture<'_, Result<Bytes, String>>;
+    ) -> LocalBoxFuture<'_, Result<Bytes, BoxError>>;
 }
 
 /// The reason why an operation failed.
@@ -177,12 +180,21 @@ pub struct QuorumStatus {
     /// and has applied its whole log.
     pub is_ready_leader: bool,
     /// The last other leader that this member heard from, and when.
-    pub last_leader_contact: Option<(MemberId, Instant)>,
+    pub last_leader_contact: Option<LeaderContact>,
     /// The number of entries applied, including Raft's own.
     pub applied: u64,
     /// The latest membership. Empty until this member has been initialized or has heard from a
     /// leader.
     pub members: Vec<MemberStatus>,
+}
+
+/// A request from a leader that a member has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaderContact {
+    /// The leader.
+    pub leader: MemberId,
+    /// When the request arrived.
+    pub at: Instant,
 }
 
 /// A member, with its progress if this is the leader.

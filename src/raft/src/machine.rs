@@ -24,9 +24,9 @@ use openraft::{EntryPayload, LogIdOptionExt, RaftSnapshotBuilder};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::yield_now;
 
-use crate::StateMachine;
 use crate::storage::SnapshotStore;
 use crate::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use crate::{BoxError, StateMachine};
 
 struct Shared {
     state: Rc<dyn StateMachine>,
@@ -48,7 +48,7 @@ impl Machine {
     pub(crate) async fn open(
         state: Rc<dyn StateMachine>,
         snapshots: SnapshotStore,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, BoxError> {
         let latest = snapshots.latest();
         let machine = Machine(Rc::new(Shared {
             state,
@@ -70,7 +70,7 @@ impl Machine {
     }
 
     /// Replaces the state with `snapshot`, unless it already reflects those entries.
-    pub(crate) async fn restore(&self, snapshot: &Snapshot) -> Result<(), String> {
+    pub(crate) async fn restore(&self, snapshot: &Snapshot) -> Result<(), BoxError> {
         let _lock = self.0.lock.acquire(1).await;
         let entries = snapshot.meta.last_log_id.next_index();
         if entries > self.applied() {

@@ -178,8 +178,8 @@ impl Peer {
     /// Sends a heartbeat, or waits for the previous heartbeat if openraft abandoned it.
     async fn call_heartbeat(&mut self, request: Bytes) -> Result<Response, Failure> {
         loop {
-            let is_previous = self.heartbeat.is_some();
-            if !is_previous {
+            let was_abandoned = self.heartbeat.is_some();
+            if !was_abandoned {
                 self.start_heartbeat(request.clone());
             }
 
@@ -195,7 +195,7 @@ impl Peer {
             // Discard the response to a previous heartbeat that is older than the leader's lease,
             // and send a new heartbeat. Such a response does not show that the member is still
             // alive.
-            if is_recent || !is_previous {
+            if is_recent || !was_abandoned {
                 return response;
             }
         }

@@ -33,7 +33,7 @@ use crate::runtime::Clock;
 use crate::storage::{self, LogStore};
 use crate::types::{Data, Metrics, Raft, StoredMembership, Types, term_of};
 use crate::{
-    ENTRY_BYTES_MAX, Member, MemberId, MemberStatus, QuorumStatus, RaftConfig, RaftError,
+    BoxError, ENTRY_BYTES_MAX, Member, MemberId, MemberStatus, QuorumStatus, RaftConfig, RaftError,
     StateMachine, Transport,
 };
 
@@ -112,7 +112,7 @@ impl RaftNode {
                     log.clone(),
                     machine.clone(),
                 );
-                Ok::<_, String>((raft.await.map_err(|error| error.to_string())?, machine))
+                Ok::<_, BoxError>((raft.await?, machine))
             });
             let (raft, machine) = match started.await {
                 Ok(started) => started,
@@ -419,8 +419,12 @@ impl RaftNode {
         change: ChangeMembers<MemberId, String>,
     ) -> LocalBoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            // `true` keeps the removed voters as learners.
-            let changed = Box::pin(self.0.raft.change_membership(change, true));
+            let keep_removed_as_learners = true;
+            let changed = Box::pin(
+                self.0
+                    .raft
+                    .change_membership(change, keep_removed_as_learners),
+            );
             self.write(changed).await
         })
     }
@@ -631,8 +635,8 @@ fn openraft_config(config: RaftConfig) -> Config {
         election_timeout_min: election_timeout,
         election_timeout_max: 2 * election_timeout,
         enable_pre_vote: Some(true),
-        // A leader without a majority pauses its heartbeats, so that followers that only hear it
-        // can elect another.
+        // A leader without a majority pauses its heartbeats, so that followers that still receive
+        // them but cannot respond can elect another leader.
         quorum_loss_probe_interval: Some(4 * election_timeout),
         // The state is not persistent, so a restarted leader must not resume its term.
         enable_leader_restore: Some(false),

@@ -52,7 +52,7 @@ impl StoppedMember {
             state
                 .restore(snapshot.snapshot)
                 .await
-                .map_err(RaftError::Storage)?;
+                .map_err(|error| RaftError::Storage(error.to_string()))?;
         }
 
         let entries = self.log.try_get_log_entries(next..).await;

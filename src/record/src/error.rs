@@ -7,6 +7,47 @@ use crate::codec::Codec;
 /// The maximum number of invalid records described per batch. Further ones are only counted.
 pub const RECORD_PROBLEMS_MAX: usize = 64;
 
+/// The reason why a record cannot be parsed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecordDefect {
+    /// A varint inside the record cannot be read.
+    #[error("overlong or truncated varint")]
+    InvalidVarint,
+    /// A field is longer than the rest of the record.
+    #[error("a field extends past the end of the record")]
+    FieldPastEnd,
+    /// A length is negative, but is not the -1 of a null field.
+    #[error("field length is less than -1")]
+    NegativeFieldLength,
+    /// The header count is negative.
+    #[error("negative header count")]
+    NegativeHeaderCount,
+    /// The declared headers cannot fit in the record.
+    #[error("header count is too large for the record size")]
+    TooManyHeaders,
+    /// A header has no key.
+    #[error("null header key")]
+    NullHeaderKey,
+    /// The record is longer than its fields.
+    #[error("bytes remain after the record's last field")]
+    TrailingBytes,
+    /// The record's length cannot be read.
+    #[error("overlong or truncated length prefix")]
+    InvalidLengthPrefix,
+    /// The record's length is not a valid 32-bit varint.
+    #[error("overlong length prefix")]
+    OverlongLengthPrefix,
+    /// The record's length is negative.
+    #[error("negative length")]
+    NegativeLength,
+    /// The batch ends inside the record.
+    #[error("truncated record")]
+    Truncated,
+    /// The base timestamp plus the record's delta does not fit in 64 bits.
+    #[error("timestamp overflow")]
+    TimestampOverflow,
+}
+
 /// The category of a batch error. The broker maps each to one Kafka error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -129,8 +170,8 @@ pub enum RecordError {
     MalformedRecord {
         /// The zero-based index of the record in the batch.
         index: u32,
-        /// A description of the defect.
-        reason: &'static str,
+        /// The defect.
+        reason: RecordDefect,
     },
     /// A record's offset delta differs from its index in the batch.
     #[error("record {index} has offset delta {offset_delta}, expected {index}")]

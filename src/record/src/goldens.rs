@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 
+use crate::owned_record::OwnedRecord;
 use crate::*;
 
 const T0: i64 = 1_700_000_000_000;
@@ -59,20 +60,12 @@ fn filler(seed: i32, len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// A record's timestamp, key, value and headers.
-type Owned = (
-    i64,
-    Option<Vec<u8>>,
-    Option<Vec<u8>>,
-    Vec<(Vec<u8>, Option<Vec<u8>>)>,
-);
-
 fn some(bytes: impl AsRef<[u8]>) -> Option<Vec<u8>> {
     Some(bytes.as_ref().to_vec())
 }
 
 /// The nine records of every `java-*.bin`.
-fn java_records() -> Vec<Owned> {
+fn java_records() -> Vec<OwnedRecord> {
     let headers = [
         ("twice", some("first")),
         ("twice", some("second")),
@@ -83,39 +76,29 @@ fn java_records() -> Vec<Owned> {
         .map(|(key, value)| (key.as_bytes().to_vec(), value))
         .to_vec();
     vec![
-        (T0, some("key"), some("value"), vec![]),
-        (T0 + 5, None, some("no key"), vec![]),
-        (T0 - 7, some("tombstone"), None, vec![]),
-        (T0 + 5, some(""), some(""), vec![]),
-        (T0 + 1, some("headers"), some("h"), headers),
-        (T0 + 2, some("large"), some(filler(5, 70_000)), vec![]),
-        (T0 + 3, some(filler(6, 9_000)), some(filler(7, 63)), vec![]),
-        (T0 + 4, None, None, vec![]),
-        (T0 + 4, some("last"), some(filler(8, 64)), vec![]),
+        OwnedRecord::new(T0, some("key"), some("value")),
+        OwnedRecord::new(T0 + 5, None, some("no key")),
+        OwnedRecord::new(T0 - 7, some("tombstone"), None),
+        OwnedRecord::new(T0 + 5, some(""), some("")),
+        OwnedRecord {
+            headers,
+            ..OwnedRecord::new(T0 + 1, some("headers"), some("h"))
+        },
+        OwnedRecord::new(T0 + 2, some("large"), some(filler(5, 70_000))),
+        OwnedRecord::new(T0 + 3, some(filler(6, 9_000)), some(filler(7, 63))),
+        OwnedRecord::new(T0 + 4, None, None),
+        OwnedRecord::new(T0 + 4, some("last"), some(filler(8, 64))),
     ]
 }
 
-fn owned(header: &BatchHeader, record: Record<'_>) -> Owned {
-    let headers = record
-        .headers
-        .map(|header| (header.key.to_vec(), header.value.map(<[u8]>::to_vec)));
-    let timestamp = header.base_timestamp + record.timestamp_delta;
-    (
-        timestamp,
-        record.key.map(<[u8]>::to_vec),
-        record.value.map(<[u8]>::to_vec),
-        headers.collect(),
-    )
-}
-
-fn read(batch: &[u8]) -> Vec<Owned> {
+fn read(batch: &[u8]) -> Vec<OwnedRecord> {
     let header = BatchHeader::parse(batch).unwrap();
     let mut workspace = Workspace::new();
     let mut stream = RecordStream::new(batch, &header, &Limits::default(), &mut workspace).unwrap();
     let mut records = Vec::new();
     while let Some(record) = stream.next().unwrap() {
         assert_eq!(record.offset_delta as usize, records.len());
-        records.push(owned(&header, record));
+        records.push(OwnedRecord::copy_of(&header, record));
     }
     records
 }
@@ -172,11 +155,11 @@ fn librdkafka_batches_of_every_codec_hold_their_lines() {
             "{codec}"
         );
         let records = read(&batch);
-        for (index, (_, key, value, headers)) in records.into_iter().enumerate() {
-            assert_eq!(key, some("key"));
-            assert_eq!(value, some(format!("line {index}: {phrase}")));
+        for (index, record) in records.into_iter().enumerate() {
+            assert_eq!(record.key, some("key"));
+            assert_eq!(record.value, some(format!("line {index}: {phrase}")));
             let expected = ["1", "2"].map(|value| (b"a".to_vec(), some(value)));
-            assert_eq!(headers, expected, "{codec}");
+            assert_eq!(record.headers, expected, "{codec}");
         }
     }
 }
@@ -185,20 +168,8 @@ fn librdkafka_batches_of_every_codec_hold_their_lines() {
 fn uncompressed_builder_output_matches_java() {
     let records = java_records();
     let mut builder = BatchBuilder::new().producer(4711, 3, 17);
-    for (timestamp, key, value, headers) in &records {
-        let headers: Vec<Header<'_>> = headers
-            .iter()
-            .map(|(key, value)| Header {
-                key,
-                value: value.as_deref(),
-            })
-            .collect();
-        builder.push(NewRecord {
-            timestamp: *timestamp,
-            key: key.as_deref(),
-            value: value.as_deref(),
-            headers: &headers,
-        });
+    for record in &records {
+        record.push_to(&mut builder);
     }
     let batch = builder.build();
     assert_eq!(batch, java(Codec::None));

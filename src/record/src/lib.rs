@@ -27,6 +27,8 @@ mod header;
 mod headers;
 mod marker;
 #[cfg(test)]
+mod owned_record;
+#[cfg(test)]
 mod properties;
 mod record;
 mod retain;
@@ -42,7 +44,8 @@ pub use builder::{BatchBuilder, NewRecord};
 pub use codec::{Codec, Compression, Decompressor, LevelOutOfRange, Limits, Origin, compress};
 pub use crc::{computed_crc, crc_is_valid, crc_is_valid_in_steps, crc32c, crc32c_append};
 pub use error::{
-    ErrorKind, ProblemKind, RECORD_PROBLEMS_MAX, RecordError, RecordProblem, RecordProblems,
+    ErrorKind, ProblemKind, RECORD_PROBLEMS_MAX, RecordDefect, RecordError, RecordProblem,
+    RecordProblems,
 };
 pub use header::{
     Attributes, BatchHeader, HEADER_BYTES, LENGTH_PREFIX_BYTES, MAGIC, NO_LEADER_EPOCH,

@@ -4,15 +4,8 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
+use crate::owned_record::OwnedRecord;
 use crate::*;
-
-/// A record's timestamp, key, value and headers.
-type Owned = (
-    i64,
-    Option<Vec<u8>>,
-    Option<Vec<u8>>,
-    Vec<(Vec<u8>, Option<Vec<u8>>)>,
-);
 
 fn bytes(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
     // Generate both incompressible and compressible bytes.
@@ -22,7 +15,7 @@ fn bytes(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-fn record() -> impl Strategy<Value = Owned> {
+fn record() -> impl Strategy<Value = OwnedRecord> {
     let header = (bytes(20), option::of(bytes(20)));
     let timestamp = prop_oneof![-1..2_000_000_000_000i64, Just(NO_TIMESTAMP)];
     let value = prop_oneof![4 => bytes(100), 1 => bytes(100_000)];
@@ -32,55 +25,36 @@ fn record() -> impl Strategy<Value = Owned> {
         option::of(value),
         vec(header, 0..4),
     )
+        .prop_map(|(timestamp, key, value, headers)| OwnedRecord {
+            timestamp,
+            key,
+            value,
+            headers,
+        })
 }
 
 fn codec() -> impl Strategy<Value = Codec> {
     (0..5usize).prop_map(|id| Codec::ALL[id])
 }
 
-fn built(codec: Codec, records: &[Owned]) -> Vec<u8> {
+fn built(codec: Codec, records: &[OwnedRecord]) -> Vec<u8> {
     let mut builder = BatchBuilder::new().compression(Compression::of(codec));
-    for (timestamp, key, value, headers) in records {
-        let headers: Vec<Header<'_>> = headers
-            .iter()
-            .map(|(key, value)| Header {
-                key,
-                value: value.as_deref(),
-            })
-            .collect();
-        builder.push(NewRecord {
-            timestamp: *timestamp,
-            key: key.as_deref(),
-            value: value.as_deref(),
-            headers: &headers,
-        });
+    for record in records {
+        record.push_to(&mut builder);
     }
     builder.build().to_vec()
-}
-
-fn owned(header: &BatchHeader, record: Record<'_>) -> Owned {
-    let headers = record
-        .headers
-        .map(|header| (header.key.to_vec(), header.value.map(<[u8]>::to_vec)));
-    let timestamp = header.base_timestamp.wrapping_add(record.timestamp_delta);
-    (
-        timestamp,
-        record.key.map(<[u8]>::to_vec),
-        record.value.map(<[u8]>::to_vec),
-        headers.collect(),
-    )
 }
 
 fn read(
     batch: &[u8],
     limits: &Limits,
     workspace: &mut Workspace,
-) -> Result<Vec<Owned>, RecordError> {
+) -> Result<Vec<OwnedRecord>, RecordError> {
     let header = BatchHeader::parse(batch)?;
     let mut stream = RecordStream::new(batch, &header, limits, workspace)?;
     let mut records = Vec::new();
     while let Some(record) = stream.next()? {
-        records.push(owned(&header, record));
+        records.push(OwnedRecord::copy_of(&header, record));
     }
     Ok(records)
 }
@@ -112,13 +86,14 @@ proptest! {
         let valid = validate(&batch, &rules(), 0, &mut workspace).unwrap();
         prop_assert_eq!(valid.record_count as usize, records.len());
         prop_assert_eq!(valid.rewrite, Rewrite::None);
-        let max = records.iter().map(|record| record.0).max().unwrap();
+        let max = records.iter().map(|record| record.timestamp).max().unwrap();
         prop_assert_eq!(valid.max_timestamp, max);
         prop_assert_eq!(read(&batch, &Limits::default(), &mut workspace).unwrap(), records.clone());
         if codec == Codec::None {
             let header = BatchHeader::parse(&batch).unwrap();
             let iter = RecordIter::new(&batch[HEADER_BYTES..], header.record_count);
-            let plain: Vec<Owned> = iter.map(|record| owned(&header, record.unwrap())).collect();
+            let plain: Vec<OwnedRecord> =
+                iter.map(|record| OwnedRecord::copy_of(&header, record.unwrap())).collect();
             prop_assert_eq!(plain, records);
         }
     }
@@ -186,7 +161,7 @@ proptest! {
         for record in RecordIter::new(&payload, count) {
             let _ = record;
         }
-        let mut batch = built(Codec::None, &[(0, None, None, vec![])]);
+        let mut batch = built(Codec::None, &[OwnedRecord::new(0, None, None)]);
         batch.truncate(HEADER_BYTES);
         batch.extend_from_slice(&payload);
         let header = BatchHeader {
@@ -207,7 +182,10 @@ proptest! {
         codec in codec(),
         records in vec((bytes(70_000), bytes(70_000)), 1..4),
     ) {
-        let records: Vec<Owned> = records.into_iter().map(|(key, value)| (5, Some(key), Some(value), vec![])).collect();
+        let records: Vec<OwnedRecord> = records
+            .into_iter()
+            .map(|(key, value)| OwnedRecord::new(5, Some(key), Some(value)))
+            .collect();
         let batch = built(codec, &records);
         let mut workspace = Workspace::new();
         prop_assert!(validate(&batch, &rules(), 5, &mut workspace).is_ok());

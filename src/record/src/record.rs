@@ -8,7 +8,7 @@
 //! The parser requires that every length lies within the record, that the header count fits in the
 //! remaining bytes, and that the record ends with its last header.
 
-use crate::error::RecordError;
+use crate::error::{RecordDefect, RecordError};
 use crate::headers::Headers;
 use crate::varint::{VARINT_BYTES_MAX, VARLONG_BYTES_MAX, take_varint, take_varlong};
 
@@ -28,9 +28,8 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Parses a record from `body`, the bytes after its length prefix. The error describes the
-    /// defect.
-    pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, &'static str> {
+    /// Parses a record from `body`, the bytes after its length prefix.
+    pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, RecordDefect> {
         let mut input = body;
         let parts = parse(&mut input).map_err(|error| match error {
             ParseError::Malformed(reason) => reason,
@@ -49,7 +48,7 @@ impl<'a> Record<'a> {
 /// A record parsing failure: a malformed record or an error from the decompressor.
 #[derive(Debug)]
 pub(crate) enum ParseError {
-    Malformed(&'static str),
+    Malformed(RecordDefect),
     Failed(RecordError),
 }
 
@@ -67,29 +66,45 @@ pub(crate) trait Body {
     fn rest(&self) -> Self::Bytes;
 
     fn varint(&mut self) -> Result<i32, ParseError> {
-        let (bytes, len) = varint_bytes::<VARINT_BYTES_MAX>(|| self.byte())?;
-        take_varint(&mut bytes.get(..len).unwrap_or_default()).ok_or(BAD_VARINT)
+        let varint = varint_bytes::<VARINT_BYTES_MAX>(|| self.byte())?;
+        take_varint(&mut varint.as_slice()).ok_or(BAD_VARINT)
     }
 
     fn varlong(&mut self) -> Result<i64, ParseError> {
-        let (bytes, len) = varint_bytes::<VARLONG_BYTES_MAX>(|| self.byte())?;
-        take_varlong(&mut bytes.get(..len).unwrap_or_default()).ok_or(BAD_VARINT)
+        let varint = varint_bytes::<VARLONG_BYTES_MAX>(|| self.byte())?;
+        take_varlong(&mut varint.as_slice()).ok_or(BAD_VARINT)
     }
 }
 
-pub(crate) const BAD_VARINT: ParseError = ParseError::Malformed("overlong or truncated varint");
+pub(crate) const BAD_VARINT: ParseError = ParseError::Malformed(RecordDefect::InvalidVarint);
 
-/// Collects a varint's bytes, at most `N`. Returns the buffer and the number of bytes in it.
+/// The bytes of one varint: the first `len` of `bytes`.
+pub(crate) struct VarintBytes<const N: usize> {
+    bytes: [u8; N],
+    len: usize,
+}
+
+impl<const N: usize> VarintBytes<N> {
+    #[inline]
+    pub(crate) fn as_slice(&self) -> &[u8] {
+        self.bytes.get(..self.len).unwrap_or_default()
+    }
+}
+
+/// Collects a varint's bytes, at most `N`.
 pub(crate) fn varint_bytes<const N: usize>(
     mut byte: impl FnMut() -> Result<u8, ParseError>,
-) -> Result<([u8; N], usize), ParseError> {
+) -> Result<VarintBytes<N>, ParseError> {
     let mut bytes = [0; N];
     for (index, slot) in bytes.iter_mut().enumerate() {
         *slot = byte()?;
 
         // The last byte of a varint has no continuation bit.
         if *slot < 0x80 {
-            return Ok((bytes, index + 1));
+            return Ok(VarintBytes {
+                bytes,
+                len: index + 1,
+            });
         }
     }
     Err(BAD_VARINT)
@@ -129,8 +144,7 @@ impl<'a> Body for &'a [u8] {
     }
 }
 
-pub(crate) const SHORT: ParseError =
-    ParseError::Malformed("a field extends past the end of the record");
+pub(crate) const SHORT: ParseError = ParseError::Malformed(RecordDefect::FieldPastEnd);
 
 /// The parsed fields of a record. `B` is the input's representation of byte fields.
 pub(crate) struct Parts<B> {
@@ -153,26 +167,22 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, ParseError
     let value = nullable(body)?;
 
     let count = body.varint()?;
-    let header_count =
-        u32::try_from(count).map_err(|_| ParseError::Malformed("negative header count"))?;
+    let header_count = u32::try_from(count)
+        .map_err(|_| ParseError::Malformed(RecordDefect::NegativeHeaderCount))?;
     // A header has at least two bytes: the lengths of its key and value.
     if header_count as usize > body.left() / 2 {
-        return Err(ParseError::Malformed(
-            "header count is too large for the record size",
-        ));
+        return Err(ParseError::Malformed(RecordDefect::TooManyHeaders));
     }
 
     // Validate the headers now, so that iterating over them later cannot fail.
     let headers = body.rest();
     for _ in 0..header_count {
-        nullable(body)?.ok_or(ParseError::Malformed("null header key"))?;
+        nullable(body)?.ok_or(ParseError::Malformed(RecordDefect::NullHeaderKey))?;
         nullable(body)?;
     }
 
     if body.left() != 0 {
-        return Err(ParseError::Malformed(
-            "bytes remain after the record's last field",
-        ));
+        return Err(ParseError::Malformed(RecordDefect::TrailingBytes));
     }
     Ok(Parts {
         timestamp_delta,
@@ -193,7 +203,7 @@ fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, ParseError> {
         Ok(len) if len <= body.left() => body.bytes(len).map(Some),
         Ok(_) => Err(SHORT),
         Err(_) if len == -1 => Ok(None),
-        Err(_) => Err(ParseError::Malformed("field length is less than -1")),
+        Err(_) => Err(ParseError::Malformed(RecordDefect::NegativeFieldLength)),
     }
 }
 
@@ -219,10 +229,13 @@ impl<'a> RecordIter<'a> {
         }
     }
 
-    fn read(&mut self) -> Result<Record<'a>, &'static str> {
-        let len = take_varint(&mut self.rest).ok_or("overlong or truncated length prefix")?;
-        let len = usize::try_from(len).map_err(|_| "negative length")?;
-        let (body, rest) = self.rest.split_at_checked(len).ok_or("truncated record")?;
+    fn read(&mut self) -> Result<Record<'a>, RecordDefect> {
+        let len = take_varint(&mut self.rest).ok_or(RecordDefect::InvalidLengthPrefix)?;
+        let len = usize::try_from(len).map_err(|_| RecordDefect::NegativeLength)?;
+        let (body, rest) = self
+            .rest
+            .split_at_checked(len)
+            .ok_or(RecordDefect::Truncated)?;
         self.rest = rest;
         Record::parse(body)
     }

@@ -36,8 +36,9 @@ pub struct Rewritten {
 /// block of memory.
 ///
 /// # Errors
-/// `TooLarge` if the topic's codec makes the batch exceed `max.message.bytes`, as in Kafka. After
-/// header-only validation, also `Decompress` and `DecompressedTooLarge`.
+/// `TooLarge` if the topic's codec makes the batch exceed `max.message.bytes`, as in Kafka. If the
+/// records were not validated (`record.validation=header`), also `Decompress` and
+/// `DecompressedTooLarge`.
 ///
 /// # Panics
 /// If `batch` is not the batch that was validated.
@@ -117,10 +118,12 @@ async fn recompress<F: Future<Output = ()>>(
         .expect("recompression requires a topic-level codec");
     let bytes_max = rules.batch_bytes_max;
 
-    // Connect a decompressor to a compressor that writes after the space for the header.
-    // `Origin::Log` accepts every valid variant of the codec, which is harmless here because the
-    // output is encoded afresh.
+    // Free any oversized buffers that an earlier batch has left in the workspace.
     workspace.trim();
+
+    // Connect a decompressor to a compressor that writes after the space for the header.
+    // `Origin::Log` also accepts compressed data that some clients cannot read, such as linked lz4
+    // blocks. That is harmless here, because clients get only the recompressed output.
     let mut out = Vec::with_capacity(batch.len());
     out.resize(HEADER_BYTES, 0);
     let mut decompressor = Decompressor::over(

@@ -6,7 +6,7 @@
 //! structure, and skips keys and values without copying them.
 
 use crate::codec::{Codec, Decompressor, Limits, Origin};
-use crate::error::RecordError;
+use crate::error::{RecordDefect, RecordError};
 use crate::header::{BatchHeader, HEADER_BYTES};
 use crate::record::{Body, ParseError, Record, SHORT, parse, varint_bytes};
 use crate::varint::{VARINT_BYTES_MAX, take_varint};
@@ -120,7 +120,7 @@ impl<'a> RecordStream<'a> {
             if chunk.is_empty() {
                 return Err(RecordError::MalformedRecord {
                     index,
-                    reason: "truncated record",
+                    reason: RecordDefect::Truncated,
                 });
             }
             let part = chunk.len().min(len - self.scratch.len());
@@ -153,15 +153,15 @@ pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<us
         bytes.consume(consumed);
         len
     } else if chunk.len() >= VARINT_BYTES_MAX {
-        return Err(malformed("overlong length prefix"));
+        return Err(malformed(RecordDefect::OverlongLengthPrefix));
     } else {
         // The prefix may continue in the next chunk, so read it byte by byte.
-        let (prefix, consumed) = varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes))
+        let prefix = varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes))
             .map_err(|failure| record_error(failure, index))?;
-        let mut prefix = prefix.get(..consumed).unwrap_or_default();
-        take_varint(&mut prefix).ok_or_else(|| malformed("overlong length prefix"))?
+        take_varint(&mut prefix.as_slice())
+            .ok_or_else(|| malformed(RecordDefect::OverlongLengthPrefix))?
     };
-    usize::try_from(len).map_err(|_| malformed("negative length"))
+    usize::try_from(len).map_err(|_| malformed(RecordDefect::NegativeLength))
 }
 
 /// Checks that no bytes follow the last record.
@@ -182,7 +182,7 @@ fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, ParseError> {
         .fill()
         .map_err(ParseError::Failed)?
         .first()
-        .ok_or(ParseError::Malformed("truncated record"))?;
+        .ok_or(ParseError::Malformed(RecordDefect::Truncated))?;
     bytes.consume(1);
     Ok(byte)
 }
@@ -243,7 +243,7 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
         match bytes.fill()?.len().min(len - body.len()) {
             0 => {
                 return Err(record_error(
-                    ParseError::Malformed("truncated record"),
+                    ParseError::Malformed(RecordDefect::Truncated),
                     index,
                 ));
             }
@@ -310,7 +310,7 @@ impl Body for Streamed<'_, '_> {
         while len > 0 {
             let chunk = self.bytes.fill().map_err(ParseError::Failed)?.len();
             if chunk == 0 {
-                return Err(ParseError::Malformed("truncated record"));
+                return Err(ParseError::Malformed(RecordDefect::Truncated));
             }
             let part = chunk.min(len);
             self.bytes.consume(part);

@@ -13,7 +13,7 @@
 
 use crate::codec::{Codec, Compression, Decompressor, Limits, Origin};
 use crate::crc::computed_crc;
-use crate::error::{ProblemKind, RecordError, RecordProblem, RecordProblems};
+use crate::error::{ProblemKind, RecordDefect, RecordError, RecordProblem, RecordProblems};
 use crate::header::{BatchHeader, NO_TIMESTAMP, TimestampType};
 use crate::stream::{RecordSummary, expect_end, payload, scan_record, scan_record_in_steps};
 use crate::workspace::Workspace;
@@ -391,7 +391,7 @@ impl<'a> RecordWalk<'a> {
             .checked_add(record.timestamp_delta)
             .ok_or(RecordError::MalformedRecord {
                 index,
-                reason: "timestamp overflow",
+                reason: RecordDefect::TimestampOverflow,
             })?;
 
         // Violations of the topic's rules are collected, because the response lists them by record.

@@ -84,10 +84,17 @@ impl Account {
         }
     }
 
-    pub(crate) fn salt_and_iterations(&self) -> (&[u8], i32) {
+    pub(crate) fn salt(&self) -> &[u8] {
         match self {
-            Self::Known(_, credential) => (&credential.salt, credential.iterations),
-            Self::Unknown(decoy) => (&decoy.salt, decoy.iterations),
+            Self::Known(_, credential) => &credential.salt,
+            Self::Unknown(decoy) => &decoy.salt,
+        }
+    }
+
+    pub(crate) fn iterations(&self) -> i32 {
+        match self {
+            Self::Known(_, credential) => credential.iterations,
+            Self::Unknown(decoy) => decoy.iterations,
         }
     }
 

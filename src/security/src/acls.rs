@@ -51,29 +51,29 @@ impl<T> Default for ByResource<T> {
     }
 }
 
-/// Returns the indexes of a resource type and a pattern type in [`ByResource`].
-fn indexes(resource: ResourceType, pattern: NamePattern) -> (usize, usize) {
-    let of_resource = ResourceType::ALL
+/// Returns the first index in [`ByResource`].
+fn resource_index(resource: ResourceType) -> usize {
+    let index = ResourceType::ALL
         .iter()
         .position(|listed| *listed == resource);
-    let of_pattern = NamePattern::ALL
+    index.expect("ALL lists every variant")
+}
+
+/// Returns the second index in [`ByResource`].
+fn pattern_index(pattern: NamePattern) -> usize {
+    let index = NamePattern::ALL
         .iter()
         .position(|listed| *listed == pattern);
-    (
-        of_resource.expect("ALL lists every variant"),
-        of_pattern.expect("ALL lists every variant"),
-    )
+    index.expect("ALL lists every variant")
 }
 
 impl<T> ByResource<T> {
     fn of(&self, resource: ResourceType, pattern: NamePattern) -> &Map<Arc<str>, T> {
-        let (resource, pattern) = indexes(resource, pattern);
-        &self.0[resource][pattern]
+        &self.0[resource_index(resource)][pattern_index(pattern)]
     }
 
     fn of_mut(&mut self, resource: ResourceType, pattern: NamePattern) -> &mut Map<Arc<str>, T> {
-        let (resource, pattern) = indexes(resource, pattern);
-        &mut self.0[resource][pattern]
+        &mut self.0[resource_index(resource)][pattern_index(pattern)]
     }
 
     /// Returns the values that apply to the named resource: those of its literal name, of `*`, and
@@ -83,17 +83,21 @@ impl<T> ByResource<T> {
         resource: ResourceType,
         name: &'a str,
     ) -> impl Iterator<Item = &'a T> {
-        // If the name is `*` itself, `naming` already includes the wildcard's value.
+        // If the name is `*` itself, `matching_by_name` already includes the wildcard's value.
         let wildcard = if name == ANY_NAME {
             None
         } else {
             self.of(resource, NamePattern::Literal).get(ANY_NAME)
         };
-        self.naming(resource, name).chain(wildcard)
+        self.matching_by_name(resource, name).chain(wildcard)
     }
 
     /// Returns the values of the resource's literal name and of each prefix.
-    fn naming<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
+    fn matching_by_name<'a>(
+        &'a self,
+        resource: ResourceType,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a T> {
         let exact = self.of(resource, NamePattern::Literal).get(name);
         exact.into_iter().chain(Prefixes {
             map: self.of(resource, NamePattern::Prefixed),
@@ -156,10 +160,10 @@ type PrincipalRules = Arc<ByResource<Arc<[Rule]>>>;
 /// The table of all ACLs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Acls {
-    of_principals: Map<Arc<str>, PrincipalRules>,
+    by_principal: Map<Arc<str>, PrincipalRules>,
     /// The number of ACLs for each resource name, across all principals. It shows whether a
     /// resource has any ACL, for [`AclDecision::NoAclFound`].
-    named: ByResource<usize>,
+    acl_counts: ByResource<usize>,
     /// The number of topic ACLs that name each host address.
     topic_hosts: Map<IpAddr, usize>,
     /// The number of each principal's ACLs that name each host address.
@@ -170,8 +174,8 @@ pub struct Acls {
 impl Default for Acls {
     fn default() -> Self {
         Self {
-            of_principals: Map::new_sync(),
-            named: ByResource::default(),
+            by_principal: Map::new_sync(),
+            acl_counts: ByResource::default(),
             topic_hosts: Map::new_sync(),
             principal_hosts: Map::new_sync(),
             count: 0,
@@ -223,7 +227,7 @@ impl Acls {
 
     /// Returns whether the table contains exactly this ACL.
     pub fn contains(&self, acl: &Acl) -> bool {
-        let by_resource = self.of_principals.get(&acl.principal);
+        let by_resource = self.by_principal.get(&acl.principal);
         let rules = by_resource
             .and_then(|by_resource| by_resource.of(acl.resource, acl.pattern).get(&acl.name));
         rules.is_some_and(|rules| rules.contains(&rule(acl)))
@@ -238,7 +242,7 @@ impl Acls {
         self.change(acl, |rules| rules.push(rule(acl)));
 
         // Update the counts that are derived from the table.
-        let named = self.named.of_mut(acl.resource, acl.pattern);
+        let named = self.acl_counts.of_mut(acl.resource, acl.pattern);
         let count = named.get(&acl.name).copied().unwrap_or(0);
         named.insert_mut(Arc::clone(&acl.name), count + 1);
         self.count_host(acl, 1);
@@ -255,7 +259,7 @@ impl Acls {
         self.change(acl, |rules| rules.retain(|rule| *rule != removed));
 
         // Update the counts that are derived from the table.
-        let named = self.named.of_mut(acl.resource, acl.pattern);
+        let named = self.acl_counts.of_mut(acl.resource, acl.pattern);
         match named.get(&acl.name).copied().unwrap_or(0) {
             0 | 1 => {
                 named.remove_mut(&acl.name);
@@ -295,7 +299,7 @@ impl Acls {
     /// this leaves empty.
     fn change(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
         // Copy the principal's maps, which shares their contents with the old table.
-        let by_resource = self.of_principals.get(&acl.principal);
+        let by_resource = self.by_principal.get(&acl.principal);
         let mut by_resource = by_resource.map_or_else(ByResource::default, |by_resource| {
             ByResource::clone(by_resource)
         });
@@ -317,16 +321,16 @@ impl Acls {
             .flatten()
             .any(|names| !names.is_empty());
         if has_rules {
-            self.of_principals
+            self.by_principal
                 .insert_mut(Arc::clone(&acl.principal), Arc::new(by_resource))
         } else {
-            self.of_principals.remove_mut(&acl.principal);
+            self.by_principal.remove_mut(&acl.principal);
         }
     }
 
     /// Iterates over all ACLs, ordered by principal.
     pub fn iter(&self) -> impl Iterator<Item = Acl> {
-        self.of_principals
+        self.by_principal
             .iter()
             .flat_map(|(principal, by_resource)| acls_of(principal, by_resource))
     }
@@ -341,7 +345,7 @@ impl Acls {
         requester
             .names
             .iter()
-            .filter_map(|name| self.of_principals.get(name))
+            .filter_map(|name| self.by_principal.get(name))
     }
 
     /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs
@@ -354,7 +358,7 @@ impl Acls {
         name: &str,
     ) -> bool {
         self.rules_of(requester)
-            .flat_map(|by_resource| by_resource.naming(resource, name))
+            .flat_map(|by_resource| by_resource.matching_by_name(resource, name))
             .flat_map(|rules| rules.iter())
             .filter(|rule| rule.is_from(requester.host))
             .any(|rule| rule.permission_for(operation) == Some(Permission::Allow))
@@ -388,7 +392,7 @@ impl Acls {
 
         // No rule applies to this requester. The result depends on whether any principal has an ACL
         // for the resource.
-        if self.named.applying_to(resource, name).next().is_none() {
+        if self.acl_counts.applying_to(resource, name).next().is_none() {
             AclDecision::NoAclFound
         } else {
             AclDecision::Denied

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ClientConfig;
-use ureq::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use ureq::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector as _, TcpConnector};
 
 use self::connector::TlsConnector;
 use crate::keystore::{Keystore, Secret};
-use crate::tls::ClientTls;
+use crate::tls::{ClientTls, TlsError};
 
 /// The timeout for a request to an identity provider.
 const PROVIDER_MAX: Duration = Duration::from_secs(10);
@@ -28,26 +28,83 @@ const RESPONSE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The size limit of the response to a POST request.
 const POST_RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 
+/// The reason why a request cannot be made, or has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// The truststore cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The file of a `file:` URL cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    ReadFile {
+        /// The file's path.
+        path: String,
+        /// The operating system's error.
+        cause: std::io::Error,
+    },
+    /// The URL of a JWKS is invalid. It is given as by [`redact_url`].
+    #[error("{0} is not a valid URL")]
+    InvalidUrl(String),
+    /// A JWKS cannot be fetched.
+    #[error("cannot fetch {redacted_url}: {cause}")]
+    Fetch {
+        /// The URL without credentials or a query.
+        redacted_url: String,
+        /// The HTTP client's error.
+        cause: ureq::Error,
+    },
+    /// The base URL of a [`JsonClient`] is invalid.
+    #[error("expected an http:// or https:// URL without credentials or a query")]
+    InvalidBaseUrl,
+    /// The header with this number, counted from 1, is malformed.
+    #[error("header {0} is not of the form `Name: value`")]
+    InvalidHeader(usize),
+    /// There are more headers than a request can have.
+    #[error("too many headers")]
+    TooManyHeaders,
+    /// The request fails or times out, or the response is too large.
+    #[error("{0}")]
+    Request(ureq::Error),
+    /// The response's status is not 2xx.
+    #[error("HTTP status {0}")]
+    Status(StatusCode),
+}
+
+/// A response whose body is text.
+#[derive(Debug)]
+pub struct TextResponse {
+    /// The HTTP status code.
+    pub status: u16,
+    /// The whole body.
+    pub body: String,
+}
+
 /// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten
 /// seconds. HTTPS trusts the certificates in `trust`, or else the system's CAs, and is never
 /// redirected to plain HTTP.
 ///
 /// # Errors
-/// A message that says why the keys could not be read or fetched.
-pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
+/// The URL or the truststore is invalid, or the keys cannot be read or fetched.
+pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, HttpError> {
     if let Some(path) = url.strip_prefix("file://").or(url.strip_prefix("file:")) {
         #[expect(
             clippy::disallowed_methods,
             reason = "callers run on dedicated threads"
         )]
         let bytes = std::fs::read(path);
-        return bytes.map_err(|error| format!("cannot read {path}: {error}"));
+        return bytes.map_err(|cause| HttpError::ReadFile {
+            path: path.to_owned(),
+            cause,
+        });
     }
 
     let failed = |error: ureq::Error| match error {
         // This error's own message repeats the URL, which may contain credentials.
-        ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
-        error => format!("cannot fetch {}: {error}", redact_url(url)),
+        ureq::Error::BadUri(_) => HttpError::InvalidUrl(redact_url(url)),
+        cause => HttpError::Fetch {
+            redacted_url: redact_url(url),
+            cause,
+        },
     };
 
     let is_https = url.to_ascii_lowercase().starts_with("https:");
@@ -81,7 +138,7 @@ pub fn get(
     token: Option<&Secret>,
     tls: Option<Arc<ClientConfig>>,
     at_most: Duration,
-) -> Result<(u16, String), String> {
+) -> Result<TextResponse, HttpError> {
     let address = if address.contains("://") {
         address.to_owned()
     } else {
@@ -93,10 +150,13 @@ pub fn get(
         request = request.header("Authorization", format!("Bearer {token}"));
     }
 
-    let mut response = request.call().map_err(|error| error.to_string())?;
+    let mut response = request.call().map_err(HttpError::Request)?;
     let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
-    let text = body.read_to_string().map_err(|error| error.to_string())?;
-    Ok((response.status().as_u16(), text))
+    let text = body.read_to_string().map_err(HttpError::Request)?;
+    Ok(TextResponse {
+        status: response.status().as_u16(),
+        body: text,
+    })
 }
 
 /// A client that posts JSON to paths below one URL, reusing its connection. It follows no
@@ -120,15 +180,13 @@ impl JsonClient {
         headers: &[Secret],
         trust: Option<&Keystore>,
         timeout: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, HttpError> {
         let is_valid = base_url.parse::<Uri>().is_ok_and(|url| {
             matches!(url.scheme_str(), Some("http" | "https"))
                 && url.host().is_some_and(|host| !host.is_empty())
         });
         if !is_valid || base_url.contains(['@', '?', '#']) {
-            return Err(
-                "expected an http:// or https:// URL without credentials or a query".to_owned(),
-            );
+            return Err(HttpError::InvalidBaseUrl);
         }
 
         let mut parsed = HeaderMap::new();
@@ -137,14 +195,13 @@ impl JsonClient {
                 let name: HeaderName = name.trim().parse().ok()?;
                 Some((name, HeaderValue::from_str(value.trim()).ok()?))
             });
-            let (name, mut value) = header
-                .ok_or_else(|| format!("header {number} is not of the form `Name: value`"))?;
+            let (name, mut value) = header.ok_or(HttpError::InvalidHeader(number))?;
 
             // Keep the value out of `Debug` output.
             value.set_sensitive(true);
             parsed
                 .try_append(name, value)
-                .map_err(|_| "too many headers")?;
+                .map_err(|_| HttpError::TooManyHeaders)?;
         }
 
         Ok(Self {
@@ -158,7 +215,7 @@ impl JsonClient {
     ///
     /// # Errors
     /// The request fails or times out, the status is not 2xx, or the response exceeds 64 KiB.
-    pub fn post(&self, path: &str, json: &str) -> Result<Vec<u8>, String> {
+    pub fn post(&self, path: &str, json: &str) -> Result<Vec<u8>, HttpError> {
         let mut request = self.agent.post(format!("{}{path}", self.base_url));
         for (name, value) in &self.headers {
             request = request.header(name, value);
@@ -166,15 +223,15 @@ impl JsonClient {
 
         let request = request.content_type("application/json").config();
         let sent = request.max_redirects(0).build().send(json);
-        let mut response = sent.map_err(|error| error.to_string())?;
+        let mut response = sent.map_err(HttpError::Request)?;
         if !response.status().is_success() {
-            return Err(format!("HTTP status {}", response.status()));
+            return Err(HttpError::Status(response.status()));
         }
         let body = response
             .body_mut()
             .with_config()
             .limit(POST_RESPONSE_BYTES_MAX);
-        body.read_to_vec().map_err(|error| error.to_string())
+        body.read_to_vec().map_err(HttpError::Request)
     }
 }
 
@@ -188,7 +245,7 @@ pub fn agent(
     at_most: Duration,
     has_to_succeed: bool,
     trust: Option<&Keystore>,
-) -> Result<ureq::Agent, String> {
+) -> Result<ureq::Agent, TlsError> {
     let tls = ClientTls {
         trust: trust.cloned(),
         ..ClientTls::default()
@@ -214,6 +271,7 @@ mod tests {
         let url = "gopher://user:hunter2@127.0.0.1:1/keys?key=hunter2";
         assert_eq!(redact_url(url), "gopher://127.0.0.1:1/keys");
         let error = keys(url, None).unwrap_err();
-        assert!(!error.contains("hunter2"), "{error}");
+        let output = format!("{error} {error:?}");
+        assert!(!output.contains("hunter2"), "{output}");
     }
 }

@@ -11,7 +11,7 @@ mod pem;
 mod pkcs12;
 
 use std::fmt;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -74,19 +74,64 @@ enum StoredKey {
     TraditionalPem,
 }
 
+/// The reason why a [`Keystore`] cannot be used. Each `name` is the store's name for messages,
+/// which never contains key material.
+#[derive(Debug, thiserror::Error)]
+pub enum KeystoreError {
+    /// The file cannot be read.
+    #[error("cannot read {name}: {cause}")]
+    Read {
+        /// The store's name.
+        name: String,
+        /// The operating system's error.
+        cause: io::Error,
+    },
+    /// The named file exceeds the size limit.
+    #[error("{0} is larger than {FILE_BYTES_MAX} bytes")]
+    TooLarge(String),
+    /// The store or one of its keys cannot be parsed or decrypted.
+    #[error("{}", .reason.describe(.name, *.is_file))]
+    Content {
+        /// The store's name.
+        name: String,
+        /// Whether the store is a file, which a suggested command can name.
+        is_file: bool,
+        /// What is wrong with the content.
+        reason: StoreError,
+    },
+    /// The named truststore has no trusted certificate.
+    #[error(
+        "there is no certificate in {0} that is marked as trusted; use the CA's PEM file as the \
+         truststore, or import it: `keytool -importcert -noprompt -alias ca -file ca.pem \
+         -keystore truststore.p12`"
+    )]
+    NothingTrusted(String),
+}
+
 /// The reason why a store or a key cannot be read.
 #[derive(Debug, PartialEq, Eq)]
-enum StoreError {
+pub enum StoreError {
+    /// A PEM block lacks a marker or has invalid Base64.
     MalformedPem,
+    /// The data is not DER-encoded PKCS#12.
     MalformedPkcs12,
+    /// The JKS data is truncated or corrupt.
     MalformedJks,
+    /// An encrypted private key is corrupt.
     MalformedKey,
+    /// The certificates are encrypted, and no store password is set.
     StorePasswordMissing,
+    /// The store's integrity check fails with the store password.
     StorePasswordWrong,
+    /// A private key is encrypted, and no key password is set.
     KeyPasswordMissing,
+    /// The key password does not decrypt the private key.
     KeyPasswordWrong,
+    /// The PKCS#12 store has an unsupported cipher, MAC or iteration count.
     UnsupportedPkcs12,
+    /// The store is a JCEKS store with keys.
     UnsupportedJceks,
+    /// A private key has an unsupported encryption scheme.
     UnsupportedKeyEncryption,
 }
 
@@ -133,7 +178,7 @@ impl Keystore {
         clippy::disallowed_methods,
         reason = "read before the shards start, and later only on a dedicated thread"
     )]
-    fn bytes(&self) -> Result<Vec<u8>, String> {
+    fn bytes(&self) -> Result<Vec<u8>, KeystoreError> {
         let path = match self {
             Self::Text(Secret(text)) => return Ok(text.clone().into_bytes()),
             Self::File(path, _) => path,
@@ -145,16 +190,14 @@ impl Keystore {
             .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
         let name = self.name();
         match read {
-            Err(error) => Err(format!("cannot read {name}: {error}")),
-            Ok(count) if count as u64 > FILE_BYTES_MAX => {
-                Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"))
-            }
+            Err(cause) => Err(KeystoreError::Read { name, cause }),
+            Ok(count) if count as u64 > FILE_BYTES_MAX => Err(KeystoreError::TooLarge(name)),
             Ok(_) => Ok(bytes),
         }
     }
 
     /// Reads and parses the store.
-    pub(crate) fn entries(&self) -> Result<Entries, String> {
+    pub(crate) fn entries(&self) -> Result<Entries, KeystoreError> {
         let bytes = self.bytes()?;
         let entries = if jks::has_magic(&bytes) {
             jks::parse(&bytes, self.password())
@@ -163,7 +206,7 @@ impl Keystore {
         } else {
             pem::parse(&bytes)
         };
-        entries.map_err(|error| self.describe(&error))
+        entries.map_err(|reason| self.content_error(reason))
     }
 
     /// Decrypts a key of this store with `ssl.key.password`, or else with the store password.
@@ -171,7 +214,7 @@ impl Keystore {
         &self,
         entry: &KeyEntry,
         key_password: Option<&Secret>,
-    ) -> Result<PrivateKeyDer<'static>, String> {
+    ) -> Result<PrivateKeyDer<'static>, KeystoreError> {
         let decrypt = |password: &str| match &entry.key {
             StoredKey::Plain(key) => Ok(key.clone_key()),
             StoredKey::Pkcs8(encrypted) => pkcs12::decrypt_key(encrypted, password),
@@ -193,13 +236,15 @@ impl Keystore {
                 })
             }
         };
-        key.map_err(|error| self.describe(&error))
+        key.map_err(|reason| self.content_error(reason))
     }
 
     /// Returns the certificates that Java's `TrustManagerFactory` trusts. These are all trusted
     /// certificate entries, and each private key's own certificate. The CAs in a private key's
     /// chain are not trusted.
-    pub(crate) fn trusted_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    pub(crate) fn trusted_certificates(
+        &self,
+    ) -> Result<Vec<CertificateDer<'static>>, KeystoreError> {
         let Entries {
             keys,
             mut certificates,
@@ -210,64 +255,65 @@ impl Keystore {
         );
 
         if certificates.is_empty() {
-            return Err(format!(
-                "there is no certificate in {} that is marked as trusted; use the CA's PEM file \
-                 as the truststore, or import it: `keytool -importcert -noprompt -alias ca -file \
-                 ca.pem -keystore truststore.p12`",
-                self.name()
-            ));
+            return Err(KeystoreError::NothingTrusted(self.name()));
         }
         Ok(certificates)
     }
 
-    /// Returns the message for an error, with the command that converts the store where that helps.
-    fn describe(&self, error: &StoreError) -> String {
-        let name = self.name();
-        let file = if self.path().is_some() {
-            &name
-        } else {
-            "key.pem"
-        };
+    fn content_error(&self, reason: StoreError) -> KeystoreError {
+        KeystoreError::Content {
+            name: self.name(),
+            is_file: self.path().is_some(),
+            reason,
+        }
+    }
+}
+
+impl StoreError {
+    /// Returns the message about the store `name`, with the command that converts the store where
+    /// that helps.
+    fn describe(&self, name: &str, is_file: bool) -> String {
+        let file = if is_file { name } else { "key.pem" };
         let keytool = format!(
             "`keytool -importkeystore -srckeystore {file} -destkeystore converted.p12 \
              -deststoretype PKCS12`"
         );
 
-        match error {
-            StoreError::MalformedPem => format!(
+        match self {
+            Self::MalformedPem => format!(
                 "{name} is malformed PEM: a block needs a BEGIN marker, Base64 data and a \
                  matching END marker"
             ),
-            StoreError::MalformedPkcs12 => format!(
+            Self::MalformedPkcs12 => format!(
                 "{name} is neither PEM nor DER-encoded PKCS#12; convert a BER-encoded keystore \
                  with {keytool}, a DER certificate with `openssl x509 -inform DER -in {file} -out \
                  converted.pem`"
             ),
-            StoreError::MalformedJks => format!("the JKS keystore {name} is truncated or corrupt"),
-            StoreError::MalformedKey => format!("the encrypted private key in {name} is corrupt"),
-            StoreError::StorePasswordMissing => format!(
+            Self::MalformedJks => format!("the JKS keystore {name} is truncated or corrupt"),
+            Self::MalformedKey => format!("the encrypted private key in {name} is corrupt"),
+            Self::StorePasswordMissing => format!(
                 "the certificates in {name} are encrypted: set ssl.keystore.password or \
                  ssl.truststore.password"
             ),
-            StoreError::StorePasswordWrong => format!(
+            Self::StorePasswordWrong => format!(
                 "the integrity check of {name} failed: ssl.keystore.password or \
                  ssl.truststore.password is wrong, or the file is corrupt"
             ),
-            StoreError::KeyPasswordMissing => {
+            Self::KeyPasswordMissing => {
                 format!("the private key in {name} is encrypted: set ssl.key.password")
             }
-            StoreError::KeyPasswordWrong => {
+            Self::KeyPasswordWrong => {
                 format!("cannot decrypt the private key in {name}: ssl.key.password is wrong")
             }
-            StoreError::UnsupportedPkcs12 => format!(
+            Self::UnsupportedPkcs12 => format!(
                 "{name} uses an unsupported cipher or MAC, or more than 1,000,000 iterations; \
                  convert it to PEM with `openssl pkcs12 -legacy -in {file} -out converted.pem`"
             ),
-            StoreError::UnsupportedJceks => format!(
+            Self::UnsupportedJceks => format!(
                 "{name} is a JCEKS keystore with keys, whose encryption is not supported; convert \
                  it with {keytool}"
             ),
-            StoreError::UnsupportedKeyEncryption => format!(
+            Self::UnsupportedKeyEncryption => format!(
                 "the private key in {name} uses an unsupported encryption scheme (such as MD5, \
                  DES or RC4, or with more than 1,000,000 iterations); convert it with `openssl \
                  pkcs8 -topk8 -v2 aes-256-cbc -provider default -provider legacy -in {file} -out \

@@ -36,15 +36,15 @@ pub use acl::{
 };
 pub use acls::{AclDecision, Acls};
 pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules, belongs_to_services};
-pub use mapping::Mapping;
+pub use mapping::{Mapping, MappingError};
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
 pub use protocol::{Mechanism, Protocol};
 pub use quota::{Bucket, Buckets};
-pub use quota_table::{Entity, EntityName, QuotaKey, QuotaTable};
+pub use quota_table::{AppliedQuota, Entity, EntityName, QuotaKey, QuotaTable};
 pub use scram::{
-    ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX, ITERATIONS_MIN,
-    SaltedPassword, Scram, ScramError, ServerExchange, Shape,
+    Authenticated, ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX,
+    ITERATIONS_MIN, SaltedPassword, Scram, ScramError, ServerExchange, Shape,
 };
 pub use token::Token;
 

@@ -8,9 +8,12 @@
 //! A rule gives the same name as Kafka's `SslPrincipalMapper`, or is rejected at startup.
 //! `testdata/mapping.jsonl` has Kafka's results.
 
+mod error;
 mod pattern;
 mod replacement;
 
+pub use self::error::MappingError;
+use self::error::RuleError;
 use self::pattern::Pattern;
 use self::replacement::Replacement;
 
@@ -51,19 +54,21 @@ impl Mapping {
     /// literal slash.
     ///
     /// # Errors
-    /// A message with the rule that is malformed, or that uses a construct whose result could
-    /// differ from Java's.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// A rule is malformed, or uses a construct whose result could differ from Java's.
+    pub fn parse(text: &str) -> Result<Self, MappingError> {
         let is_separator = |character: char| character == ',' || character.is_ascii_whitespace();
         let mut rules = Vec::new();
         let mut rest = text.trim_start_matches(is_separator);
         while !rest.is_empty() {
-            let invalid =
-                |reason: &str| format!("ssl.principal.mapping.rules: {reason} at `{rest}`");
-            let (rule, after) = Rule::parse(rest).map_err(|reason| invalid(&reason))?;
+            let invalid = |reason| MappingError {
+                reason,
+                rest: rest.to_owned(),
+            };
+            let mut after = rest;
+            let rule = Rule::take(&mut after).map_err(invalid)?;
             let after = after.trim_ascii_start();
             if !after.is_empty() && !after.starts_with(',') {
-                return Err(invalid("expected a comma after the rule"));
+                return Err(invalid(RuleError::MissingComma));
             }
             rules.push(rule);
             rest = after.trim_start_matches(is_separator);
@@ -106,45 +111,48 @@ impl Mapping {
 }
 
 impl Rule {
-    /// Parses the rule at the start of `text`, and returns the remaining text too.
-    fn parse(text: &str) -> Result<(Self, &str), String> {
-        const SYNTAX: &str = "expected DEFAULT or RULE:PATTERN/REPLACEMENT/[LU]";
-        if let Some(rest) = text.strip_prefix("DEFAULT") {
-            return Ok((Self::Default, rest));
+    /// Consumes the rule at the start of `rest`.
+    fn take(rest: &mut &str) -> Result<Self, RuleError> {
+        if let Some(after) = rest.strip_prefix("DEFAULT") {
+            *rest = after;
+            return Ok(Self::Default);
         }
-        let (pattern, rest) = text
-            .strip_prefix("RULE:")
-            .and_then(split_at_slash)
-            .ok_or(SYNTAX)?;
-        let (replacement, rest) = split_at_slash(rest).ok_or(SYNTAX)?;
-        let (case, rest) = match rest.split_at_checked(1) {
-            Some(("L", rest)) => (Case::Lower, rest),
-            Some(("U", rest)) => (Case::Upper, rest),
-            _ => (Case::Unchanged, rest),
+
+        *rest = rest.strip_prefix("RULE:").ok_or(RuleError::Syntax)?;
+        let pattern = take_until_slash(rest).ok_or(RuleError::Syntax)?;
+        let replacement = take_until_slash(rest).ok_or(RuleError::Syntax)?;
+        let case = if let Some(after) = rest.strip_prefix('L') {
+            *rest = after;
+            Case::Lower
+        } else if let Some(after) = rest.strip_prefix('U') {
+            *rest = after;
+            Case::Upper
+        } else {
+            Case::Unchanged
         };
 
         let pattern = Pattern::compile(pattern)?;
         let replacement = Replacement::parse(replacement, pattern.group_names())?;
-        Ok((
-            Self::Replace {
-                pattern,
-                replacement,
-                case,
-            },
-            rest,
-        ))
+        Ok(Self::Replace {
+            pattern,
+            replacement,
+            case,
+        })
     }
 }
 
-/// Splits at the first slash that is not escaped.
-fn split_at_slash(text: &str) -> Option<(&str, &str)> {
+/// Consumes the text up to and including the first slash that is not escaped, and returns it
+/// without that slash.
+fn take_until_slash<'a>(rest: &mut &'a str) -> Option<&'a str> {
+    let text = *rest;
     let mut escaped = false;
     let end = text.find(|character| {
         let is_end = character == '/' && !escaped;
         escaped = character == '\\' && !escaped;
         is_end
     })?;
-    Some((&text[..end], &text[end + 1..]))
+    *rest = &text[end + 1..];
+    Some(&text[..end])
 }
 
 #[cfg(test)]
@@ -164,7 +172,9 @@ mod tests {
         for (rules, name, expected) in vectors(include_str!("../testdata/mapping.jsonl")) {
             let mapped = Mapping::parse(&rules).map(|mapping| mapping.name_of(&name));
             match expected.filter(|expected| !expected.is_empty()) {
-                Some(expected) => assert_eq!(mapped, Ok(Some(expected)), "{rules} on {name}"),
+                Some(expected) => {
+                    assert_eq!(mapped.ok(), Some(Some(expected)), "{rules} on {name}")
+                }
                 None => assert_eq!(mapped.ok().flatten(), None, "{rules} on {name}"),
             }
         }
@@ -192,7 +202,9 @@ mod tests {
             r"a{2}{3}",
             r"(?:.{1000}){1000}",
         ] {
-            let error = Mapping::parse(&format!("RULE:{pattern}/x/")).unwrap_err();
+            let error = Mapping::parse(&format!("RULE:{pattern}/x/"))
+                .unwrap_err()
+                .to_string();
             assert!(
                 error.contains("ssl.principal.mapping.rules") && error.contains(pattern),
                 "{error}"

@@ -80,6 +80,15 @@ pub struct Entity {
 /// The quotas of an entity.
 pub(crate) type Quotas = BTreeMap<QuotaKey, f64>;
 
+/// The quota that applies to a client.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AppliedQuota {
+    /// The entity that the usage is accounted to. All its connections share the quota.
+    pub sharing: Entity,
+    /// The limit, in the unit of the [`QuotaKey`].
+    pub rate: f64,
+}
+
 /// All quotas. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct QuotaTable(Map<Entity, Arc<Quotas>>);
@@ -115,9 +124,8 @@ impl QuotaTable {
         }
     }
 
-    /// Returns the most specific quota that applies to this user and client ID, and the entity that
-    /// its usage is accounted to. All connections of that entity share the quota.
-    pub fn of_client(&self, key: QuotaKey, user: &str, client: &str) -> Option<(Entity, f64)> {
+    /// Returns the most specific quota that applies to this user and client ID.
+    pub fn of_client(&self, key: QuotaKey, user: &str, client: &str) -> Option<AppliedQuota> {
         if self.is_empty() {
             return None;
         }
@@ -150,7 +158,10 @@ impl QuotaTable {
                 ip: None,
             };
             let quota = self.of(&entity)?.get(&key)?;
-            Some((sharing, *quota))
+            Some(AppliedQuota {
+                sharing,
+                rate: *quota,
+            })
         })
     }
 
@@ -208,7 +219,7 @@ mod tests {
                 of.client.as_ref().map(|_| "c"),
             );
             let found = table.of_client(QuotaKey::Produce, "a", "c");
-            assert_eq!(found, Some((sharing, rate)));
+            assert_eq!(found, Some(AppliedQuota { sharing, rate }));
         }
         assert_eq!(table.of_client(QuotaKey::Fetch, "a", "c"), None);
         for entity in order {

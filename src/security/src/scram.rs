@@ -303,6 +303,15 @@ impl ClientFirst {
     }
 }
 
+/// The result of a valid proof.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Authenticated {
+    /// The principal that the client has proved to be.
+    pub principal: Principal,
+    /// The server-final message, which proves the server to the client.
+    pub server_final: String,
+}
+
 /// The server side of an exchange, after the client-first message.
 pub struct ServerExchange {
     mechanism: Scram,
@@ -337,16 +346,16 @@ impl ServerExchange {
 
     /// Returns the server-first message.
     pub fn challenge(&self) -> String {
-        let (salt, iterations) = self.account.salt_and_iterations();
+        let salt = self.account.salt();
+        let iterations = self.account.iterations();
         format!("r={},s={},i={iterations}", self.nonce, BASE64.encode(salt))
     }
 
-    /// Verifies the client's proof. Returns the authenticated principal and the server-final
-    /// message.
+    /// Verifies the client's proof.
     ///
     /// # Errors
     /// The message is malformed, the proof is wrong, or the account is unknown.
-    pub fn finish(&self, message: &[u8]) -> Result<(Principal, String), ScramError> {
+    pub fn finish(&self, message: &[u8]) -> Result<Authenticated, ScramError> {
         self.finish_as(&self.account, message)
     }
 
@@ -359,7 +368,7 @@ impl ServerExchange {
         &self,
         account: &Account,
         message: &[u8],
-    ) -> Result<(Principal, String), ScramError> {
+    ) -> Result<Authenticated, ScramError> {
         let message = text(message)?;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
@@ -401,7 +410,10 @@ impl ServerExchange {
             .mechanism
             .hmac(&credential.server_key, auth_message.as_bytes());
         let server_final = format!("v={}", BASE64.encode(server_signature.as_ref()));
-        Ok((principal.clone(), server_final))
+        Ok(Authenticated {
+            principal: principal.clone(),
+            server_final,
+        })
     }
 }
 
@@ -556,7 +568,7 @@ mod tests {
         assert_eq!((&*first.name, first.by_token), ("a=b,c", false));
         let server = ServerExchange::new(mechanism, first, account);
         let proof = client.client_final(server.challenge().as_bytes())?;
-        client.finish(server.finish(proof.as_bytes())?.1.as_bytes())
+        client.finish(server.finish(proof.as_bytes())?.server_final.as_bytes())
     }
 
     #[test]
@@ -594,7 +606,7 @@ mod tests {
         let last = b"c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
                      p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
         let proof = "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=";
-        assert_eq!(server.finish(last).unwrap().1, proof);
+        assert_eq!(server.finish(last).unwrap().server_final, proof);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //!
 //! Errors name files and settings, and never contain keys or passwords.
 
+mod error;
 mod identity;
 mod subject;
 #[cfg(test)]
@@ -22,11 +23,12 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+pub use self::error::TlsError;
 use self::identity::Identities;
 pub use self::subject::distinguished_name;
 use self::trust::Trust;
 use self::verifier::{ClientVerifier, HostnameCheck, ServerVerifier};
-pub use crate::keystore::{Keystore, Secret};
+pub use crate::keystore::{Keystore, KeystoreError, Secret, StoreError};
 
 /// `ssl.client.auth`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,7 +74,7 @@ fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
 
 /// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list
 /// allows all suites.
-fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
+fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, TlsError> {
     #[expect(
         deprecated,
         reason = "see docs/decisions/security.md for why it is ring"
@@ -93,10 +95,7 @@ fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
         let is_wanted = |suite: &_| ciphers.contains(&java_name(suite));
         crypto.cipher_suites.retain(is_wanted);
         if crypto.cipher_suites.is_empty() {
-            return Err(format!(
-                "ssl.cipher.suites names no supported cipher suite; supported are {}",
-                known.join(", ")
-            ));
+            return Err(TlsError::UnsupportedCiphers { supported: known });
         }
     }
     Ok(Arc::new(crypto))
@@ -104,16 +103,11 @@ fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
 
 /// Parses `ssl.enabled.protocols`. Obsolete versions may be listed but stay disabled, as in current
 /// JVMs.
-fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
     if names.is_empty() {
         return Ok(rustls::ALL_VERSIONS.to_vec());
     }
-    let unsupported = || {
-        format!(
-            "ssl.enabled.protocols={}: only TLSv1.2 and TLSv1.3 are supported",
-            names.join(",")
-        )
-    };
+    let unsupported = || TlsError::UnsupportedVersions(names.to_vec());
 
     let mut versions = Vec::new();
     for name in names {
@@ -132,31 +126,21 @@ fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, 
     }
 }
 
-fn incompatible_versions(error: rustls::Error) -> String {
-    format!("ssl.cipher.suites has no cipher suite for ssl.enabled.protocols: {error}")
-}
-
 impl ServerTls {
     /// Reads the stores and checks that the key matches the certificate.
     ///
     /// # Errors
-    /// A message that names the file or the setting at fault.
-    pub fn load(&self) -> Result<Arc<ServerConfig>, String> {
+    /// A store or a setting is invalid. The error names it.
+    pub fn load(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let crypto = ring_provider(&self.ciphers)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&crypto))
             .with_protocol_versions(&versions(&self.versions)?)
-            .map_err(incompatible_versions)?;
+            .map_err(TlsError::IncompatibleVersions)?;
 
         // Verify client certificates if the listener asks for them.
         let builder = match (self.client_auth, &self.trust) {
             (ClientAuth::None, _) => builder.with_no_client_auth(),
-            (_, None) => {
-                return Err(
-                    "ssl.client.auth needs a truststore: set ssl.truststore.location or \
-                     tls-client-ca"
-                        .to_owned(),
-                );
-            }
+            (_, None) => return Err(TlsError::NoTruststore),
             (client_auth, Some(store)) => {
                 builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                     trust: Trust::load(store)?,
@@ -170,7 +154,7 @@ impl ServerTls {
             Identities::load(&self.chain, &self.key, self.key_password.as_ref(), &crypto)?;
         let mut config = builder.with_cert_resolver(Arc::new(identities));
         // Session resumption saves the expensive half of a handshake.
-        config.ticketer = provider::Ticketer::new().map_err(|error| error.to_string())?;
+        config.ticketer = provider::Ticketer::new().map_err(TlsError::Ticketer)?;
         config.send_tls13_tickets = 1;
 
         // Apply the listener's preference for AES-128, unless the cipher suites are configured.
@@ -235,12 +219,12 @@ impl ClientTls {
     /// Reads the stores and checks that the key matches the certificate.
     ///
     /// # Errors
-    /// A message that names the file or the setting at fault.
-    pub fn load(&self) -> Result<Arc<ClientConfig>, String> {
+    /// A store or a setting is invalid. The error names it.
+    pub fn load(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let crypto = ring_provider(&self.ciphers)?;
         let builder = ClientConfig::builder_with_provider(Arc::clone(&crypto))
             .with_protocol_versions(&versions(&self.versions)?)
-            .map_err(incompatible_versions)?
+            .map_err(TlsError::IncompatibleVersions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier(&crypto)?));
 
@@ -254,7 +238,7 @@ impl ClientTls {
     }
 
     /// Builds the verifier of broker certificates.
-    fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, String> {
+    fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, TlsError> {
         let trust = match &self.trust {
             _ if self.skips_verification => None,
             Some(store) => Some(Trust::load(store)?),
@@ -306,28 +290,32 @@ pub fn check_handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     host: &str,
-) -> Result<(), String> {
-    let run = || -> Result<(), Box<dyn std::error::Error>> {
-        let client = rustls::ClientConnection::new(client, host.to_owned().try_into()?)?;
-        let server = rustls::ServerConnection::new(server)?;
-        let mut sender = rustls::Connection::from(client);
-        let mut receiver = rustls::Connection::from(server);
+) -> Result<(), TlsError> {
+    let host = host.to_owned().try_into().map_err(TlsError::InvalidHost)?;
+    let client = rustls::ClientConnection::new(client, host).map_err(TlsError::Handshake)?;
+    let server = rustls::ServerConnection::new(server).map_err(TlsError::Handshake)?;
+    let mut sender = rustls::Connection::from(client);
+    let mut receiver = rustls::Connection::from(server);
 
-        // Pass the records back and forth until one side has nothing more to send.
+    // Pass the records back and forth until one side has nothing more to send.
+    while sender.wants_write() {
+        let mut records = Vec::new();
         while sender.wants_write() {
-            let mut records = Vec::new();
-            while sender.wants_write() {
-                sender.write_tls(&mut records)?;
-            }
-
-            let mut rest = &records[..];
-            while !rest.is_empty() {
-                receiver.read_tls(&mut rest)?;
-                receiver.process_new_packets()?;
-            }
-            std::mem::swap(&mut sender, &mut receiver);
+            sender
+                .write_tls(&mut records)
+                .map_err(TlsError::HandshakeIo)?;
         }
-        Ok(())
-    };
-    run().map_err(|error| error.to_string())
+
+        let mut rest = &records[..];
+        while !rest.is_empty() {
+            receiver
+                .read_tls(&mut rest)
+                .map_err(TlsError::HandshakeIo)?;
+            receiver
+                .process_new_packets()
+                .map_err(TlsError::Handshake)?;
+        }
+        std::mem::swap(&mut sender, &mut receiver);
+    }
+    Ok(())
 }

@@ -66,7 +66,7 @@ impl Token {
     }
 
     /// Returns whether the principal may renew or expire the token.
-    pub fn is_of(&self, principal: &Arc<str>) -> bool {
+    pub fn is_owner_or_renewer(&self, principal: &Arc<str>) -> bool {
         self.owner == *principal || self.renewers.contains(principal)
     }
 }

@@ -28,6 +28,13 @@ pub enum StartError {
     },
 }
 
+impl StartError {
+    /// Reports the error of a check of the configuration.
+    pub(crate) fn config(error: impl std::error::Error) -> Self {
+        Self::Config(error.to_string())
+    }
+}
+
 /// Returns the next step after a failed bind, as a suffix of the message. It is empty if no step is
 /// known.
 fn listen_hint(error: &std::io::Error) -> &'static str {

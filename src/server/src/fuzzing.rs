@@ -51,13 +51,18 @@ impl ByteSource for Chunks {
     }
 }
 
+/// The result of reading a stream to its end.
+#[derive(Debug)]
+pub struct ReadFrames {
+    /// The complete frames, in order.
+    pub frames: Vec<Bytes>,
+    /// The message of the error that ended the stream, if any.
+    pub error: Option<String>,
+}
+
 /// Reads frames from non-empty `chunks`, and returns them with the error that ended the stream, if
 /// any. Asserts that all memory is released at the end.
-pub async fn frames(
-    chunks: Vec<Bytes>,
-    frame_bytes_max: usize,
-    memory_bytes: u64,
-) -> (Vec<Bytes>, Option<String>) {
+pub async fn frames(chunks: Vec<Bytes>, frame_bytes_max: usize, memory_bytes: u64) -> ReadFrames {
     let source = Chunks(RefCell::new(chunks.into()));
     let memory = RequestMemory::new(memory_bytes);
     let control = Rc::new(ConnectionControl::new(None));
@@ -85,5 +90,8 @@ pub async fn frames(
     };
 
     assert_eq!(memory.available(), memory_bytes, "all memory is released");
-    (frames, ended)
+    ReadFrames {
+        frames,
+        error: ended,
+    }
 }

@@ -65,13 +65,13 @@ pub use lifecycle::server::{
 };
 pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
-pub use observability::client_metrics::{ClientReport, ClientSeries};
+pub use observability::client_metrics::{ClientReport, ClientSeries, SeriesKey};
 pub use observability::cluster_gauges::{ClusterGauges, ControllerGauges, ReplicaGauges};
 pub use observability::consumer_lag::GroupLag;
 pub use observability::metrics_collector::{
     BrokerTotals, ConsumerLag, MetricsCollector, MetricsReport,
 };
-pub use observability::request_errors::{ErrorCounts, error_name};
+pub use observability::request_errors::{ApiError, ErrorCounts, error_name};
 pub use observability::request_stages::Stages;
 pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};

@@ -282,7 +282,7 @@ impl Shard {
     /// Serves a connection from its TLS handshake until it closes, and logs why it closed.
     async fn run_connection(self: &Rc<Self>, stream: Stream, control: Rc<ConnectionControl>) {
         let peer = control.peer();
-        let (transport, principal) = match self.open(stream, &control).await {
+        let (transport, principal) = match self.open_transport(stream, &control).await {
             Ok(open) => open,
             Err(error) => {
                 count(Counter::TlsHandshakeFailures);
@@ -329,11 +329,11 @@ impl Shard {
 
     /// Logs why a connection closed. Security failures are more prominent than other reasons.
     fn log_close(&self, peer: Option<SocketAddr>, reason: CloseReason) {
-        let shown = peer.map(tracing::field::display);
+        let peer_field = peer.map(tracing::field::display);
         let listener = &self.listener_security.name;
         match reason {
             CloseReason::ByPeer | CloseReason::Drained => {
-                tracing::trace!(peer = shown, reason = %reason, "connection closed");
+                tracing::trace!(peer = peer_field, reason = %reason, "connection closed");
             }
             CloseReason::Frame(FrameError::UnexpectedTls) => {
                 self.security.log_handshake_failure(peer, listener, &reason);
@@ -341,7 +341,7 @@ impl Shard {
             CloseReason::Authentication(_) => {
                 self.security.log_auth_failure(peer, listener, &reason)
             }
-            _ => tracing::debug!(peer = shown, reason = %reason, "connection closed"),
+            _ => tracing::debug!(peer = peer_field, reason = %reason, "connection closed"),
         }
     }
 
@@ -367,7 +367,7 @@ impl Shard {
 
     /// Performs the TLS handshake if the listener requires it. Returns the transport and the
     /// certificate's principal, or the anonymous one.
-    async fn open(
+    async fn open_transport(
         &self,
         stream: Stream,
         control: &ConnectionControl,

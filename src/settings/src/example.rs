@@ -5,11 +5,22 @@ use std::fmt::Write as _;
 
 use crate::{Key, keys};
 
+/// The documentation of one of Kafka's broker keys.
+#[derive(Debug)]
+pub struct BrokerKeyDoc<'a> {
+    /// The key's name.
+    pub name: &'a str,
+    /// The default, or `None` if it is null.
+    pub default: Option<&'a str>,
+    /// The description, of which the example shows the first sentence.
+    pub doc: &'a str,
+}
+
 /// Returns a configuration file with every key commented out and set to its default. `broker` has
-/// the name, default and description of each of Kafka's keys.
+/// Kafka's keys.
 pub fn example<'a>(
     service_keys: &'static [Key],
-    broker: impl Iterator<Item = (&'a str, Option<&'a str>, &'a str)>,
+    broker: impl Iterator<Item = BrokerKeyDoc<'a>>,
 ) -> String {
     let mut text = String::from(
         "# Tailwater's configuration. Every key is also a flag (--data-dir) or, for Kafka's names,\n\
@@ -28,7 +39,7 @@ pub fn example<'a>(
     }
 
     text.push_str("# Kafka's broker keys, with Kafka's names and meanings.\n\n");
-    for (name, default, doc) in broker {
+    for BrokerKeyDoc { name, default, doc } in broker {
         push_entry(&mut text, &first_sentence(doc), name, default.unwrap_or(""));
     }
     text

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Tokens follow `java.io.StreamTokenizer` as Kafka configures it. The text contains passwords, so
-//! errors are fixed strings that quote none of it.
+//! errors quote none of it.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -20,25 +20,39 @@ pub struct LoginModule {
     pub options: BTreeMap<String, String>,
 }
 
+/// A syntax error in `sasl.jaas.config`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant's message describes it")]
+pub enum JaasError {
+    #[error("expected the class name of a login module")]
+    MissingClass,
+    #[error("expected required, requisite, sufficient or optional after the login module")]
+    MissingFlag,
+    #[error("expected NAME=\"VALUE\": quote values that contain punctuation")]
+    InvalidOptionName,
+    #[error("expected NAME=\"VALUE\": quote values that do not begin with a letter")]
+    InvalidOptionValue,
+    #[error("expected a semicolon at the end")]
+    MissingSemicolon,
+    #[error("expected one login module, but there is more after the semicolon")]
+    TrailingText,
+}
+
 /// Parses a value with exactly one login module, as Kafka requires.
 ///
 /// # Errors
-/// A description of the syntax error.
-pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
+/// The text has a syntax error.
+pub fn parse(text: &str) -> Result<LoginModule, JaasError> {
     const FLAGS: [&str; 4] = ["required", "requisite", "sufficient", "optional"];
     let mut tokens = Tokens(text.chars().peekable());
 
     // Read the module's class and its control flag.
     let Some(Token::Text(class)) = tokens.next() else {
-        return Err("expected the class name of a login module");
+        return Err(JaasError::MissingClass);
     };
     match tokens.next() {
         Some(Token::Text(flag)) if FLAGS.contains(&&*flag.to_lowercase()) => {}
-        _ => {
-            return Err(
-                "expected required, requisite, sufficient or optional after the login module",
-            );
-        }
+        _ => return Err(JaasError::MissingFlag),
     }
 
     // Read the options up to the semicolon.
@@ -47,21 +61,19 @@ pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
         let name = match tokens.next() {
             Some(Token::Symbol(';')) => break,
             Some(Token::Text(name)) => name,
-            Some(_) => {
-                return Err("expected NAME=\"VALUE\": quote values that contain punctuation");
-            }
-            None => return Err("expected a semicolon at the end"),
+            Some(_) => return Err(JaasError::InvalidOptionName),
+            None => return Err(JaasError::MissingSemicolon),
         };
         let (Some(Token::Symbol('=')), Some(Token::Text(value))) = (tokens.next(), tokens.next())
         else {
-            return Err("expected NAME=\"VALUE\": quote values that do not begin with a letter");
+            return Err(JaasError::InvalidOptionValue);
         };
         options.insert(name, value);
     }
 
     match tokens.next() {
         None => Ok(LoginModule { class, options }),
-        Some(_) => Err("expected one login module, but there is more after the semicolon"),
+        Some(_) => Err(JaasError::TrailingText),
     }
 }
 
@@ -161,7 +173,7 @@ impl Tokens<'_> {
 mod tests {
     use super::*;
 
-    fn password(options: &str) -> Result<String, &'static str> {
+    fn password(options: &str) -> Result<String, JaasError> {
         let mut module = parse(&format!("a.b.Module Required {options}"))?;
         Ok(module.options.remove("password").unwrap_or_default())
     }

@@ -39,13 +39,14 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use address::{
-    advertised, cluster_advertised, parse_cluster_listen_address, parse_listen_address,
+    AddressError, advertised, cluster_advertised, parse_cluster_listen_address,
+    parse_listen_address,
 };
 pub use command_line::CommandLine;
-pub use example::example;
+pub use example::{BrokerKeyDoc, example};
 pub use keys::{Key, SWITCH, keys};
 pub use kubernetes::set_by_kubernetes;
-pub use parse::{cpu_list, duration, interval, number, size, words};
+pub use parse::{ValueError, cpu_list, duration, interval, keyword, number, size};
 
 /// The origin of a value, shown in error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +102,10 @@ pub enum SettingsError {
     )]
     NotToml { path: String, error: String },
     #[error("the configuration file {path} is not a valid Java properties file: {error}")]
-    NotProperties { path: String, error: String },
+    NotProperties {
+        path: String,
+        error: properties::PropertiesError,
+    },
     #[error("`{name}` in {origin} is not supported since Kafka 4: remove it")]
     RemovedKey { name: String, origin: Source },
     #[error(
@@ -130,12 +134,6 @@ pub enum SettingsError {
     NotAPair { position: usize },
 }
 
-impl From<SettingsError> for String {
-    fn from(error: SettingsError) -> Self {
-        error.to_string()
-    }
-}
-
 fn did_you_mean(name: &Option<String>) -> String {
     name.as_ref()
         .map_or(String::new(), |name| format!("; did you mean `{name}`?"))
@@ -156,6 +154,16 @@ pub struct Settings {
 struct SourcedValue {
     value: String,
     source: Source,
+}
+
+/// One of Kafka's broker keys that is set.
+pub struct BrokerPair<'a> {
+    /// The key, including any listener prefix.
+    pub name: &'a str,
+    /// The value, which may be a secret.
+    pub value: &'a str,
+    /// Where the key was set.
+    pub source: &'a Source,
 }
 
 impl fmt::Debug for Settings {
@@ -182,7 +190,7 @@ pub trait BrokerKeys {
     fn has(&self, name: &str) -> bool;
 
     /// Returns whether `name` is a broker key that Kafka 4.0 removed.
-    fn had(&self, name: &str) -> bool;
+    fn was_removed(&self, name: &str) -> bool;
 
     /// Returns all key names, for spelling suggestions.
     fn names(&self) -> Vec<&str>;
@@ -282,7 +290,7 @@ impl Settings {
     ) -> Result<(), SettingsError> {
         // `zookeeper.connect` is rejected instead of ignored, because a broker that sets it is
         // meant to join an existing cluster.
-        if self.known.broker_keys.had(name) && name != "zookeeper.connect" {
+        if self.known.broker_keys.was_removed(name) && name != "zookeeper.connect" {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());
         }
@@ -305,7 +313,7 @@ impl Settings {
     }
 
     /// Returns the error for a key's current value, or for its absence.
-    pub fn reject(&self, name: &str, reason: String) -> SettingsError {
+    pub fn reject(&self, name: &str, reason: impl fmt::Display) -> SettingsError {
         match self.value(name) {
             Some((value, source)) => self.bad(name, value, source, reason),
             None => Self::missing(name, reason),
@@ -320,7 +328,8 @@ impl Settings {
 
     fn read_file(&mut self, path: &Path) -> Result<(), SettingsError> {
         let source = Source::File(path.to_owned());
-        let is_known = |name: &str| self.known.has(name) || self.known.broker_keys.had(name);
+        let is_known =
+            |name: &str| self.known.has(name) || self.known.broker_keys.was_removed(name);
         for (name, value) in file::read(path, is_known)? {
             self.put_checked(&name, value, source.clone())?;
         }
@@ -348,7 +357,7 @@ impl Settings {
 
             let source = Source::Environment(variable.to_string());
             let value = value.into_string().map_err(|_| {
-                let reason = "expected text in UTF-8".to_owned();
+                let reason = "expected text in UTF-8";
                 self.bad(rest, secrets::HIDDEN, &source, reason)
             })?;
             match self.known.of_environment(rest) {
@@ -374,21 +383,25 @@ impl Settings {
     }
 
     /// Returns the Kafka broker keys that are set, with their values and sources.
-    pub fn broker_pairs(&self) -> impl Iterator<Item = (&str, &str, &Source)> {
+    pub fn broker_pairs(&self) -> impl Iterator<Item = BrokerPair<'_>> {
         self.values
             .iter()
             .filter(|(name, _)| !self.known.is_own(name))
-            .map(|(name, entry)| (name.as_str(), entry.value.as_str(), &entry.source))
+            .map(|(name, entry)| BrokerPair {
+                name,
+                value: &entry.value,
+                source: &entry.source,
+            })
     }
 
     /// Parses a key's value with `parse`. Returns `None` if the key is not set.
     ///
     /// # Errors
     /// The message from `parse`, with the key, its value and its source.
-    pub fn parse<T>(
+    pub fn parse<T, E: fmt::Display>(
         &self,
         name: &str,
-        parse: impl FnOnce(&str) -> Result<T, String>,
+        parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, SettingsError> {
         debug_assert!(self.known.is_own(name));
         let Some(SourcedValue { value, source }) = self.values.get(name) else {
@@ -405,7 +418,7 @@ impl Settings {
     /// The value is neither `true` nor `false`.
     pub fn switch(&self, name: &str) -> Result<bool, SettingsError> {
         let value = self.parse(name, |text| {
-            words(text, &[("true", true), ("false", false)])
+            keyword(text, &[("true", true), ("false", false)])
         });
         Ok(value? == Some(true))
     }
@@ -427,11 +440,11 @@ impl Settings {
     ///
     /// # Errors
     /// `convert` fails, or both keys are set by sources of equal precedence.
-    pub fn translate_key(
+    pub fn translate_key<E: fmt::Display>(
         &mut self,
         kafka_key: &str,
         own: &str,
-        convert: impl FnOnce(&str) -> Result<String, String>,
+        convert: impl FnOnce(&str) -> Result<String, E>,
     ) -> Result<bool, SettingsError> {
         let Some(SourcedValue { value, source }) = self.values.remove(kafka_key) else {
             return Ok(false);
@@ -461,14 +474,21 @@ impl Settings {
     }
 
     /// Returns the error for a required key that is not set.
-    pub fn missing(name: &str, reason: String) -> SettingsError {
+    pub fn missing(name: &str, reason: impl fmt::Display) -> SettingsError {
         let name = name.to_owned();
+        let reason = reason.to_string();
         SettingsError::Missing { name, reason }
     }
 
     /// Returns the error for an invalid value. A secret value is hidden; `reason` must not contain
     /// one.
-    pub fn bad(&self, name: &str, value: &str, source: &Source, reason: String) -> SettingsError {
+    pub fn bad(
+        &self,
+        name: &str,
+        value: &str,
+        source: &Source,
+        reason: impl fmt::Display,
+    ) -> SettingsError {
         let value = if secrets::is_hidden(name, value) || self.known.broker_keys.is_secret(name) {
             secrets::HIDDEN
         } else {
@@ -478,7 +498,7 @@ impl Settings {
             name: name.to_owned(),
             value: value.to_owned(),
             origin: source.clone(),
-            reason,
+            reason: reason.to_string(),
         }
     }
 }
@@ -517,7 +537,7 @@ impl KnownKeys {
         if self.has(name) {
             return Ok(());
         }
-        if self.broker_keys.had(name) {
+        if self.broker_keys.was_removed(name) {
             return Err(SettingsError::RemovedKey {
                 name: name.to_owned(),
                 origin: source.clone(),

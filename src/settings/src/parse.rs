@@ -3,32 +3,50 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+/// The reason why a value is not of the expected form.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(
+    missing_docs,
+    reason = "each variant's message describes it and its fields"
+)]
+pub enum ValueError {
+    #[error("expected a whole number from {least} to {most}")]
+    Number { least: i128, most: i128 },
+    #[error("expected a size such as 268435456, 256MiB or 1GiB")]
+    Size,
+    #[error("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}")]
+    Duration { least: Duration, most: Duration },
+    #[error("expected a CPU list such as 0,2-3, each at most once")]
+    CpuList,
+    #[error("expected one of: {}", .choices.join(", "))]
+    Keyword { choices: Vec<String> },
+}
+
 /// Parses an integer in `least..=most`.
-pub fn number<T>(text: &str, least: T, most: T) -> Result<T, String>
+pub fn number<T>(text: &str, least: T, most: T) -> Result<T, ValueError>
 where
-    T: FromStr + PartialOrd + std::fmt::Display,
+    T: FromStr + PartialOrd + TryInto<i128>,
 {
-    let expected = || format!("expected a whole number from {least} to {most}");
-    let value: T = text.trim().parse().map_err(|_| expected())?;
-    if value < least || value > most {
-        Err(expected())
-    } else {
-        Ok(value)
+    match text.trim().parse() {
+        Ok(value) if least <= value && value <= most => Ok(value),
+        _ => Err(ValueError::Number {
+            least: least.try_into().unwrap_or(i128::MIN),
+            most: most.try_into().unwrap_or(i128::MAX),
+        }),
     }
 }
 
 /// Parses a size in bytes: `4096`, `64KiB`, `1GB`.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, ValueError> {
     text.trim()
         .parse::<bytesize::ByteSize>()
         .map(|size| size.as_u64())
-        .map_err(|_| "expected a size such as 268435456, 256MiB or 1GiB".to_owned())
+        .map_err(|_| ValueError::Size)
 }
 
 /// Parses a duration in `least..=most`: `500us`, `5ms`, `1s`, `10m`, `6h`.
-pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
-    let expected =
-        || format!("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}");
+pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, ValueError> {
+    let expected = || ValueError::Duration { least, most };
 
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
@@ -53,9 +71,8 @@ pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration,
 }
 
 /// Parses a CPU list such as `0,2-3`, keeping its order. Duplicates are rejected.
-pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
+pub fn cpu_list(text: &str) -> Result<Vec<usize>, ValueError> {
     const CPUS_MAX: usize = 4096;
-    let expected = || "expected a CPU list such as 0,2-3, each at most once".to_owned();
 
     let mut cpus = Vec::new();
     for part in text.split(',') {
@@ -63,15 +80,15 @@ pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
             .trim()
             .split_once('-')
             .unwrap_or((part.trim(), part.trim()));
-        let first: usize = first.parse().map_err(|_| expected())?;
-        let last: usize = last.parse().map_err(|_| expected())?;
+        let first: usize = first.parse().map_err(|_| ValueError::CpuList)?;
+        let last: usize = last.parse().map_err(|_| ValueError::CpuList)?;
         if first > last || last >= CPUS_MAX {
-            return Err(expected());
+            return Err(ValueError::CpuList);
         }
 
         for cpu in first..=last {
             if cpus.contains(&cpu) {
-                return Err(expected());
+                return Err(ValueError::CpuList);
             }
             cpus.push(cpu);
         }
@@ -80,18 +97,17 @@ pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
 }
 
 /// Parses one of the keywords in `choices`.
-pub fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+pub fn keyword<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, ValueError> {
     choices
         .iter()
         .find(|(word, _)| *word == text.trim())
         .map(|(_, value)| *value)
-        .ok_or_else(|| {
-            let all: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-            format!("expected one of: {}", all.join(", "))
+        .ok_or_else(|| ValueError::Keyword {
+            choices: choices.iter().map(|(word, _)| (*word).to_owned()).collect(),
         })
 }
 
 /// Parses an interval or a timeout from 100 ms to 24 hours.
-pub fn interval(text: &str) -> Result<Duration, String> {
+pub fn interval(text: &str) -> Result<Duration, ValueError> {
     duration(text, Duration::from_millis(100), Duration::from_hours(24))
 }

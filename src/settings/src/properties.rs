@@ -20,12 +20,19 @@ pub struct Entry {
     pub value: String,
 }
 
+/// An invalid `\u` escape in a properties file. The message quotes no input.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line}: `\\u` must be followed by the four hexadecimal digits of a character")]
+pub struct PropertiesError {
+    /// The line of the escape, counted from 1.
+    pub line: usize,
+}
+
 /// Returns the entries in file order. If a key occurs twice, the last value counts.
 ///
 /// # Errors
-/// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate. The
-/// message quotes no input.
-pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
+/// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate.
+pub fn parse(text: &str) -> Result<Vec<Entry>, PropertiesError> {
     // Without a final line break, the crate drops a last entry that ends in a backslash.
     let text = format!("{}\n", decode_surrogate_pairs(text));
     let mut entries = Vec::new();
@@ -44,10 +51,7 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
                 // Unlike Java, the crate also decodes the escapes in comments, such as
                 // `# C:\users`.
                 if !is_comment(&text, line) {
-                    return Err(format!(
-                        "line {line}: `\\u` must be followed by the four hexadecimal digits of a \
-                         character"
-                    ));
+                    return Err(PropertiesError { line });
                 }
             }
         }
@@ -158,7 +162,7 @@ mod tests {
     fn escapes_match_java() {
         let text = r"a=C:\\data\t\u00e4\uD83D\uDE00\q";
         assert_eq!(one(text).1, "C:\\data\tä😀q");
-        let error = parse("#\n\na=\\u00g0").err().unwrap();
+        let error = parse("#\n\na=\\u00g0").err().unwrap().to_string();
         assert!(
             error.starts_with("line 3") && !error.contains("00"),
             "{error}"

@@ -10,9 +10,10 @@
 //! parameters have nothing to protect and are not read.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use super::properties;
+use super::properties::{self, PropertiesError};
 
 /// The key that lists the providers' names, and the prefix of their settings.
 pub(crate) const PROVIDERS_KEY: &str = "config.providers";
@@ -32,12 +33,46 @@ enum Provider {
 /// The providers that a configuration declares, by name.
 pub(crate) struct Providers(BTreeMap<String, Provider>);
 
+/// The reason why a provider's declaration or a placeholder is invalid. It contains no secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProviderError {
+    #[error(
+        "Java plug-ins cannot run here: use FileConfigProvider, DirectoryConfigProvider or \
+         EnvVarConfigProvider of {PACKAGE}"
+    )]
+    UnsupportedClass,
+    #[error("{PROVIDERS_KEY}.{name}.class is not set")]
+    MissingClass { name: String },
+    #[error(
+        "it contains a ${{PROVIDER:...}} placeholder whose provider is not listed in \
+         config.providers"
+    )]
+    NotListed,
+    #[error("expected ${{PROVIDER:VARIABLE}}")]
+    UnexpectedPath,
+    #[error("expected ${{PROVIDER:PATH:KEY}}")]
+    MissingPath,
+    #[error("the environment variable {name} is not set, or is not UTF-8")]
+    MissingVariable { name: String },
+    #[error("cannot read {}: {error}", .path.display())]
+    Unreadable { path: PathBuf, error: io::Error },
+    #[error("{path}: {error}")]
+    NotProperties {
+        path: String,
+        error: PropertiesError,
+    },
+    #[error("{path} has no key {key}")]
+    MissingKey { path: String, key: String },
+}
+
 /// A provider declaration that cannot be honoured.
+#[derive(Debug, thiserror::Error)]
+#[error("{key}: {reason}")]
 pub(crate) struct InvalidProvider {
     /// The key at fault.
     pub(crate) key: String,
     /// The reason why the declaration is invalid.
-    pub(crate) reason: String,
+    pub(crate) reason: ProviderError,
 }
 
 impl Providers {
@@ -59,10 +94,7 @@ impl Providers {
                 _ => {
                     return Err(InvalidProvider {
                         key: (*key).to_owned(),
-                        reason: format!(
-                            "Java plug-ins cannot run here: use FileConfigProvider, \
-                             DirectoryConfigProvider or EnvVarConfigProvider of {PACKAGE}"
-                        ),
+                        reason: ProviderError::UnsupportedClass,
                     });
                 }
             };
@@ -80,7 +112,9 @@ impl Providers {
             let Some(provider) = classes.get(name) else {
                 return Err(InvalidProvider {
                     key: PROVIDERS_KEY.to_owned(),
-                    reason: format!("{PROVIDERS_KEY}.{name}.class is not set"),
+                    reason: ProviderError::MissingClass {
+                        name: name.to_owned(),
+                    },
                 });
             };
             providers.insert(name.to_owned(), *provider);
@@ -92,7 +126,7 @@ impl Providers {
     ///
     /// # Errors
     /// Why a placeholder cannot be resolved. The message contains no secret.
-    pub(crate) fn resolve(&self, value: &str) -> Result<String, String> {
+    pub(crate) fn resolve(&self, value: &str) -> Result<String, ProviderError> {
         let mut resolved = String::new();
         let mut rest = value;
         while let Some(Placeholder {
@@ -102,10 +136,7 @@ impl Providers {
             after,
         }) = first_placeholder(rest)
         {
-            let provider = self.0.get(name).ok_or(
-                "it contains a ${PROVIDER:...} placeholder whose provider is not listed in \
-                 config.providers",
-            )?;
+            let provider = self.0.get(name).ok_or(ProviderError::NotListed)?;
             resolved.push_str(before);
             resolved.push_str(&provider.read(reference)?);
             rest = after;
@@ -147,28 +178,39 @@ fn first_placeholder(text: &str) -> Option<Placeholder<'_>> {
 impl Provider {
     /// Returns the value that `reference` names, which is `PATH:KEY` or, for the environment,
     /// `VARIABLE`.
-    fn read(self, reference: &str) -> Result<String, String> {
+    fn read(self, reference: &str) -> Result<String, ProviderError> {
         let (path, key) = reference.split_once(':').unwrap_or(("", reference));
         let read = |path: &Path| {
-            std::fs::read_to_string(path)
-                .map_err(|error| format!("cannot read {}: {error}", path.display()))
+            std::fs::read_to_string(path).map_err(|error| ProviderError::Unreadable {
+                path: path.to_owned(),
+                error,
+            })
         };
 
         match (self, path) {
             // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, which
             // may be a secret.
-            (Self::Environment, "") => std::env::var(key)
-                .map_err(|_| format!("the environment variable {key} is not set, or is not UTF-8")),
-            (Self::Environment, _) => Err("expected ${PROVIDER:VARIABLE}".to_owned()),
-            (_, "") => Err("expected ${PROVIDER:PATH:KEY}".to_owned()),
+            (Self::Environment, "") => {
+                std::env::var(key).map_err(|_| ProviderError::MissingVariable {
+                    name: key.to_owned(),
+                })
+            }
+            (Self::Environment, _) => Err(ProviderError::UnexpectedPath),
+            (_, "") => Err(ProviderError::MissingPath),
             (Self::Directory, _) => read(&Path::new(path).join(key)),
             (Self::File, _) => {
                 let entries = properties::parse(&read(Path::new(path))?);
-                let entries = entries.map_err(|error| format!("{path}: {error}"))?;
+                let entries = entries.map_err(|error| ProviderError::NotProperties {
+                    path: path.to_owned(),
+                    error,
+                })?;
                 let entry = entries.into_iter().rfind(|entry| entry.key == key);
                 entry
                     .map(|entry| entry.value)
-                    .ok_or_else(|| format!("{path} has no key {key}"))
+                    .ok_or_else(|| ProviderError::MissingKey {
+                        path: path.to_owned(),
+                        key: key.to_owned(),
+                    })
             }
         }
     }
@@ -190,7 +232,7 @@ mod tests {
             ("config.providers.d.class", &classes[1]),
             ("config.providers.e.class", &classes[2]),
         ];
-        let providers = Providers::declared(&pairs.into()).ok().unwrap();
+        let providers = Providers::declared(&pairs.into()).unwrap();
         let resolve =
             |value: &str| providers.resolve(&value.replace("DIR", dir.path().to_str().unwrap()));
         assert_eq!(

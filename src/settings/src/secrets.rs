@@ -132,7 +132,7 @@ impl Settings {
             if is_shown && embeds_secret(&value) {
                 let reason = "it contains a secret: check for a stray backslash, or for PEM in \
                               place of a file name";
-                return Err(self.bad(&name, &value, &source, reason.to_owned()));
+                return Err(self.bad(&name, &value, &source, reason));
             }
             self.put(&name, value, source);
         }
@@ -140,13 +140,23 @@ impl Settings {
     }
 }
 
-/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its
-/// place.
-pub fn first_line(file: &str) -> Result<Secret, String> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;
+/// The reason why a secret cannot be read from its file. It omits the path, in case the secret
+/// itself was given in its place.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretFileError {
+    /// The file cannot be read.
+    #[error("expected the path of a file that holds the secret: {0}")]
+    Unreadable(std::io::Error),
+    /// The file or its first line is empty.
+    #[error("the first line of the file is empty")]
+    Empty,
+}
+
+/// Reads a secret from the first line of its file.
+pub fn first_line(file: &str) -> Result<Secret, SecretFileError> {
+    let text = std::fs::read_to_string(file).map_err(SecretFileError::Unreadable)?;
     match text.lines().next() {
-        None | Some("") => Err("the first line of the file is empty".to_owned()),
+        None | Some("") => Err(SecretFileError::Empty),
         Some(line) => Ok(Secret(line.to_owned())),
     }
 }

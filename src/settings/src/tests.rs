@@ -8,7 +8,7 @@ impl BrokerKeys for Names {
         self.names().contains(&name)
     }
 
-    fn had(&self, _: &str) -> bool {
+    fn was_removed(&self, _: &str) -> bool {
         false
     }
 
@@ -54,7 +54,10 @@ fn flags_override_environment_which_overrides_file() {
     assert_eq!(settings.text("node-id"), Some("5"));
     assert_eq!(settings.text("shards"), Some("9"));
     assert_eq!(settings.text("listen"), Some("h:1"));
-    let pairs: Vec<_> = settings.broker_pairs().map(|(n, v, _)| (n, v)).collect();
+    let pairs: Vec<_> = settings
+        .broker_pairs()
+        .map(|pair| (pair.name, pair.value))
+        .collect();
     assert_eq!(pairs, [("num.partitions", "7")]);
 }
 

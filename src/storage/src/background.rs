@@ -44,7 +44,7 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
         let logs: Vec<_> = shared.logs.borrow().values().cloned().collect();
         for log in logs {
             let now_ms = wall_clock_ms();
-            if let Some(newest_ms) = log.future_timestamp_blocking_retention(now_ms) {
+            if let Some(newest_ms) = log.take_future_timestamp_warning(now_ms) {
                 let partition = log.topic_partition();
                 tracing::warn!(
                     %partition,
@@ -72,7 +72,8 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     loop {
         shared.segment_locks.close_unused();
 
-        // The sample may or may not include the appends that are in flight while it is taken.
+        // The sample may or may not include the appends that are in flight while it is taken. To be
+        // safe, count the larger of the amounts before and after it.
         let pending_before = shared.wal.pending_bytes();
         if let Some(free) = free_bytes(&shared.config).await {
             // Renew the budget. Accepted appends that are only in memory (`pending`) or in the
@@ -88,11 +89,11 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             // Count the disk as full if the WAL needs another file and has no space for it.
             // Otherwise appends would block waiting for the file instead of being rejected.
             let lacks_wal_space = free < reserve + shared.wal.file_bytes();
+            let is_wal_blocked = lacks_wal_space && shared.wal.is_starved();
 
             // Once the disk is full, it stays so until there is a useful budget again.
             let is_still_full = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
-            let is_full =
-                free < reserve || (lacks_wal_space && shared.wal.is_starved()) || is_still_full;
+            let is_full = free < reserve || is_wal_blocked || is_still_full;
             if is_full != was_full {
                 log_fullness_change(&shared, is_full, free);
             }
@@ -111,7 +112,9 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
         // Sample again after the interval, or earlier if appends have used half of the budget.
         let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());
         let paused = pin!(pause(&shared, WATCH_INTERVAL));
-        if let Either::Left((false, _)) = select(paused, refresh_requested).await {
+        if let Either::Left((is_running, _)) = select(paused, refresh_requested).await
+            && !is_running
+        {
             break;
         }
     }

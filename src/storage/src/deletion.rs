@@ -62,7 +62,8 @@ async fn open_large(path: &Path) -> Option<File> {
     None
 }
 
-/// Empties and closes a file. Errors are ignored, because its deletion frees the rest.
+/// Empties and closes a file. With `is_urgent`, or while the disk is nearly full, there are no
+/// pauses between the steps. Errors are ignored, because the file's deletion frees the rest.
 async fn free_blocks(file: File, is_urgent: bool) {
     let deletions = shard_local::<Deletions>();
     drop(
@@ -97,9 +98,10 @@ pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
 
     let deletions = shard_local::<Deletions>();
 
-    // Too many files are being freed already. Free this one now, without pauses (`true`).
+    // If too many files are being freed already, free this one now, without pauses.
     if deletions.unlinked_files.get() == UNLINKED_FILES_MAX {
-        free_blocks(file, true).await;
+        let is_urgent = true;
+        free_blocks(file, is_urgent).await;
         return Ok(());
     }
 

@@ -18,6 +18,22 @@ pub(crate) fn push_minimal_growth<T>(queue: &mut VecDeque<T>, item: T) {
     queue.push_back(item);
 }
 
+/// The place of an item.
+struct Place {
+    /// The page number.
+    page: usize,
+    /// The index within that page.
+    within: usize,
+}
+
+/// The move of an item between two indexes.
+struct Move {
+    /// The old index.
+    from: usize,
+    /// The new index.
+    to: usize,
+}
+
 /// An indexable queue that allocates and frees memory one page at a time.
 ///
 /// Invariants: no page is empty, and every page except the first and the last is full.
@@ -50,7 +66,7 @@ impl<T> PagedDeque<T> {
     }
 
     pub(crate) fn get(&self, index: usize) -> Option<&T> {
-        let (page, within) = self.locate(index);
+        let Place { page, within } = self.locate(index);
         self.pages.get(page)?.get(within)
     }
 
@@ -128,14 +144,20 @@ impl<T> PagedDeque<T> {
             // The front is shorter: move its items towards the back, and drop the vacated
             // positions.
             let spare = std::mem::replace(&mut self[range.end - 1], item);
-            let moves = (0..range.start).rev().map(|from| (from, from + removed));
+            let moves = (0..range.start).rev().map(|from| Move {
+                from,
+                to: from + removed,
+            });
             self.shift(moves, spare);
             self.drop_front(removed);
         } else {
             // The back is shorter: move its items towards the front.
             let spare = std::mem::replace(&mut self[range.start], item);
             self.shift(
-                (range.end..self.len).map(|from| (from, from - removed)),
+                (range.end..self.len).map(|from| Move {
+                    from,
+                    to: from - removed,
+                }),
                 spare,
             );
             for _ in 0..removed {
@@ -153,8 +175,8 @@ impl<T> PagedDeque<T> {
 
     /// Moves items between indexes. `spare` is a placeholder item that temporarily fills each
     /// vacated position.
-    fn shift(&mut self, moves: impl Iterator<Item = (usize, usize)>, mut spare: T) {
-        for (from, to) in moves {
+    fn shift(&mut self, moves: impl Iterator<Item = Move>, mut spare: T) {
+        for Move { from, to } in moves {
             let moved = std::mem::replace(&mut self[from], spare);
             spare = std::mem::replace(&mut self[to], moved);
         }
@@ -175,10 +197,16 @@ impl<T> PagedDeque<T> {
     }
 
     /// Returns the page number and the index within that page.
-    fn locate(&self, index: usize) -> (usize, usize) {
+    fn locate(&self, index: usize) -> Place {
         match index.checked_sub(self.first_len()) {
-            None => (0, index),
-            Some(after) => (1 + after / PAGE_ITEMS, after % PAGE_ITEMS),
+            None => Place {
+                page: 0,
+                within: index,
+            },
+            Some(after) => Place {
+                page: 1 + after / PAGE_ITEMS,
+                within: after % PAGE_ITEMS,
+            },
         }
     }
 }
@@ -187,14 +215,14 @@ impl<T> Index<usize> for PagedDeque<T> {
     type Output = T;
 
     fn index(&self, index: usize) -> &T {
-        let (page, within) = self.locate(index);
+        let Place { page, within } = self.locate(index);
         &self.pages[page][within]
     }
 }
 
 impl<T> IndexMut<usize> for PagedDeque<T> {
     fn index_mut(&mut self, index: usize) -> &mut T {
-        let (page, within) = self.locate(index);
+        let Place { page, within } = self.locate(index);
         &mut self.pages[page][within]
     }
 }

@@ -15,6 +15,10 @@ pub struct Corrupt {
     pub what: String,
 }
 
+/// The error of the callback that decodes the cluster metadata during recovery. It is boxed because
+/// the decoder is in a crate that storage does not depend on.
+pub type MetadataDecodeError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Error of a storage operation.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -63,9 +67,9 @@ pub enum StorageError {
     /// A file that the operation depends on is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
-    /// The cluster metadata in the WAL cannot be decoded. Contains the decoder's error message.
+    /// The cluster metadata in the WAL cannot be decoded. Contains the decoder's error.
     #[error("{0}")]
-    MetadataUnreadable(String),
+    MetadataUnreadable(MetadataDecodeError),
     /// Free disk space is below the reserve. Appends are rejected until space is freed.
     #[error("free space on the disk is below the reserve; delete data or lower --disk-reserve")]
     DiskFull,

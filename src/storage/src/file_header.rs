@@ -64,26 +64,32 @@ impl FileKind {
     }
 
     /// Checks that this build can read a file of this kind with format `version`.
-    fn check_version(self, version: u16) -> Result<(), String> {
+    fn check_version(self, version: u16) -> Result<(), VersionError> {
         let mut version_max = VERSION;
         if self == FileKind::DataDirMeta {
             if version <= PRERELEASE_ROOT_VERSION_MAX {
-                return Err(format!(
-                    "the data directory was written by a development build from before Tailwater \
-                     0.1.0 (file format {version}), which this version cannot read. Use an empty \
-                     directory. To keep the topics, serve them with that build and copy them with \
-                     `tailwater links`"
-                ));
+                return Err(VersionError::Prerelease { version });
             }
             version_max = PRERELEASE_ROOT_VERSION_MAX + FEATURE_LEVEL_MAX;
         }
         if version > version_max {
-            return Err(format!(
-                "unsupported file format {version}; use a newer version of Tailwater"
-            ));
+            return Err(VersionError::TooNew { version });
         }
         Ok(())
     }
+}
+
+/// The reason why this build cannot read a file's format version.
+#[derive(Debug, thiserror::Error)]
+enum VersionError {
+    #[error(
+        "the data directory was written by a development build from before Tailwater 0.1.0 (file \
+         format {version}), which this version cannot read. Use an empty directory. To keep the \
+         topics, serve them with that build and copy them with `tailwater links`"
+    )]
+    Prerelease { version: u16 },
+    #[error("unsupported file format {version}; use a newer version of Tailwater")]
+    TooNew { version: u16 },
 }
 
 /// The decoded first block of a file.
@@ -173,7 +179,8 @@ impl FileHeader {
         let _reserved = r.u16().map_err(short)?;
         let _compatible = r.u32().map_err(short)?;
         let incompatible = r.u32().map_err(short)?;
-        if let Err(what) = kind.check_version(version) {
+        if let Err(error) = kind.check_version(version) {
+            let what = error.to_string();
             let path = path.into();
             return Err(Unsupported(StorageError::Foreign { path, what }));
         }

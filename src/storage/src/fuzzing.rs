@@ -18,10 +18,12 @@ use crate::checkpoint::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader};
 use crate::checkpoint::reader::parse_name;
 use crate::config::BLOCK;
 use crate::file_header::{FileHeader, FileKind};
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 use crate::wal::end_marker;
 use crate::wal::file::{WalFileHeader, WalName};
-use crate::wal::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES, WalBatchHeader};
+use crate::wal::format::{
+    DecodedHeader, ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
+};
 
 /// Options for fixing up a mutated file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,12 +51,12 @@ pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
         forge_wal(name, bytes, forgery);
     } else if let Some(key) = end_marker::parse_name(file) {
         let id = Some(forgery.cluster_id);
-        forge_header(FileKind::EndMarkerFile, id, Some(key.0), bytes);
+        forge_header(FileKind::EndMarkerFile, id, Some(key.generation), bytes);
         let slots = bytes.get_mut(BLOCK_BYTES..).unwrap_or_default();
         for slot in slots.chunks_mut(end_marker::SLOT_BYTES) {
             end_marker::forge_slot(slot, forgery.cluster_id, key);
         }
-    } else if let Some((generation, shard)) = parse_name(file) {
+    } else if let Some(WalId { generation, shard }) = parse_name(file) {
         let id = Some(forgery.cluster_id);
         forge_header(FileKind::Checkpoint, id, Some(generation), bytes);
         forge_checkpoint(generation, shard, bytes, forgery);
@@ -66,7 +68,7 @@ pub fn topics(bytes: &[u8], count_max: usize) -> BTreeSet<Uuid> {
     let mut found = BTreeSet::new();
     for wal_batch in (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES) {
         let wal_batch = bytes.get(wal_batch..).unwrap_or_default();
-        let Some((header, _)) = WalBatchHeader::decode(wal_batch) else {
+        let Some(DecodedHeader { header, .. }) = WalBatchHeader::decode(wal_batch) else {
             continue;
         };
         let entries = crate::wal::format::entry_headers(&header, wal_batch).flatten();
@@ -160,37 +162,45 @@ fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
         let found = forge_wal_batch(name, wal_batch, lsn, previous, forgery.chain);
         at += BLOCK_BYTES;
         if forgery.chain
-            && let Some((header, sum)) = found
+            && let Some(DecodedHeader { header, crc }) = found
         {
-            previous = Some((lsn, sum));
+            previous = Some(PreviousBatch { lsn, crc });
             at += (header.length as usize).saturating_sub(BLOCK_BYTES);
         }
     }
 }
 
-/// Fixes one WAL batch, and returns its header and the header's checksum. `previous` is the LSN and
-/// the checksum of the preceding batch. Returns `None` if the header is invalid even with a correct
-/// checksum.
+/// The WAL batch that a forged batch links to.
+#[derive(Clone, Copy)]
+struct PreviousBatch {
+    /// Its LSN.
+    lsn: u64,
+    /// The checksum of its header.
+    crc: u32,
+}
+
+/// Fixes one WAL batch, and returns its header and the header's checksum. Returns `None` if the
+/// header is invalid even with a correct checksum.
 fn forge_wal_batch(
     name: WalName,
     wal_batch: &mut [u8],
     lsn: u64,
-    previous: Option<(u64, u32)>,
+    previous: Option<PreviousBatch>,
     chain: bool,
-) -> Option<(WalBatchHeader, u32)> {
+) -> Option<DecodedHeader> {
     let sum_at = WAL_BATCH_HEADER_BYTES - 4;
     let mut read = wal_batch.to_vec();
     put_checksum(&mut read, sum_at);
-    let (mut header, _) = WalBatchHeader::decode(&read)?;
+    let mut header = WalBatchHeader::decode(&read)?.header;
 
     header.generation = name.generation;
     header.shard = name.shard;
     if chain {
         header.lsn = lsn;
         header.durable_lsn = header.durable_lsn.min(lsn);
-        if let Some((previous_lsn, previous_crc)) = previous {
-            header.prev_lsn = previous_lsn;
-            header.prev_crc = previous_crc;
+        if let Some(previous) = previous {
+            header.prev_lsn = previous.lsn;
+            header.prev_crc = previous.crc;
         } else {
             header.prev_lsn = header.prev_lsn.min(lsn);
         }
@@ -202,7 +212,7 @@ fn forge_wal_batch(
     for at in headers.step_by(ENTRY_HEADER_BYTES) {
         forge_entry(wal_batch, at);
     }
-    Some((header, sum))
+    Some(DecodedHeader { header, crc: sum })
 }
 
 /// Fixes the checksums of an entry's body and header, if the body lies within the WAL batch.

@@ -12,11 +12,13 @@ use crate::checkpoint::format::{CheckpointHeader, CheckpointRecord, Seal};
 use crate::error::Corrupt;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::{
-    Aborted, AbortedTransaction, BatchSummary, LogCheckpoint, RecoveredProducers, SegmentMetadata,
+    Aborted, AbortedTransaction, BatchSummary, EpochStart, LogCheckpoint, RecoveredProducers,
+    SegmentMetadata,
 };
 use crate::wal::file::WalFileHeader;
 use crate::wal::format::{
-    ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
+    DecodedHeader, ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES,
+    WalBatchHeader,
 };
 
 /// Each line has a name and the bytes in hexadecimal. `[n]` stands for `n` zero bytes.
@@ -87,7 +89,10 @@ fn wal_batch_header_format_is_stable() {
     let mut bytes = [0; WAL_BATCH_HEADER_BYTES];
     let crc = header.encode_into(&mut bytes);
     assert_golden("wal-batch-header", &bytes);
-    assert_eq!(WalBatchHeader::decode(&bytes), Some((header, crc)));
+    assert_eq!(
+        WalBatchHeader::decode(&bytes),
+        Some(DecodedHeader { header, crc })
+    );
 }
 
 #[test]
@@ -150,7 +155,7 @@ fn full_log_checkpoint() -> LogCheckpoint {
         high_watermark: 0,
         earlier_timelines: Vec::new(),
         segments: vec![segment],
-        epochs: vec![(17, 18)],
+        epochs: vec![EpochStart::new(17, 18)],
         producers: RecoveredProducers {
             snapshot: Some((19, Bytes::from_static(b"producers"))),
             batches: vec![batch],

@@ -47,6 +47,22 @@ impl fmt::Display for Generation {
     }
 }
 
+/// The identity of a write-ahead log (WAL) and of the checkpoints that belong to it. Each run of
+/// the broker has one WAL per shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WalId {
+    /// The run of the broker.
+    pub(crate) generation: Generation,
+    /// The shard's index in that run.
+    pub(crate) shard: u16,
+}
+
+impl WalId {
+    pub(crate) const fn new(generation: Generation, shard: u16) -> Self {
+        Self { generation, shard }
+    }
+}
+
 /// A counter that increases when a log is truncated, or replaced by a new log of the same
 /// partition. Offsets are then reused, but never within one timeline. See
 /// docs/decisions/truncation.md.

@@ -68,19 +68,19 @@ mod wal;
 pub use config::{Compaction, LogConfig, StorageConfig};
 pub use dir_meta::{CLUSTER_DIR_NAME, LOCK_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
 pub use encryption::{check_keys, rotate_keys};
-pub use error::{Corrupt, ReadError, StorageError};
+pub use error::{Corrupt, MetadataDecodeError, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, CompactionPause, Durability, LocalRetention, Log,
-    LogObserver, Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep, TimestampHit,
-    UploadBacklog,
+    AbortedTransaction, Appended, BatchSummary, CompactionPause, Durability, EpochEnd, EpochStart,
+    LocalRetention, Log, LogObserver, Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep,
+    TimestampHit, UploadBacklog,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
     MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
     recover_cluster_node,
 };
-pub use replica::{is_standalone_directory, open_stopped_node};
+pub use replica::{StoppedNode, is_standalone_directory, open_stopped_node};
 pub use restore::{ClusterPlan, RestoreIdentity, check_restore_target};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};

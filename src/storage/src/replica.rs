@@ -145,6 +145,7 @@ impl Storage {
         change(&mut new);
 
         // The task hands its result back through `result`, and signals `done` afterwards.
+        // `Shutdown` serves as a plain one-shot signal here.
         let done = Shutdown::new();
         let result = Rc::new(RefCell::new(Ok(())));
         let storage = self.clone();
@@ -166,9 +167,10 @@ impl Storage {
     async fn replace_root(&self, new: DataDirMeta) -> Result<(), StorageError> {
         let root = self.root();
 
-        // If the write fails, the mark on disk may have either value. The copy in memory may
-        // therefore show the mark only while it is certain to be on disk, so clear it before the
-        // write. For the same reason, an unchanged file can be skipped only while the mark is set.
+        // Memory may show the loss mark only while it is certain to be on disk. A failed write can
+        // leave either value there, so a mark that is being cleared is cleared in memory first.
+        // Without the mark in memory, the disk may thus still have it, and the file is written even
+        // if it seems unchanged.
         if self.has_loss_mark() {
             if new == *root.contents.borrow() {
                 return Ok(());
@@ -182,15 +184,26 @@ impl Storage {
     }
 }
 
+/// A stopped node's locked data directory.
+pub struct StoppedNode {
+    /// The node's ID.
+    pub node_id: i32,
+    /// The lock file. Closing it releases the directory.
+    pub lock: File,
+}
+
 /// Locks a stopped node's data directory, and lets the current shard read and write its encrypted
-/// files. Returns the node ID and the lock file.
+/// files.
 ///
 /// # Errors
 /// Fails like [`check_keys`](crate::check_keys), or if the directory is in use.
-pub async fn open_stopped_node(config: &StorageConfig) -> Result<(i32, File), StorageError> {
+pub async fn open_stopped_node(config: &StorageConfig) -> Result<StoppedNode, StorageError> {
     let root = DataDirMeta::require(&config.data_dir).await?;
     let lock = lock_directory(config).await?;
     let keys = StoredKeys::load(config, &root).await?;
     Keyring::install(keys.as_ref().map(StoredKeys::keyring));
-    Ok((root.node_id, lock))
+    Ok(StoppedNode {
+        node_id: root.node_id,
+        lock,
+    })
 }

@@ -52,7 +52,7 @@ pub(crate) struct ReplicaDrops {
     /// Partitions whose log is closed, but whose tombstone or directory move is not durable yet. A
     /// task processes them while the set is not empty.
     pending: RefCell<BTreeSet<TopicPartition>>,
-    /// The partitions whose next drop keeps their files.
+    /// The partitions whose next drop quarantines their files instead of deleting them.
     pub(crate) to_quarantine: RefCell<BTreeSet<TopicPartition>>,
     /// The end of each quarantine, as Unix time in ms, and its directory.
     quarantined: RefCell<BTreeSet<(i64, PathBuf)>>,
@@ -142,11 +142,13 @@ pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) 
         let tombstone = (tp, drops.new_log_timeline());
         shared.checkpoints.dropped.borrow_mut().push(tombstone);
 
-        // Start the task, unless it is running already.
+        // Start the task, unless it is running already, which it is while drops are pending.
         if drops.pending.borrow().is_empty() {
             spawn("drop-replicas", run(Rc::clone(shared))).detach();
         }
         drops.pending.borrow_mut().insert(tp);
+
+        // Let the log's observer see that it was dropped.
         log.observe();
     }
 
@@ -190,15 +192,16 @@ async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result
     for tp in round {
         shared.cache.forget(*tp, None);
     }
-    let is_quarantined = |tp: &TopicPartition| shared.drops.to_quarantine.borrow_mut().remove(tp);
-    let moved = move_away(&shared.config.data_dir, round, is_quarantined).await?;
+    let take_quarantine_request =
+        |tp: &TopicPartition| shared.drops.to_quarantine.borrow_mut().remove(tp);
+    let moved = move_away(&shared.config.data_dir, round, take_quarantine_request).await?;
     shared.drops.dispose(moved);
     Ok(())
 }
 
 /// Durably moves the directories of these partitions to new names, and returns the new paths for
 /// deletion. Deleting large files is paced, and a new log of the partition must not have to wait
-/// for it.
+/// for it. `is_quarantined` is called once for each partition.
 pub(crate) async fn move_away(
     data_dir: &Path,
     partitions: &[TopicPartition],
@@ -237,7 +240,8 @@ pub(crate) async fn move_away(
         }
     }
 
-    // Make the renames durable: first in the source directories, then in the target directory.
+    // Make the renames durable: first in the source directories, then in the target directory. A
+    // topic's directory holds its encryption key, so it stays if quarantined files need that key.
     for (topic, needs_key) in &topics {
         match dir::sync(topic).await {
             Ok(()) if *needs_key => {}

@@ -1,11 +1,5 @@
-//! The segment flush task. Appends are written to the shard's write-ahead log (WAL) first. This
-//! task copies them to their segment files, which frees WAL space.
-//!
-//! - Records are *unflushed* until this task has copied them.
-//! - An *extent* is a run of one log's record batches in the WAL.
-//! - A *generation* is one run of the broker.
-//! - An *LSN* is a position in the WAL.
-//! - A *checkpoint* stores the logs' state, and the LSN at which recovery starts to replay the WAL.
+//! The segment flush task. Appends are written to the shard's write-ahead log (WAL) first, and are
+//! *unflushed* until this task has copied them to their segment files, which frees WAL space.
 //!
 //! A shard's WAL is a ring of files. The oldest file can be reused once it holds no *live* data,
 //! meaning records that are neither in a segment file nor in a newer WAL file. [`run_flush_task`]
@@ -30,7 +24,8 @@
 //! 1. A's data is written to its segment and fsynced.
 //! 2. B's data is too small to justify a write and an fsync of its own. It is *relocated*: copied
 //!    to the head of the WAL, where it shares a write with other small logs.
-//! 3. A checkpoint records A's new segment length, and that replay starts at file 8.
+//! 3. A *checkpoint*, the state from which recovery starts, records A's new segment length, and
+//!    that replay of the WAL starts at file 8.
 //! 4. File 7 returns to the ring.
 //!
 //! After a crash before step 3 is durable, recovery still replays file 7, which is unchanged. After
@@ -39,6 +34,9 @@
 //! Each shard has one such task. It works sequentially, except that it flushes up to four logs
 //! concurrently. As in the WAL, a failed write or fsync terminates the process, unless the cause is
 //! a write to a full disk.
+//!
+//! In the code, an *extent* is a run of one log's record batches in the WAL, an *LSN* is a position
+//! in the WAL, and a *generation* is one run of the broker.
 
 mod group;
 mod previous;
@@ -74,7 +72,7 @@ const RELOCATION_ROUND_BYTES: u64 = 4 << 20;
 
 /// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and
 /// write.
-pub(crate) const WRITERS: usize = 4;
+pub(crate) const CONCURRENT_FLUSHES_MAX: usize = 4;
 
 /// Delay before retrying after the disk was full.
 pub(crate) const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
@@ -119,7 +117,7 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
             Box::pin(remove_previous_generations(shared)).await?;
         }
         if !shared.needs_segment_flush.borrow().is_empty() {
-            write_large(shared).await?;
+            flush_large_logs(shared).await?;
         }
 
         // Free one WAL file if the WAL is filling up or appends already wait for space (it is
@@ -131,6 +129,7 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
             freed = Box::pin(free_oldest_file(shared, &oldest)).await?;
         }
         if freed {
+            // Let other tasks run between two files, unless the WAL is nearly full.
             if shared.wal.used_percent() < URGENT_FROM_PERCENT {
                 yield_now().await;
             }
@@ -144,7 +143,7 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
         shared
             .wal
             .signals
-            .flush_task_idle
+            .flush_task_ignores_fsyncs
             .set(!has_previous_generations);
         notified.await;
     }
@@ -163,15 +162,15 @@ fn ignore_offline<T: Default>(result: Result<T, StorageError>) -> Result<T, Stor
 }
 
 /// Flushes one log to its segments, once a flush permit is available.
-async fn write_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageError> {
-    let _permit = shared.writer().await;
+async fn flush_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageError> {
+    let _permit = shared.flush_permit().await;
     ignore_offline(flush_segments(shared, log).await)
 }
 
 /// Flushes the logs that have a large amount of unflushed data. Handles at most as many logs as are
 /// queued on entry, so that other work is not starved, and skips logs that were flushed after being
 /// queued.
-async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
+async fn flush_large_logs(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let mut logs_left = shared.needs_segment_flush.borrow().len();
     let next = |busy: &BTreeSet<TopicPartition>| {
         let mut needs_segment_flush = shared.needs_segment_flush.borrow_mut();
@@ -183,21 +182,23 @@ async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
             .iter()
             .find(|tp| !busy.contains(tp))
             .copied()?;
+
+        // Stop once as many logs as were queued on entry have been handed out.
         logs_left = logs_left.checked_sub(1)?;
         needs_segment_flush.remove(&next);
         Some(next)
     };
 
-    let failed = |tp| {
+    let requeue = |tp| {
         shared.needs_segment_flush.borrow_mut().insert(tp);
     };
-    write_logs(shared, next, failed).await
+    flush_logs(shared, next, requeue).await
 }
 
-/// Flushes the logs that `next` returns, up to [`WRITERS`] at a time. `next` receives the logs
-/// being flushed and must not return one of them. `failed` is called for each log whose flush
-/// failed. Returns the first error after all started flushes have finished.
-async fn write_logs(
+/// Flushes the logs that `next` returns, up to [`CONCURRENT_FLUSHES_MAX`] at a time. `next`
+/// receives the logs being flushed and must not return one of them. `failed` is called for each log
+/// whose flush failed. Returns the first error after all started flushes have finished.
+async fn flush_logs(
     shared: &Rc<StorageShard>,
     mut next: impl FnMut(&BTreeSet<TopicPartition>) -> Option<TopicPartition>,
     failed: impl Fn(TopicPartition),
@@ -207,12 +208,12 @@ async fn write_logs(
     let mut result = Ok(());
     loop {
         // Start flushes up to the limit. After a failure, only finish those that have started.
-        while result.is_ok() && !shared.stopping.get() && busy.len() < WRITERS {
+        while result.is_ok() && !shared.stopping.get() && busy.len() < CONCURRENT_FLUSHES_MAX {
             let Some(tp) = next(&busy) else { break };
             let log = shared.logs.borrow().get(&tp).cloned();
             if let Some(log) = log {
                 busy.insert(tp);
-                writes.push(async move { (tp, write_log(shared, &log).await) });
+                writes.push(async move { (tp, flush_log(shared, &log).await) });
             }
         }
 
@@ -248,8 +249,9 @@ async fn free_oldest_file(
     shared: &Rc<StorageShard>,
     oldest: &Rc<WalFile>,
 ) -> Result<bool, StorageError> {
-    // The file's batches must be durable, and a checkpoint must be able to cover its metadata.
-    if !shared.wal.ensure_durable(oldest) {
+    // The file's batches must be durable. A standalone broker also keeps its cluster metadata in
+    // the WAL, so the checkpoint must be able to store a snapshot in place of those entries.
+    if !shared.wal.is_durable_else_request_fsync(oldest) {
         return Ok(false);
     }
     if !covers_metadata(shared, oldest.metadata_end.get()) {
@@ -260,15 +262,15 @@ async fn free_oldest_file(
     let logs: Vec<Log> = {
         let all_logs = shared.logs.borrow();
         oldest
-            .noted()
+            .logs_with_entries()
             .iter()
             .filter_map(|tp| all_logs.get(tp).cloned())
             .collect()
     };
     let is_oldest = |file: &WalFile| std::ptr::eq(file, Rc::as_ptr(oldest));
 
-    // `false`: do not stop at the relocation limit, because the whole file must be cleared.
-    Box::pin(clear(shared, &logs, false, is_oldest)).await?;
+    let at_limit = AtRelocationLimit::CloseSegments;
+    Box::pin(move_out_live_data(shared, &logs, at_limit, is_oldest)).await?;
     if any_log_depends_on(&logs, is_oldest) {
         return Ok(false);
     }
@@ -290,23 +292,29 @@ fn depends_on(log: &Log, is_old: impl Fn(&WalFile) -> bool) -> bool {
     !log.is_dropped() && log.health().is_ok() && log.has_extents_in(is_old)
 }
 
+/// What [`move_out_live_data`] does once the WAL space reserved for relocation is used up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtRelocationLimit {
+    /// Close the active segment of each remaining log. A closed segment can be flushed to its last
+    /// byte, so nothing needs to be relocated.
+    CloseSegments,
+    /// Leave the remaining logs for a later call, provided that this call has relocated something.
+    /// Every call therefore makes progress.
+    Stop,
+}
+
 /// Moves out the record batches that exist only in the WAL files matching `is_old`.
 ///
 /// Large ranges are flushed to their segments. Small ranges are relocated, until the WAL space
-/// reserved for relocation is used up. What happens then depends on `stop_at_limit`:
-///
-/// - If it is `false`, each remaining log has its active segment closed. A closed segment can be
-///   flushed to its last byte, so nothing needs to be relocated.
-/// - If it is `true`, the remaining logs are left for a later call, provided that this call has
-///   relocated something. Every call therefore makes progress.
-async fn clear(
+/// reserved for relocation is used up. What happens then depends on `at_limit`.
+async fn move_out_live_data(
     shared: &Rc<StorageShard>,
     logs: &[Log],
-    stop_at_limit: bool,
+    at_limit: AtRelocationLimit,
     is_old: impl Fn(&WalFile) -> bool,
 ) -> Result<(), StorageError> {
-    // Limit the relocated bytes. If the reserved WAL files are already in use, relocate only what
-    // cannot be flushed.
+    // Relocation itself takes WAL space, so limit it to a fraction of the file that it frees. If
+    // the reserved WAL files are already in use, relocate only what cannot be flushed.
     let relocate_bytes_max = if shared.wal.has_reserve() {
         shared.wal.file_bytes() / RESERVE_DIVISOR
     } else {
@@ -314,12 +322,11 @@ async fn clear(
     };
 
     // Flush the logs of medium size in groups that share their fsyncs.
-    let group_limit = if stop_at_limit {
-        u64::MAX
-    } else {
-        relocate_bytes_max
+    let closes_segments_above_bytes = match at_limit {
+        AtRelocationLimit::Stop => u64::MAX,
+        AtRelocationLimit::CloseSegments => relocate_bytes_max,
     };
-    let group = logs_to_flush_together(shared, logs, group_limit, &is_old);
+    let group = logs_to_flush_together(shared, logs, closes_segments_above_bytes, &is_old);
     Box::pin(group::flush_in_groups(shared, &group)).await?;
 
     // Flush the remaining large logs individually.
@@ -327,7 +334,7 @@ async fn clear(
         log.unflushed() >= shared.config.relocate_below_bytes && log.has_extents_in(&is_old)
     });
     let next = |_: &BTreeSet<TopicPartition>| large.next().map(Log::topic_partition);
-    write_logs(shared, next, |_| {}).await?;
+    flush_logs(shared, next, |_| {}).await?;
 
     // Relocate what is left: the small logs, and the ends that the flushes left behind.
     let mut relocated_bytes = 0;
@@ -347,24 +354,30 @@ async fn clear(
         if relocated_bytes >= relocate_bytes_max {
             // Stop only after some progress. With a relocation limit of zero, the log would
             // otherwise be skipped forever.
-            if stop_at_limit && relocated_bytes > 0 {
+            if at_limit == AtRelocationLimit::Stop && relocated_bytes > 0 {
                 break;
             }
             log.close_active();
+
+            // All remaining logs are over the limit too. The first time, close and flush them
+            // together, so that they share their fsyncs.
             if !has_closed_rest {
                 has_closed_rest = true;
-                Box::pin(close_together(shared, &logs[index..], &is_old)).await?;
+                Box::pin(close_and_flush_together(shared, &logs[index..], &is_old)).await?;
             }
         }
 
-        let unflushed = log.unflushed();
-        if unflushed >= shared.config.relocate_below_bytes || log.has_unflushed_closed_segment() {
-            write_log(shared, log).await?;
+        // Flush first if the log has grown too large to relocate meanwhile, or if its oldest data
+        // is in a closed segment, which can be flushed to its last byte.
+        let is_large = log.unflushed() >= shared.config.relocate_below_bytes;
+        if is_large || log.has_unflushed_closed_segment() {
+            flush_log(shared, log).await?;
         }
 
-        for extents in log.extents_only_in(&is_old, RELOCATION_BYTES_MAX) {
-            let bytes = extents.iter().map(WalExtent::wal_bytes).sum::<u64>();
-            let bytes = bytes + ENTRY_HEADER_BYTES as u64;
+        // Relocate what remains in the old files, as one WAL entry per run of adjacent extents.
+        for extents in log.relocation_groups(&is_old, RELOCATION_BYTES_MAX) {
+            let body_bytes = extents.iter().map(WalExtent::wal_bytes).sum::<u64>();
+            let bytes = body_bytes + ENTRY_HEADER_BYTES as u64;
             relocated_bytes += bytes;
             round.bytes += bytes;
             let item = ignore_offline(build_relocation(log, &extents, &round.group).await)?;
@@ -381,7 +394,7 @@ async fn clear(
 
 /// Closes the active segments of the logs that depend on the WAL files matching `is_old`, and
 /// flushes them in groups. There can be thousands, and appends may be waiting for those files.
-async fn close_together(
+async fn close_and_flush_together(
     shared: &StorageShard,
     logs: &[Log],
     is_old: impl Fn(&WalFile) -> bool,
@@ -414,6 +427,8 @@ fn logs_to_flush_together<'a>(
     let small_bytes: u64 = sizes
         .filter(|bytes| *bytes < config.relocate_below_bytes)
         .sum();
+
+    // A flush writes only whole blocks of an active segment, so a log needs at least one.
     let bytes_min = if small_bytes > relocate_bytes_max {
         BLOCK
     } else {

@@ -73,8 +73,8 @@ pub struct SnapshotWriter {
     from: i64,
     /// The number of pieces written so far.
     pieces: u64,
-    /// The file position of the next piece.
-    end: u64,
+    /// The bytes written so far, including the header block. The next piece starts there.
+    file_bytes: u64,
     /// Running checksum over the checksums of all pieces so far.
     chain: u32,
 }
@@ -89,15 +89,14 @@ pub struct SnapshotReader {
     /// The number of pieces in the file.
     pieces: u64,
     /// The number of pieces read so far.
-    read: u64,
+    pieces_read: u64,
     /// The file position of the next piece.
-    at: u64,
-    /// The file size.
-    end: u64,
+    position: u64,
+    file_bytes: u64,
     /// Running checksum over the checksums of the pieces read so far.
     chain: u32,
     /// The value that `chain` must have after the last piece.
-    expected: u32,
+    expected_chain: u32,
 }
 
 /// Verifies all checksums of a partition's snapshot, and returns whether a snapshot exists. Does
@@ -174,23 +173,24 @@ impl Log {
                 return Err(StorageError::DiskFull);
             }
 
-            let file = self.create(&shared).await?;
+            let file = self.create_snapshot_file(&shared).await?;
             Ok(SnapshotWriter {
                 shared,
                 log: self.clone(),
                 file,
                 from,
                 pieces: 0,
-                end: BLOCK_BYTES as u64,
+                file_bytes: BLOCK_BYTES as u64,
                 chain: 0,
             })
         })
     }
 
     /// Creates an empty file for a new snapshot.
-    async fn create(&self, shared: &StorageShard) -> Result<File, StorageError> {
+    async fn create_snapshot_file(&self, shared: &StorageShard) -> Result<File, StorageError> {
         let directory = directory(shared, self.topic_partition());
-        // Dropping the log waits for this permit before it removes the directory.
+        // Nothing is flushed here. Dropping the log waits for this permit before it removes the
+        // directory, so holding it keeps this function from creating the directory again.
         let _writing = shared.lock_all_flushes().await;
         if self.is_dropped() {
             return Err(StorageError::Dropped);
@@ -224,7 +224,10 @@ impl Log {
             match self.read_header(&shared, &file, &path).await {
                 Ok(Some(reader)) => return Some(reader),
                 Ok(None) => tracing::debug!(%partition, "ignoring outdated snapshot"),
-                Err(what) => tracing::warn!(%partition, what, "ignoring invalid snapshot"),
+                Err(error) => {
+                    let what = error.to_string();
+                    tracing::warn!(%partition, what, "ignoring invalid snapshot");
+                }
             }
             file.close().await;
             None
@@ -239,40 +242,57 @@ impl Log {
         shared: &StorageShard,
         file: &File,
         path: &Path,
-    ) -> Result<Option<SnapshotReader>, String> {
+    ) -> Result<Option<SnapshotReader>, SnapshotError> {
         let opened = SnapshotReader::open(file, path, self.topic_partition()).await;
         let OpenedSnapshot {
             cluster_id,
             range,
             reader,
-        } = opened.map_err(|error| error.to_string())?;
+        } = opened.map_err(SnapshotError::Unreadable)?;
         if cluster_id != shared.cluster_id {
-            return Err("snapshot belongs to another cluster".to_owned());
+            return Err(SnapshotError::OtherCluster);
         }
 
-        // Compaction may have removed a tombstone for a key that the snapshot still contains.
+        // Replay must see every record from `range.from` on. Retention may have deleted some, and
+        // compaction may have removed a tombstone for a key that the snapshot still contains.
         if range.from < self.log_start().max(self.cleaned_end()) {
             return Ok(None);
         }
-        self.check(range)?;
+        self.check_snapshot_range(range)?;
         Ok(Some(reader))
     }
 
     /// Checks that the log still matches the snapshot's range.
-    fn check(&self, range: SnapshotRange) -> Result<(), &'static str> {
+    fn check_snapshot_range(&self, range: SnapshotRange) -> Result<(), SnapshotError> {
         if mutant::is_injected(Mutant::SnapshotAheadOfLog) {
             return Ok(());
         }
         if range.upto > self.durable_offset().0 || range.from > range.upto {
-            return Err("snapshot is ahead of the log");
+            return Err(SnapshotError::AheadOfLog);
         }
+
+        // Another epoch means that the log was truncated, and now has other records at these
+        // offsets than those that the snapshot reflects.
         if self.epoch_before(range.from) != range.epoch_before_from
             || self.epoch_before(range.upto) != range.epoch_before_upto
         {
-            return Err("snapshot's leader epochs do not match the log");
+            return Err(SnapshotError::EpochMismatch);
         }
         Ok(())
     }
+}
+
+/// The reason why a snapshot cannot be used with its log.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotError {
+    #[error("{0}")]
+    Unreadable(StorageError),
+    #[error("snapshot belongs to another cluster")]
+    OtherCluster,
+    #[error("snapshot is ahead of the log")]
+    AheadOfLog,
+    #[error("snapshot's leader epochs do not match the log")]
+    EpochMismatch,
 }
 
 /// The body of a snapshot's file header.
@@ -346,11 +366,11 @@ impl SnapshotWriter {
         }
 
         // Lay out the piece's header and data in whole blocks.
-        let sum = piece_crc(self.pieces, piece);
+        let crc = piece_crc(self.pieces, piece);
         let mut w = Writer::with_capacity(PIECE_HEADER_BYTES);
         w.u64(self.pieces);
         w.count(piece.len());
-        w.u32(sum);
+        w.u32(crc);
         let mut buf = DmaBuf::zeroed(len);
         let (head, rest) = buf.split_at_mut(PIECE_HEADER_BYTES);
         head.copy_from_slice(w.as_slice());
@@ -358,13 +378,13 @@ impl SnapshotWriter {
         data.copy_from_slice(piece);
 
         self.file
-            .write(IoClass::Maintenance, self.end, &buf.freeze())
+            .write(IoClass::Maintenance, self.file_bytes, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", self.path(NEW_NAME)))?;
 
-        self.end += len as u64;
+        self.file_bytes += len as u64;
         self.pieces += 1;
-        self.chain = chained(self.chain, sum);
+        self.chain = chained(self.chain, crc);
         Ok(())
     }
 
@@ -399,7 +419,7 @@ impl SnapshotWriter {
             body.i32(self.log.epoch_before(self.from));
             body.i32(self.log.epoch_before(upto));
             body.u64(self.pieces);
-            body.u64(self.end);
+            body.u64(self.file_bytes);
             body.u32(self.chain);
             let header = FileHeader {
                 kind: FileKind::Snapshot,
@@ -439,7 +459,7 @@ impl SnapshotWriter {
                 // segments.
                 tailwater_shards::fatal(&format!("directory fsync failed: {error}"));
             }
-            Ok(self.end)
+            Ok(self.file_bytes)
         })
     }
 }
@@ -465,11 +485,11 @@ impl SnapshotReader {
             path: path.to_path_buf(),
             from: body.range.from,
             pieces: body.pieces,
-            read: 0,
-            at: BLOCK_BYTES as u64,
-            end: body.file_bytes,
+            pieces_read: 0,
+            position: BLOCK_BYTES as u64,
+            file_bytes: body.file_bytes,
             chain: 0,
-            expected: body.chain,
+            expected_chain: body.chain,
         };
         Ok(OpenedSnapshot {
             cluster_id: header.cluster_id,
@@ -487,7 +507,7 @@ impl SnapshotReader {
     /// Returns the file size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.end
+        self.file_bytes
     }
 
     /// Returns the next piece, or `None` after the last.
@@ -495,45 +515,45 @@ impl SnapshotReader {
     /// # Errors
     /// Fails if the snapshot is corrupt. The caller must then discard the earlier pieces too.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
-        if self.read == self.pieces {
-            if self.chain != self.expected || self.at != self.end {
+        if self.pieces_read == self.pieces {
+            if self.chain != self.expected_chain || self.position != self.file_bytes {
                 return Err(self.corrupted("snapshot contents do not match its header"));
             }
             return Ok(None);
         }
 
         // Read the piece's first block, whose header gives the length.
-        let first = self.read_at(self.at, BLOCK_BYTES).await?;
+        let first = self.read_at(self.position, BLOCK_BYTES).await?;
         let mut r = Reader::new(&first);
-        let (Ok(number), Ok(len), Ok(sum)) = (r.u62(), r.u32(), r.u32()) else {
+        let (Ok(number), Ok(len), Ok(crc)) = (r.u62(), r.u32(), r.u32()) else {
             return Err(self.corrupted("unexpected end of file"));
         };
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        if number != self.read || len == 0 || len > PIECE_BYTES_MAX {
+        if number != self.pieces_read || len == 0 || len > PIECE_BYTES_MAX {
             return Err(self.corrupted("invalid snapshot piece header"));
         }
 
         // Read the whole piece, unless it fits in that block.
-        let total = blocks(PIECE_HEADER_BYTES + len);
-        let whole = if total == BLOCK_BYTES {
+        let padded_len = blocks(PIECE_HEADER_BYTES + len);
+        let whole = if padded_len == BLOCK_BYTES {
             first
         } else {
-            self.read_at(self.at, total).await?
+            self.read_at(self.position, padded_len).await?
         };
-        let end = PIECE_HEADER_BYTES + len;
-        if whole.len() < end {
+        let data_end = PIECE_HEADER_BYTES + len;
+        if whole.len() < data_end {
             return Err(self.corrupted("unexpected end of file"));
         }
 
-        let piece = whole.slice(PIECE_HEADER_BYTES..end);
-        let trusts = mutant::is_injected(Mutant::CorruptSnapshotTrusted);
-        if piece_crc(number, &piece) != sum && !trusts {
+        let piece = whole.slice(PIECE_HEADER_BYTES..data_end);
+        let skips_crc_check = mutant::is_injected(Mutant::CorruptSnapshotTrusted);
+        if piece_crc(number, &piece) != crc && !skips_crc_check {
             return Err(self.corrupted("snapshot piece checksum mismatch"));
         }
 
-        self.chain = chained(self.chain, sum);
-        self.at += total as u64;
-        self.read += 1;
+        self.chain = chained(self.chain, crc);
+        self.position += padded_len as u64;
+        self.pieces_read += 1;
         Ok(Some(piece))
     }
 
@@ -545,7 +565,7 @@ impl SnapshotReader {
     }
 
     fn corrupted(&self, what: &str) -> StorageError {
-        StorageError::corrupt(&self.path, self.at, what)
+        StorageError::corrupt(&self.path, self.position, what)
     }
 }
 

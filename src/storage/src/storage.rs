@@ -1,13 +1,10 @@
-//! One shard's storage: its write-ahead log (WAL), logs and background tasks. Appends go to the WAL
-//! first, and are copied to their segment files later.
+//! One shard's storage: its write-ahead log (WAL), logs and background tasks.
 //!
-//! - A *WAL batch* is one write to the WAL, with many appends.
-//! - A *segment flush* copies records from the WAL to their segment files.
-//! - Records are *unflushed* until then.
-//! - The *bypass* writes a large append directly to its segment file instead of to the WAL.
-//! - An *external* entry is the WAL entry of such an append. It only describes the records.
-//! - A *checkpoint* stores the state of the logs for recovery.
-//! - A *generation* is one run of the broker.
+//! Appends go to the WAL first, many of them in one write (a *WAL batch*). Their records are
+//! *unflushed* until a *segment flush* copies them to their segment files. A large append instead
+//! takes the *bypass*: it is written directly to its segment file, and the WAL gets only an
+//! *external* entry that describes it. A *checkpoint* stores the state of the logs, from which the
+//! next run of the broker (the next *generation*) recovers.
 //!
 //! [`Storage`] is the public handle. [`Storage::start`] opens the WAL, installs the recovered logs
 //! and spawns the background tasks, which share their state through [`StorageShard`]. All state
@@ -40,15 +37,15 @@ use crate::replica::RootFile;
 use crate::replica_drop::{ReplicaDrops, drop_replica};
 use crate::segment::cache::ReadCache;
 use crate::segment::locks::SegmentLocks;
-use crate::segment_flush::{PreviousGenerations, WRITERS};
+use crate::segment_flush::{CONCURRENT_FLUSHES_MAX, PreviousGenerations};
 use crate::wal::file::WalFile;
 use crate::wal::ring::URGENT_FROM_PERCENT;
 use crate::wal::{AppendGroup, Wal, WalSeq, WalWait};
 
 /// Timeout for each step of a clean shutdown. Unfinished work is recovered from the WAL.
-const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for flushing segments at shutdown.
-const SHUTDOWN_TAILS: Duration = Duration::from_millis(400);
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The memory that the broker's own reads of a log (timestamp lookups and producer state replay)
 /// may hold on a shard. Further such reads wait.
@@ -88,7 +85,7 @@ pub(crate) struct StorageShard {
     /// The data directory's root file. Only shard 0 has it.
     pub(crate) root: Option<Box<RootFile>>,
     /// One permit per concurrent segment flush.
-    writers: Semaphore,
+    flush_permits: Semaphore,
     pub(crate) cleaner: Cleaner,
     /// The logs that may be damaged, and await a check.
     pub(crate) suspects: Suspects,
@@ -101,7 +98,11 @@ pub(crate) struct StorageShard {
 impl StorageShard {
     /// Installs the recovered logs. `old` are the WAL files of previous broker runs, which hold the
     /// logs' unflushed records.
-    fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, RecoveredLog)>, old: &[Rc<WalFile>]) {
+    fn install_recovered_logs(
+        self: &Rc<Self>,
+        logs: Vec<(TopicPartition, RecoveredLog)>,
+        old: &[Rc<WalFile>],
+    ) {
         // Nothing may expire until a log is opened with its topic's configuration.
         let config = Rc::new(LogConfig {
             delete: false,
@@ -151,6 +152,7 @@ impl StorageShard {
     /// Returns how fast a segment flush with a backlog of `backlog_bytes` must proceed. Accounts
     /// for other logs that need a flush, and is urgent if a task is waiting for the flush permits.
     pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
+        // Estimate each queued log's backlog as the amount at which a log is queued.
         let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
@@ -162,7 +164,7 @@ impl StorageShard {
 
                 // If no acknowledgement waits for the disk, small writes have no benefit, so ask
                 // for larger ones.
-                if self.wal.is_write_cached_only() {
+                if self.wal.sample_write_cached_only() {
                     demand.merged()
                 } else {
                     demand
@@ -174,17 +176,19 @@ impl StorageShard {
 
     /// Returns whether a task is waiting for the flush permits.
     pub(crate) fn has_flush_waiters(&self) -> bool {
-        self.writers.waiters() > 0
+        self.flush_permits.waiters() > 0
     }
 
     /// Acquires a permit to flush one log's segments, waiting for exclusive operations to finish.
-    pub(crate) async fn writer(&self) -> Permit {
-        self.writers.acquire(1).await
+    pub(crate) async fn flush_permit(&self) -> Permit {
+        self.flush_permits.acquire(1).await
     }
 
     /// Waits until no segment flush is running, and blocks new ones while the permit is held.
     pub(crate) async fn lock_all_flushes(&self) -> Permit {
-        self.writers.acquire(WRITERS as u64).await
+        self.flush_permits
+            .acquire(CONCURRENT_FLUSHES_MAX as u64)
+            .await
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -239,10 +243,10 @@ impl Storage {
         recovered: RecoveredShard,
         config: &StorageConfig,
     ) -> LocalBoxFuture<'_, Result<Self, StorageError>> {
-        Box::pin(Self::begin(recovered, config))
+        Box::pin(Self::run_startup(recovered, config))
     }
 
-    async fn begin(
+    async fn run_startup(
         recovered: RecoveredShard,
         config: &StorageConfig,
     ) -> Result<Self, StorageError> {
@@ -278,14 +282,14 @@ impl Storage {
         // Record that a WAL exists before serving anything. From now on, an empty WAL directory
         // means data loss.
         let mut root = recovered.root;
-        if let Some(dir_meta) = root.as_mut().filter(|dir_meta| !dir_meta.has_wal) {
-            dir_meta.has_wal = true;
-            dir_meta.store(&config.data_dir).await?;
+        if let Some(root) = root.as_mut().filter(|root| !root.has_wal) {
+            root.has_wal = true;
+            root.store(&config.data_dir).await?;
         }
 
         // The preallocator waits for all shards, so that zero-filling does not slow their startup.
         wal.start_preallocator(recovered.handoff.all_started.clone());
-        recovered.handoff.started();
+        recovered.handoff.record_shard_started();
 
         let checkpoints = CheckpointWriter::new(&config.data_dir, cluster_id, generation, shard);
         let shared = Rc::new(StorageShard {
@@ -308,7 +312,7 @@ impl Storage {
             previous: PreviousGenerations::new(recovered.handoff),
             drops: ReplicaDrops::new(recovered.new_log_timeline),
             root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
-            writers: Semaphore::new(WRITERS as u64),
+            flush_permits: Semaphore::new(CONCURRENT_FLUSHES_MAX as u64),
             cleaner: Cleaner::new(),
             suspects: Suspects::default(),
             stopping: Cell::new(false),
@@ -320,7 +324,7 @@ impl Storage {
         let to_wal_file =
             |file: &OldFileInfo| WalFile::old(&wal_path, file.name, file.bytes, file.start_lsn);
         let old_files: Vec<_> = recovered.old_files.iter().map(to_wal_file).collect();
-        shared.take_logs(recovered.logs, &old_files);
+        shared.install_recovered_logs(recovered.logs, &old_files);
 
         let storage = Self {
             shared: Rc::clone(&shared),
@@ -419,7 +423,7 @@ impl Storage {
         log.observe();
 
         // Wait for everything that may still write to the log's files: the bypass, segment flushes
-        // and compaction.
+        // and compaction. The permits are taken only to wait for their current holders.
         let _discarded = log.drain_bypass().await;
         let writing = self.shared.lock_all_flushes().await;
         drop(writing);
@@ -486,7 +490,8 @@ impl Storage {
 
     /// Returns whether appends of `bytes` in total to `partitions` may proceed without
     /// [capacity](Self::has_capacity). That is the case if the appends are small, and the large
-    /// appends of other logs have used up the capacity.
+    /// appends of other logs have used up the capacity. A partition with large appends of its own
+    /// in progress does not qualify, because its appends must stay in order.
     pub fn may_overtake_bypass(
         &self,
         bytes: usize,
@@ -495,7 +500,7 @@ impl Storage {
         let shared = &self.shared;
         let logs = self.shared.logs.borrow();
         bytes < shared.bypass.bytes_min
-            && shared.wal.is_idle_beside_bypass(bytes)
+            && shared.wal.may_overtake_bypass(bytes)
             && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))
     }
 
@@ -548,10 +553,10 @@ impl Storage {
     /// closes the WAL. Each step has a timeout, so this takes about a second at worst. Appends fail
     /// once shutdown has begun.
     pub fn shutdown(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.end())
+        Box::pin(self.run_shutdown())
     }
 
-    async fn end(&self) {
+    async fn run_shutdown(&self) {
         let shared = &self.shared;
         if shared.stopping.replace(true) {
             return;
@@ -564,31 +569,31 @@ impl Storage {
         tasks.extend(shared.cleaner.task.borrow_mut().take());
         for task in tasks {
             // A task that does not finish in time is cancelled, which leaves no inconsistent state.
-            drop(timeout(SHUTDOWN_STEP, task).await);
+            drop(timeout(SHUTDOWN_STEP_TIMEOUT, task).await);
         }
 
         // Make all appends durable. This alone keeps the data safe.
-        drop(timeout(SHUTDOWN_STEP, shared.bypass.drain()).await);
-        drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, shared.bypass.drain()).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, shared.wal.drain()).await);
 
         // Flush the segments and take a checkpoint, so that the next startup has little to replay.
-        let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
+        let _ = timeout(SHUTDOWN_FLUSH_TIMEOUT, self.flush_active_segments()).await;
         let checkpoint = checkpoint(shared, CheckpointKind::Ordinary);
-        if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
+        if let Ok(Err(error)) = timeout(SHUTDOWN_STEP_TIMEOUT, Box::pin(checkpoint)).await {
             tracing::warn!(
                 %error,
                 "shutdown checkpoint failed; the next startup will replay more of the WAL"
             );
         }
 
-        let _ = timeout(SHUTDOWN_STEP, shared.wal.shutdown()).await;
+        let _ = timeout(SHUTDOWN_STEP_TIMEOUT, shared.wal.shutdown()).await;
         shared.segment_locks.close_all().await;
         shared.cache.clear();
     }
 
     /// Closes the active segments and flushes them completely.
-    async fn write_tails(&self) {
-        let until = now() + SHUTDOWN_TAILS;
+    async fn flush_active_segments(&self) {
+        let until = now() + SHUTDOWN_FLUSH_TIMEOUT;
         let logs: Vec<_> = self.shared.logs.borrow().values().cloned().collect();
         for log in logs.into_iter().filter(|log| log.unflushed() > 0) {
             if now() >= until {
@@ -596,7 +601,7 @@ impl Storage {
             }
 
             // Take a flush permit, because a truncation may still be running.
-            let _writer = self.shared.writer().await;
+            let _permit = self.shared.flush_permit().await;
             log.close_active();
             if let Err(error) = crate::segment::writer::flush_segments(&self.shared, &log).await {
                 tracing::warn!(
@@ -653,8 +658,8 @@ impl Storage {
     /// Returns whether the shard has a staging buffer, so that appends that need no fsync are
     /// acknowledged without waiting for a disk write.
     #[must_use]
-    pub fn is_staged(&self) -> bool {
-        self.shared.wal.is_staged()
+    pub fn has_staging_buffer(&self) -> bool {
+        self.shared.wal.has_staging_buffer()
     }
 
     /// Asserts the invariants of the shard's WAL and logs.
@@ -684,9 +689,9 @@ impl std::fmt::Debug for Storage {
 
 /// Returns the lesser of the free space on the data directory's and the WAL's file systems.
 pub(crate) async fn free_bytes(config: &StorageConfig) -> Option<u64> {
-    let data = dir::free_bytes(&config.data_dir).await.ok()?.0;
+    let data = dir::free_bytes(&config.data_dir).await.ok()?.free_bytes;
     let wal = match &config.wal_dir {
-        Some(wal_dir) => dir::free_bytes(wal_dir).await.ok()?.0,
+        Some(wal_dir) => dir::free_bytes(wal_dir).await.ok()?.free_bytes,
         None => data,
     };
     Some(data.min(wal))

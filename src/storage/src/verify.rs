@@ -19,7 +19,7 @@ use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
 use crate::config::StorageConfig;
-use crate::error::{Corrupt, StorageError};
+use crate::error::{Corrupt, MetadataDecodeError, StorageError};
 use crate::ids::TopicPartition;
 use crate::log::RecoveredLog;
 use crate::log::{SegmentMetadata, read_aborted};
@@ -83,7 +83,9 @@ fn unencrypted(dir_path: &Path, wal_dir: Option<&Path>) -> StorageConfig {
 pub async fn verify_known(
     dir_path: &Path,
     wal_dir: Option<&Path>,
-    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
+    known_topics: impl FnOnce(
+        &MetadataReplay,
+    ) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, MetadataDecodeError>,
 ) -> VerifyReport {
     verify_with_progress(&unencrypted(dir_path, wal_dir), known_topics, |_, _| {}).await
 }
@@ -92,7 +94,9 @@ pub async fn verify_known(
 /// that are done and their total.
 pub async fn verify_with_progress(
     config: &StorageConfig,
-    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
+    known_topics: impl FnOnce(
+        &MetadataReplay,
+    ) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, MetadataDecodeError>,
     on_progress: impl Fn(u64, u64),
 ) -> VerifyReport {
     verify_topics(config, Some(Box::new(known_topics)), &on_progress).await
@@ -138,10 +142,11 @@ fn verify_topics<'a>(
                 Some(topic_dir) => dir::exists(topic_dir).await.unwrap_or(false),
                 None => false,
             };
-            let in_segments = log.segments.iter().any(|segment| segment.durable_len > 0);
+            let expects_segment_files = log.segments.iter().any(|segment| segment.durable_len > 0);
 
-            // Without the metadata, a missing topic directory is taken to mean a deleted topic.
-            if in_segments && !topic_dir_exists && !found.topics_known {
+            // Without the metadata, a missing topic directory is taken to mean a deleted topic. A
+            // log whose records are all still in the WAL may never have had a directory.
+            if expects_segment_files && !topic_dir_exists && !found.topics_known {
                 continue;
             }
             report.partitions += 1;
@@ -185,16 +190,18 @@ async fn verify_log(
     }
 
     // Each segment ends where the next one begins.
-    let ends = log.segments.iter().skip(1).map(|next| next.base);
-    for (segment, end) in log.segments.iter().zip(ends.chain([log.end])) {
+    let end_offsets = log.segments.iter().skip(1).map(|next| next.base);
+    for (segment, end_offset) in log.segments.iter().zip(end_offsets.chain([log.end])) {
         on_segment(segment.durable_len);
-        // Segments below the local log start offset may already be deleted.
-        if segment.durable_len == 0 || end <= log.local_start() {
+        // A segment without durable bytes may have no file yet, and segments below the local log
+        // start offset may already be deleted.
+        if segment.durable_len == 0 || end_offset <= log.local_start() {
             continue;
         }
         report.segments += 1;
 
-        if log.aborted.filed.contains_key(&segment.base) {
+        let has_aborted_file = log.aborted.filed.contains_key(&segment.base);
+        if has_aborted_file {
             let path = aborted_path(dir_path, tp, segment.name());
             if let Err(error) = Box::pin(read_aborted(&path, segment.base)).await {
                 report.problems.push(Corrupt {
@@ -242,7 +249,7 @@ struct Window<'a> {
     file: &'a File,
     bytes: Vec<u8>,
     /// Length of the consumed prefix of `bytes`.
-    taken: usize,
+    consumed: usize,
     /// The file position up to which bytes have been read.
     read_upto: u64,
     /// End of the verified range. Later data may have been torn by a crash.
@@ -260,7 +267,7 @@ impl<'a> Window<'a> {
             index,
             file,
             bytes: Vec::new(),
-            taken: 0,
+            consumed: 0,
             read_upto: 0,
             durable_len,
             last_block: None,
@@ -268,18 +275,18 @@ impl<'a> Window<'a> {
     }
 
     fn bytes(&self) -> &[u8] {
-        self.bytes.get(self.taken..).unwrap_or_default()
+        self.bytes.get(self.consumed..).unwrap_or_default()
     }
 
-    fn take(&mut self, count: usize) {
-        self.taken += count;
+    fn consume(&mut self, count: usize) {
+        self.consumed += count;
     }
 
     /// Reads until `need` bytes are buffered or the durable range ends.
     async fn fill(&mut self, need: usize) -> Result<(), ReadFailure> {
         while self.bytes().len() < need && self.read_upto < self.durable_len {
-            self.bytes.drain(..self.taken);
-            self.taken = 0;
+            self.bytes.drain(..self.consumed);
+            self.consumed = 0;
 
             let at = self.read_upto;
             let rest = usize::try_from(self.durable_len - at).unwrap_or(usize::MAX);
@@ -289,6 +296,8 @@ impl<'a> Window<'a> {
                 position: at,
                 what: error.to_string(),
             })?;
+
+            // Ignore the bytes beyond the durable range.
             let durable = read.get(..read.len().min(rest)).unwrap_or_default();
             if durable.len() < len.min(rest) {
                 let end = at + durable.len() as u64;
@@ -298,8 +307,9 @@ impl<'a> Window<'a> {
                 });
             }
 
+            // The index of a compacted segment has a checksum for each chunk of the file.
             let index = self.index.as_ref();
-            if let Some(at) = index.and_then(|index| index.changed_chunk(at, durable)) {
+            if let Some(at) = index.and_then(|index| index.first_corrupt_chunk(at, durable)) {
                 return Err(ReadFailure {
                     position: at,
                     what: CHUNK_CRC_MISMATCH.to_owned(),
@@ -354,24 +364,30 @@ async fn verify_segment(
     // rest of its last batch.
     let complete = segment.closed && segment.durable_len == segment.len;
     let last_block = log.last_blocks.get(&segment.base);
-    let last_block = last_block.filter(|(at, _)| !complete && *at == segment.durable_len);
+    let last_block = last_block
+        .filter(|(block_position, _)| !complete && *block_position == segment.durable_len);
     window.last_block = last_block.map(|(_, bytes)| &bytes[..]);
     let ends_with_whole_batch = complete || last_block.is_some();
 
     let mut batches = Vec::new();
     let mut position = 0;
-    let mut offset = segment.base;
+    let mut expected_offset = segment.base;
     while position < segment.durable_len {
         // Read the next batch: first its header, which gives its length, and then the rest.
-        let unread = |failure: ReadFailure| corrupted(failure.position, &failure.what);
-        window.fill(HEADER_BYTES).await.map_err(unread)?;
+        let read_failed = |failure: ReadFailure| corrupted(failure.position, &failure.what);
+        window.fill(HEADER_BYTES).await.map_err(read_failed)?;
         let header = BatchHeader::parse(window.bytes());
         if let Ok(header) = &header {
-            window.fill(header.total_bytes()).await.map_err(unread)?;
+            window
+                .fill(header.total_bytes())
+                .await
+                .map_err(read_failed)?;
         }
-        let whole =
-            |header: BatchHeader| Some((window.bytes().get(..header.total_bytes())?, header));
-        let Some((batch, header)) = header.as_ref().ok().copied().and_then(whole) else {
+        let whole_batch = match &header {
+            Ok(header) => window.bytes().get(..header.total_bytes()),
+            Err(_) => None,
+        };
+        let (Some(batch), Ok(header)) = (whole_batch, &header) else {
             // The last batch of an incomplete segment may be only partly flushed.
             let has_invalid_header = window.bytes().len() >= HEADER_BYTES && header.is_err();
             if ends_with_whole_batch || has_invalid_header {
@@ -383,7 +399,7 @@ async fn verify_segment(
         // Check the batch's offset, checksum and leader epoch.
         let follows = segment
             .name()
-            .follows(offset, header.base_offset, log.gaps_upto);
+            .follows(expected_offset, header.base_offset, log.gaps_upto);
         if !follows || header.last_offset_delta < 0 {
             return Err(corrupted(
                 position,
@@ -406,18 +422,20 @@ async fn verify_segment(
             base_offset: header.base_offset,
             position,
         });
-        offset = header.next_offset();
+        expected_offset = header.next_offset();
         position += batch.len() as u64;
-        window.take(header.total_bytes());
+        window.consume(header.total_bytes());
     }
 
+    // The file of a complete segment must have exactly the segment's length.
     let size = file.size().await.unwrap_or_default();
-    let expected = file.stored_len(segment.len);
+    let expected_size = file.stored_len(segment.len);
     file.close().await;
+
     // A truncation leaves bytes after the end of the segment that it shortens. The log's timeline
     // (truncation count) is then above the segment's.
-    let is_shortened = size > expected && segment.timeline < log.timeline;
-    if complete && size != expected && !is_shortened {
+    let is_shortened = size > expected_size && segment.timeline < log.timeline;
+    if complete && size != expected_size && !is_shortened {
         return Err(corrupted(
             size,
             "size of closed segment does not match the checkpoint",

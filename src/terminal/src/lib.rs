@@ -22,7 +22,7 @@ mod safe_output;
 pub mod table;
 mod version;
 
-pub use banner::{build_line, print_banner, service_lines};
+pub use banner::{ServiceLink, build_line, print_banner, service_lines};
 pub use color::{disable_color, is_color_allowed};
 pub use escape::{one_line, print_notice};
 pub use plural::counted;
@@ -34,8 +34,3 @@ pub use version::{IS_OPTIMIZED, UNOPTIMIZED, version};
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
-
-/// Converts an error to a message for the user.
-pub fn to_message(error: impl std::fmt::Display) -> String {
-    error.to_string()
-}

@@ -19,6 +19,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_shards::object_store::{Lane, ObjectError, ObjectErrorKind, PutMode};
 use tailwater_shards::{Counter, Instant, count, count_many, now, sleep, timeout};
 
+use crate::error::Condition;
 use crate::names::Names;
 use crate::{RemoteConfig, RemoteError, envelope};
 
@@ -97,7 +98,7 @@ impl Client {
             self.status.failed_at.set(Some(now()));
         }
 
-        if let Some((counter, message)) = error.condition()
+        if let Some(Condition { counter, message }) = error.condition()
             && self.count_condition(counter)
         {
             let url = &self.config.url;

@@ -63,6 +63,14 @@ fn checksum(name: &str, number: u64, is_last: bool, chunk: &[u8]) -> [u8; CRC_BY
     crc32c_append(crc, chunk).to_le_bytes()
 }
 
+/// An object that is ready to be uploaded.
+pub(crate) struct SealedObject {
+    /// The object's name in the bucket.
+    pub(crate) name: String,
+    /// Its contents, in order.
+    pub(crate) frames: Vec<Bytes>,
+}
+
 /// The encoder of one object. It draws its own salt and numbers the chunks itself, so no nonce is
 /// used twice.
 pub(crate) struct Sealer {
@@ -113,8 +121,11 @@ impl Sealer {
     }
 
     /// Returns the object's name and frames.
-    pub(crate) fn finish(self) -> (String, Vec<Bytes>) {
-        (self.name, self.frames)
+    pub(crate) fn finish(self) -> SealedObject {
+        SealedObject {
+            name: self.name,
+            frames: self.frames,
+        }
     }
 }
 

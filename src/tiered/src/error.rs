@@ -95,6 +95,14 @@ pub enum RemoteError {
     InvalidInput(String),
 }
 
+/// The way in which a failure of the store or its contents is reported.
+pub(crate) struct Condition {
+    /// The counter of such failures.
+    pub(crate) counter: Counter,
+    /// The log message.
+    pub(crate) message: &'static str,
+}
+
 impl RemoteError {
     /// Returns whether an object is missing or corrupt, which a retry does not change.
     pub fn is_damage(&self) -> bool {
@@ -130,30 +138,42 @@ impl RemoteError {
     }
 
     /// Returns the counter and the log message of a failure of the store or its contents.
-    pub(crate) fn condition(&self) -> Option<(Counter, &'static str)> {
+    pub(crate) fn condition(&self) -> Option<Condition> {
         Some(match self {
-            Self::Unavailable { .. } => (
-                Counter::RemoteErrorsUnavailable,
-                "remote storage is unavailable",
-            ),
-            Self::Denied { .. } => (Counter::RemoteErrorsDenied, "remote storage denied access"),
-            Self::Full { .. } => (Counter::RemoteErrorsFull, "remote storage is full"),
-            Self::Missing { .. } => (Counter::RemoteErrorsMissing, "a remote object is missing"),
-            Self::Corrupt { .. } => (Counter::RemoteErrorsCorrupt, "a remote object is corrupt"),
-            Self::Conflict { .. } => (
-                Counter::RemoteErrorsConflict,
-                "a remote write conflicts with another writer",
-            ),
-            Self::WrongKey { .. } => (
-                Counter::RemoteErrorsWrongKey,
-                "wrong encryption key for remote storage",
-            ),
+            Self::Unavailable { .. } => Condition {
+                counter: Counter::RemoteErrorsUnavailable,
+                message: "remote storage is unavailable",
+            },
+            Self::Denied { .. } => Condition {
+                counter: Counter::RemoteErrorsDenied,
+                message: "remote storage denied access",
+            },
+            Self::Full { .. } => Condition {
+                counter: Counter::RemoteErrorsFull,
+                message: "remote storage is full",
+            },
+            Self::Missing { .. } => Condition {
+                counter: Counter::RemoteErrorsMissing,
+                message: "a remote object is missing",
+            },
+            Self::Corrupt { .. } => Condition {
+                counter: Counter::RemoteErrorsCorrupt,
+                message: "a remote object is corrupt",
+            },
+            Self::Conflict { .. } => Condition {
+                counter: Counter::RemoteErrorsConflict,
+                message: "a remote write conflicts with another writer",
+            },
+            Self::WrongKey { .. } => Condition {
+                counter: Counter::RemoteErrorsWrongKey,
+                message: "wrong encryption key for remote storage",
+            },
             Self::UnsupportedVersion { .. }
             | Self::PrereleaseFormat { .. }
-            | Self::NoConditionalPut => (
-                Counter::RemoteErrorsUnsupported,
-                "remote storage is incompatible",
-            ),
+            | Self::NoConditionalPut => Condition {
+                counter: Counter::RemoteErrorsUnsupported,
+                message: "remote storage is incompatible",
+            },
             Self::ReadOnly | Self::InvalidInput(_) => return None,
         })
     }

@@ -17,7 +17,7 @@
 
 use tailwater_codec::disk::{Reader, U62_END, Writer};
 use tailwater_record::NO_TIMESTAMP;
-use tailwater_storage::AbortedTransaction;
+use tailwater_storage::{AbortedTransaction, EpochStart};
 
 use crate::error::{FormatError, ensure};
 use crate::{JournalRef, ObjectId};
@@ -106,7 +106,7 @@ pub struct Manifest {
     /// The log start offset.
     pub log_start: i64,
     /// Leader epochs and their start offsets (KIP-101), oldest first.
-    pub epochs: Vec<(i32, i64)>,
+    pub epochs: Vec<EpochStart>,
     /// The older segments, oldest first.
     pub pages: Vec<PageRef>,
     /// The segments after the pages. Empty only if there are no pages.
@@ -203,12 +203,13 @@ impl Manifest {
             previous_end = end;
         }
 
-        let are_epochs_sorted =
-            self.epochs
-                .is_sorted_by(|(epoch, start), (next_epoch, next_start)| {
-                    epoch < next_epoch && start <= next_start
-                });
-        let are_starts_valid = self.epochs.iter().all(|(_, start)| is_offset(*start));
+        let are_epochs_sorted = self.epochs.is_sorted_by(|entry, next| {
+            entry.leader_epoch < next.leader_epoch && entry.start_offset <= next.start_offset
+        });
+        let are_starts_valid = self
+            .epochs
+            .iter()
+            .all(|entry| is_offset(entry.start_offset));
         ensure(
             are_epochs_sorted && are_starts_valid,
             "invalid leader epochs",
@@ -243,9 +244,9 @@ impl Manifest {
         writer.i64(self.written_ms);
 
         writer.count(self.epochs.len());
-        for (epoch, start_offset) in &self.epochs {
-            writer.i32(*epoch);
-            writer.i64(*start_offset);
+        for entry in &self.epochs {
+            writer.i32(entry.leader_epoch);
+            writer.i64(entry.start_offset);
         }
         writer.count(self.pages.len());
         for page in &self.pages {
@@ -293,7 +294,10 @@ impl Manifest {
             max_producer_id: reader.i64()?,
             written_ms: reader.i64()?,
             epochs: decode_list(&mut reader, EPOCH_ENTRY_BYTES, |reader| {
-                Ok((reader.i32()?, reader.i64()?))
+                Ok(EpochStart {
+                    leader_epoch: reader.i32()?,
+                    start_offset: reader.i64()?,
+                })
             })?,
             pages: decode_list(&mut reader, PAGE_ENTRY_BYTES, PageRef::decode)?,
             segments: decode_list(&mut reader, SEGMENT_ENTRY_BYTES, RemoteSegment::decode)?,

@@ -34,7 +34,7 @@ use tailwater_shards::{Task, YieldBudget, spawn, yield_now};
 use tailwater_storage::{AbortedTransaction, Read, TopicPartition};
 
 use crate::bucket::OBJECT_BYTES_MAX;
-use crate::envelope::{self, CHUNK_BYTES, Sealer};
+use crate::envelope::{self, CHUNK_BYTES, SealedObject, Sealer};
 use crate::index::IndexBuilder;
 use crate::{Bucket, IndexEntry, ObjectId, RemoteConfig, RemoteError, RemoteSegment, SegmentIndex};
 
@@ -307,8 +307,9 @@ impl SegmentUpload {
 
     /// Returns an empty buffer with room for one frame.
     fn frame_buffer(&self) -> BytesMut {
-        let capacity =
-            CHUNK_BYTES.min(self.segment.piece_bytes as usize) + envelope::overhead_bytes(true);
+        let may_be_encrypted = true;
+        let capacity = CHUNK_BYTES.min(self.segment.piece_bytes as usize)
+            + envelope::overhead_bytes(may_be_encrypted);
         self.pool
             .borrow_mut()
             .pop()
@@ -348,7 +349,7 @@ impl SegmentUpload {
             return;
         };
         sealer.end_frame(frame, true);
-        let (name, frames) = sealer.finish();
+        let SealedObject { name, frames } = sealer.finish();
 
         let bucket = self.bucket.clone();
         let pool = self.pool.clone();

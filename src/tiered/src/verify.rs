@@ -205,13 +205,13 @@ async fn check_journals(
     mut partitions: Vec<TopicPartition>,
     report: &mut BucketReport,
 ) -> Result<(), RemoteError> {
-    let mut counts = BTreeMap::new();
+    let mut batch_counts = BTreeMap::new();
     for attempt in 1..=JOURNAL_ATTEMPTS_MAX {
         // Load the latest manifests, and forget the batches that an earlier attempt counted. This
         // empties `partitions`, which then collects the partitions to retry.
         let mut manifests = BTreeMap::new();
         for tp in std::mem::take(&mut partitions) {
-            counts.remove(&tp);
+            batch_counts.remove(&tp);
             match bucket.load_manifest(tp).await {
                 Ok(manifest) => manifests.extend(manifest.map(|manifest| (tp, manifest))),
                 Err(error) => report.add_problem(error)?,
@@ -226,7 +226,7 @@ async fn check_journals(
             match read {
                 Ok(bytes) => {
                     for batch in batches(&bytes).flatten() {
-                        *counts.entry(tp).or_insert(0) += 1;
+                        *batch_counts.entry(tp).or_insert(0) += 1;
                         report.raise_end_offset(tp, batch.header.next_offset());
                     }
                 }
@@ -242,7 +242,7 @@ async fn check_journals(
         }
     }
 
-    report.journal_batches += counts.values().sum::<u64>();
+    report.journal_batches += batch_counts.values().sum::<u64>();
     Ok(())
 }
 

@@ -29,7 +29,7 @@ use tailwater_record::NO_PRODUCER_ID;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::object_store::{Lane, PutMode};
 use tailwater_shards::{random_u64, wall_clock_ms};
-use tailwater_storage::{AbortedTransaction, TopicPartition};
+use tailwater_storage::{AbortedTransaction, EpochStart, TopicPartition};
 
 use crate::bucket::MANIFEST_BYTES_MAX;
 use crate::manifest::encode_page;
@@ -50,7 +50,7 @@ pub struct ManifestEdit {
     /// that remain.
     pub append: Vec<RemoteSegment>,
     /// The new value of [`Manifest::epochs`].
-    pub epochs: Vec<(i32, i64)>,
+    pub epochs: Vec<EpochStart>,
 }
 
 /// The entries that a commit removes from the manifest.
@@ -317,7 +317,7 @@ impl ManifestWriter {
         let end_offset = next.end_offset();
         next.journals.retain(|entry| entry.reaches(end_offset));
         next.validate().map_err(RemoteError::invalid)?;
-        self.spill(&mut next).await?;
+        self.move_segments_to_pages(&mut next).await?;
         Ok((next, dropped))
     }
 
@@ -378,7 +378,7 @@ impl ManifestWriter {
 
     /// Moves the oldest of the manifest's own segments into full pages, leaving at least one
     /// segment in the manifest.
-    async fn spill(&self, manifest: &mut Manifest) -> Result<(), RemoteError> {
+    async fn move_segments_to_pages(&self, manifest: &mut Manifest) -> Result<(), RemoteError> {
         let page_segments = self.bucket.config().page_segments.max(1);
         let spilled = manifest.segments.len().saturating_sub(1) / page_segments * page_segments;
         for segments in manifest.segments[..spilled].chunks(page_segments) {

@@ -77,11 +77,11 @@ pub(crate) struct TxnEntry {
     /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
     /// The timer that aborts the open transaction.
-    timeout: Option<TimerId>,
+    timeout_timer: Option<TimerId>,
     /// Deferred requests, which resume when the transaction completes.
     deferred: Vec<(ReplyTo, Request)>,
     /// The timer that rejects the deferred requests.
-    defer: Option<TimerId>,
+    defer_timer: Option<TimerId>,
 }
 
 impl TxnEntry {
@@ -89,9 +89,9 @@ impl TxnEntry {
         Self {
             metadata,
             recorded: 0,
-            timeout: None,
+            timeout_timer: None,
             deferred: Vec::new(),
-            defer: None,
+            defer_timer: None,
         }
     }
 }
@@ -102,11 +102,11 @@ impl TxnEntry {
 enum ScanPosition {
     /// No scan has begun.
     #[default]
-    None,
+    NotStarted,
     /// The scan continues after this transactional ID.
     After(Arc<str>),
     /// The last scan is complete.
-    All,
+    Finished,
 }
 
 /// The transaction coordinator's state machine for one `__transaction_state` partition.
@@ -119,7 +119,7 @@ pub struct TransactionCoordinatorShard {
     unwritten_markers: Vec<Arc<str>>,
     /// Transactional IDs that have deferred requests.
     ids_with_deferred: BTreeSet<Arc<str>>,
-    expiry: Option<TimerId>,
+    expiry_timer: Option<TimerId>,
     /// The position of the current scan over all transactional IDs.
     scan_position: ScanPosition,
     bytes: u64,
@@ -179,7 +179,7 @@ impl TransactionCoordinatorShard {
     fn remove(&mut self, id: &str) {
         if let Some(old) = self.ids.remove(id) {
             self.bytes -= estimated_bytes(id, &old.metadata);
-            for timer in old.timeout.into_iter().chain(old.defer) {
+            for timer in old.timeout_timer.into_iter().chain(old.defer_timer) {
                 self.timers.cancel(timer);
             }
         }
@@ -270,19 +270,19 @@ impl TransactionCoordinatorShard {
 
         entry.deferred.push((to, request));
         self.ids_with_deferred.insert(id.clone());
-        if entry.defer.is_none() {
+        if entry.defer_timer.is_none() {
             let at = inputs.now + DEFER_TIMEOUT;
-            entry.defer = Some(self.timers.set(at, Timer::DeferTimeout(id.clone())));
+            entry.defer_timer = Some(self.timers.set(at, Timer::DeferTimeout(id.clone())));
         }
     }
 
     /// Removes and returns the deferred requests of a transactional ID, in arrival order.
-    fn release(&mut self, id: &str) -> Vec<(ReplyTo, Request)> {
+    fn take_deferred(&mut self, id: &str) -> Vec<(ReplyTo, Request)> {
         self.ids_with_deferred.remove(id);
         let Some(entry) = self.ids.get_mut(id) else {
             return Vec::new();
         };
-        if let Some(timer) = entry.defer.take() {
+        if let Some(timer) = entry.defer_timer.take() {
             self.timers.cancel(timer);
         }
         std::mem::take(&mut entry.deferred)
@@ -325,7 +325,7 @@ impl TransactionCoordinatorShard {
         }
 
         if !is_ongoing {
-            self.begin(inputs, &add.id);
+            self.start_timeout(inputs, &add.id);
         }
         let entry = self.ids.get(&add.id);
         let entry = entry.ok_or(TransactionError::InvalidProducerIdMapping)?;
@@ -336,12 +336,12 @@ impl TransactionCoordinatorShard {
     }
 
     /// Starts the timeout of a new transaction.
-    fn begin(&mut self, inputs: &StepContext, id: &Arc<str>) {
+    fn start_timeout(&mut self, inputs: &StepContext, id: &Arc<str>) {
         if let Some(entry) = self.ids.get_mut(id) {
             let timeout = u64::try_from(entry.metadata.timeout_ms).unwrap_or(0);
             let at = inputs.now + Duration::from_millis(timeout);
             let timer = self.timers.set(at, Timer::Timeout(id.clone()));
-            if let Some(old) = entry.timeout.replace(timer) {
+            if let Some(old) = entry.timeout_timer.replace(timer) {
                 self.timers.cancel(old);
             }
         }
@@ -375,7 +375,7 @@ impl TransactionCoordinatorShard {
         let Some(entry) = self.ids.get_mut(id) else {
             return;
         };
-        if let Some(timer) = entry.timeout.take() {
+        if let Some(timer) = entry.timeout_timer.take() {
             self.timers.cancel(timer);
         }
 
@@ -421,7 +421,7 @@ impl TransactionCoordinatorShard {
             self.change(&mut outcome, id, |metadata| {
                 metadata.complete(inputs.wall_ms);
             });
-            for (to, request) in self.release(id) {
+            for (to, request) in self.take_deferred(id) {
                 self.handle_request(&mut outcome, inputs, to, request);
             }
         }
@@ -468,7 +468,7 @@ impl TransactionCoordinatorShard {
     fn next_scan_slice(&self) -> (Vec<Arc<str>>, ScanPosition) {
         let from = match &self.scan_position {
             ScanPosition::After(id) => Bound::Excluded(&**id),
-            ScanPosition::None | ScanPosition::All => Bound::Unbounded,
+            ScanPosition::NotStarted | ScanPosition::Finished => Bound::Unbounded,
         };
         let next = self.ids.range::<str, _>((from, Bound::Unbounded));
         let next: Vec<Arc<str>> = next
@@ -477,7 +477,7 @@ impl TransactionCoordinatorShard {
             .collect();
         let scan_position = match next.last() {
             Some(last) if next.len() == SCAN_PER_STEP_MAX => ScanPosition::After(last.clone()),
-            _ => ScanPosition::All,
+            _ => ScanPosition::Finished,
         };
         (next, scan_position)
     }
@@ -485,7 +485,7 @@ impl TransactionCoordinatorShard {
     /// Schedules the next step of the scan for expired transactional IDs.
     fn set_expiry(&mut self, inputs: &StepContext, after_ms: i32) {
         let after = Duration::from_millis(u64::try_from(after_ms).unwrap_or(0));
-        self.expiry = Some(self.timers.set(inputs.now + after, Timer::Expiry));
+        self.expiry_timer = Some(self.timers.set(inputs.now + after, Timer::Expiry));
     }
 
     /// Removes transactional IDs that have been unused for longer than the expiration time.
@@ -512,7 +512,7 @@ impl TransactionCoordinatorShard {
 
         // Continue an unfinished scan at once.
         let check_ms = match self.scan_position {
-            ScanPosition::All => self.config.expiration_check_ms.max(1),
+            ScanPosition::Finished => self.config.expiration_check_ms.max(1),
             _ => 0,
         };
         self.set_expiry(inputs, check_ms);

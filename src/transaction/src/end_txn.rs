@@ -22,7 +22,7 @@
 //! With older versions, the epoch does not change. A request is then a retry if the last
 //! transaction completed with the same result.
 
-use tailwater_coordinator::StepContext;
+use tailwater_coordinator::{ProducerIdAndEpoch, StepContext};
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::coordinator::{CoordinatorResult, TransactionCoordinatorShard, check_producer};
@@ -32,7 +32,8 @@ use crate::request::EndRequest;
 
 /// The producer ID and epoch returned to clients below `transaction.version` 2. Both are -1, and
 /// the client keeps its current ones.
-const UNCHANGED_PRODUCER: (i64, i16) = (NO_PRODUCER_ID, NO_PRODUCER_EPOCH);
+const UNCHANGED_PRODUCER: ProducerIdAndEpoch =
+    ProducerIdAndEpoch::new(NO_PRODUCER_ID, NO_PRODUCER_EPOCH);
 
 impl TransactionCoordinatorShard {
     /// Commits or aborts a transaction, and returns the producer ID and epoch that the client uses
@@ -42,7 +43,7 @@ impl TransactionCoordinatorShard {
         outcome: &mut CoordinatorResult,
         inputs: &StepContext,
         end: &EndRequest,
-    ) -> Result<(i64, i16), TransactionError> {
+    ) -> Result<ProducerIdAndEpoch, TransactionError> {
         if end.id.is_empty() {
             return Err(TransactionError::InvalidRequest);
         }
@@ -60,7 +61,7 @@ impl TransactionCoordinatorShard {
             is_retry_without_epoch_bump(metadata.state, end.commits)?
         };
         if is_retry {
-            let current = (metadata.producer_id, metadata.epoch);
+            let current = ProducerIdAndEpoch::new(metadata.producer_id, metadata.epoch);
             return Ok(if bumps_epoch {
                 current
             } else {
@@ -83,9 +84,9 @@ impl TransactionCoordinatorShard {
         if !bumps_epoch {
             Ok(UNCHANGED_PRODUCER)
         } else if next_id >= 0 {
-            Ok((next_id, 0))
+            Ok(ProducerIdAndEpoch::new(next_id, 0))
         } else {
-            Ok((producer_id, epoch + 1))
+            Ok(ProducerIdAndEpoch::new(producer_id, epoch + 1))
         }
     }
 }

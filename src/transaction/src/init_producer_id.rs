@@ -6,7 +6,7 @@
 //! transaction, and then bumps the epoch. When the 16-bit epoch is *exhausted*, the producer gets a
 //! new producer ID instead.
 
-use tailwater_coordinator::StepContext;
+use tailwater_coordinator::{ProducerIdAndEpoch, StepContext};
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::coordinator::{
@@ -24,7 +24,7 @@ impl TransactionCoordinatorShard {
         outcome: &mut CoordinatorResult,
         inputs: &StepContext,
         init: &Init,
-    ) -> Option<Result<(i64, i16), TransactionError>> {
+    ) -> Option<Result<ProducerIdAndEpoch, TransactionError>> {
         if init.id.is_empty() {
             return Some(Err(TransactionError::InvalidRequest));
         }
@@ -70,7 +70,7 @@ impl TransactionCoordinatorShard {
         self.change(outcome, &init.id, |metadata| {
             metadata.begin(next, init.timeout_ms, inputs.wall_ms);
         });
-        Some(Ok((next.producer_id, next.epoch)))
+        Some(Ok(ProducerIdAndEpoch::new(next.producer_id, next.epoch)))
     }
 
     /// Registers a new transactional ID, if the memory budget allows it.
@@ -79,7 +79,7 @@ impl TransactionCoordinatorShard {
         outcome: &mut CoordinatorResult,
         inputs: &StepContext,
         init: &Init,
-    ) -> Result<(i64, i16), TransactionError> {
+    ) -> Result<ProducerIdAndEpoch, TransactionError> {
         let metadata = TransactionMetadata::new(init.new_producer_id, init.timeout_ms);
         let mut memory_budget = inputs.memory_budget;
         memory_budget.reserve_new(estimated_bytes(&init.id, &metadata))?;
@@ -93,17 +93,18 @@ impl TransactionCoordinatorShard {
         self.change(outcome, &init.id, |metadata| {
             metadata.begin(producer, init.timeout_ms, inputs.wall_ms);
         });
-        Ok((init.new_producer_id, 0))
+        Ok(ProducerIdAndEpoch::new(init.new_producer_id, 0))
     }
 }
 
 /// Returns whether the requester may use the transactional ID. A new producer (`None`) always may.
 /// A recovering one must have the current producer ID, or the previous ID if it retries a request
 /// that exhausted the epochs.
-fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> bool {
-    expected.is_none_or(|(producer_id, epoch)| {
-        producer_id == metadata.producer_id
-            || (producer_id == metadata.previous_id && TransactionMetadata::is_exhausted(epoch))
+fn is_owner(metadata: &TransactionMetadata, expected: Option<ProducerIdAndEpoch>) -> bool {
+    expected.is_none_or(|producer| {
+        producer.id == metadata.producer_id
+            || (producer.id == metadata.previous_id
+                && TransactionMetadata::is_exhausted(producer.epoch))
     })
 }
 
@@ -116,7 +117,7 @@ fn next_producer(
     let epoch = metadata.epoch;
     let last_epoch = metadata.last_epoch;
     let is_current_or_last = |expected: i16| expected == epoch || expected == last_epoch;
-    let expected = init.expected.map(|(_, epoch)| epoch);
+    let expected = init.expected.map(|producer| producer.epoch);
 
     // A producer that has run out of epochs gets a new producer ID.
     if TransactionMetadata::is_exhausted(epoch) && expected.is_none_or(is_current_or_last) {

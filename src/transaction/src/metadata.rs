@@ -5,6 +5,7 @@
 //! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
 //! the markers are written. After each, it writes the whole metadata to its log.
 
+use tailwater_coordinator::ProducerIdAndEpoch;
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::request::{AddPartitions, Partitions};
@@ -203,20 +204,20 @@ impl TransactionMetadata {
     }
 
     /// Returns the producer ID and epoch that the client uses after the commit or abort.
-    pub(crate) fn next_producer(&self) -> (i64, i16) {
+    pub(crate) fn next_producer(&self) -> ProducerIdAndEpoch {
         if self.next_id >= 0 {
-            (self.next_id, 0)
+            ProducerIdAndEpoch::new(self.next_id, 0)
         } else {
-            (self.producer_id, self.epoch)
+            ProducerIdAndEpoch::new(self.producer_id, self.epoch)
         }
     }
 
     /// Completes the transaction after all markers have been written.
     pub(crate) fn complete(&mut self, now_ms: i64) {
-        let (producer_id, epoch) = self.next_producer();
+        let next = self.next_producer();
         self.previous_id = self.producer_id;
-        self.producer_id = producer_id;
-        self.epoch = epoch;
+        self.producer_id = next.id;
+        self.epoch = next.epoch;
         self.next_id = NO_PRODUCER_ID;
 
         self.state = match self.state {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tailwater_coordinator::ProducerIdAndEpoch;
 use tailwater_record::TxnMarker;
 
 use crate::error::TransactionError;
@@ -55,7 +56,7 @@ pub struct Init {
     /// The transaction timeout in milliseconds.
     pub timeout_ms: i32,
     /// The current producer ID and epoch of a producer that is recovering from an error (KIP-360).
-    pub expected: Option<(i64, i16)>,
+    pub expected: Option<ProducerIdAndEpoch>,
     /// An unused producer ID, in case a new one is needed.
     pub new_producer_id: i64,
 }
@@ -107,12 +108,12 @@ pub struct Filters {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// The reply to `Init`: the producer ID and epoch.
-    Initialized(Result<(i64, i16), TransactionError>),
+    Initialized(Result<ProducerIdAndEpoch, TransactionError>),
     /// The reply to `Add` and `Verify`.
     Added(Result<Added, TransactionError>),
     /// The reply to `End`: the producer ID and epoch to use next, or -1 for clients that keep
     /// theirs.
-    Ended(Result<(i64, i16), TransactionError>),
+    Ended(Result<ProducerIdAndEpoch, TransactionError>),
     /// The reply to `Describe`.
     Described(Result<Described, TransactionError>),
     /// The reply to `List`.

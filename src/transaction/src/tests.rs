@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{
-    CoordinatorShard, MemoryBudget, Record, ReplyTo, StepContext, TopicInfo, Topics,
+    CoordinatorShard, MemoryBudget, ProducerIdAndEpoch, Record, ReplyTo, StepContext, TopicInfo,
+    Topics,
 };
 use uuid::Uuid;
 
@@ -141,7 +142,7 @@ impl Harness {
             .expect("expected an immediate reply")
     }
 
-    fn init_request(&mut self, expected: Option<(i64, i16)>) -> Request {
+    fn init_request(&mut self, expected: Option<ProducerIdAndEpoch>) -> Request {
         self.ids += 1;
         Request::Init(Init {
             id: Arc::from("id"),
@@ -151,7 +152,10 @@ impl Harness {
         })
     }
 
-    fn init(&mut self, expected: Option<(i64, i16)>) -> Result<(i64, i16), TransactionError> {
+    fn init(
+        &mut self,
+        expected: Option<ProducerIdAndEpoch>,
+    ) -> Result<ProducerIdAndEpoch, TransactionError> {
         let request = self.init_request(expected);
         match self.call(request) {
             Reply::Initialized(result) => result,
@@ -159,7 +163,11 @@ impl Harness {
         }
     }
 
-    fn add(&mut self, producer: (i64, i16), numbers: &[i32]) -> Result<Added, TransactionError> {
+    fn add(
+        &mut self,
+        producer: ProducerIdAndEpoch,
+        numbers: &[i32],
+    ) -> Result<Added, TransactionError> {
         match self.call(Request::Add(add_request(producer, numbers))) {
             Reply::Added(result) => result,
             other => panic!("{other:?}"),
@@ -168,10 +176,10 @@ impl Harness {
 
     fn end(
         &mut self,
-        producer: (i64, i16),
+        producer: ProducerIdAndEpoch,
         commits: bool,
         version: i16,
-    ) -> Result<(i64, i16), TransactionError> {
+    ) -> Result<ProducerIdAndEpoch, TransactionError> {
         let request = self.end_request(producer, commits, version);
         match self.call(request) {
             Reply::Ended(result) => result,
@@ -179,12 +187,17 @@ impl Harness {
         }
     }
 
-    fn end_request(&mut self, producer: (i64, i16), commits: bool, version: i16) -> Request {
+    fn end_request(
+        &mut self,
+        producer: ProducerIdAndEpoch,
+        commits: bool,
+        version: i16,
+    ) -> Request {
         self.ids += 1;
         Request::End(EndRequest {
             id: Arc::from("id"),
-            producer_id: producer.0,
-            epoch: producer.1,
+            producer_id: producer.id,
+            epoch: producer.epoch,
             version,
             commits,
             new_producer_id: self.ids,
@@ -211,11 +224,11 @@ impl Harness {
     }
 }
 
-fn add_request(producer: (i64, i16), numbers: &[i32]) -> AddPartitions {
+fn add_request(producer: ProducerIdAndEpoch, numbers: &[i32]) -> AddPartitions {
     AddPartitions {
         id: Arc::from("id"),
-        producer_id: producer.0,
-        epoch: producer.1,
+        producer_id: producer.id,
+        epoch: producer.epoch,
         version: 2,
         partitions: partitions(numbers),
     }
@@ -225,7 +238,7 @@ fn add_request(producer: (i64, i16), numbers: &[i32]) -> AddPartitions {
 fn end_txn_bumps_epoch_and_defers_next_transaction() {
     let mut harness = Harness::new();
     let producer = harness.init(None).unwrap();
-    assert_eq!(producer, (101, 0));
+    assert_eq!(producer, ProducerIdAndEpoch::new(101, 0));
     let first = harness.add(producer, &[0, 1]).unwrap();
     let records = harness.log.len();
     assert_eq!(harness.add(producer, &[1]).unwrap(), first);
@@ -234,8 +247,14 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
         records,
         "adding a partition again must not write a record"
     );
-    assert_eq!(harness.end(producer, true, 2), Ok((101, 1)));
-    let next = harness.send(Request::Add(add_request((101, 1), &[2])));
+    assert_eq!(
+        harness.end(producer, true, 2),
+        Ok(ProducerIdAndEpoch::new(101, 1))
+    );
+    let next = harness.send(Request::Add(add_request(
+        ProducerIdAndEpoch::new(101, 1),
+        &[2],
+    )));
     assert!(
         !harness.replies.contains_key(&next),
         "request must wait for the previous transaction's markers"
@@ -257,20 +276,23 @@ fn end_txn_bumps_epoch_and_defers_next_transaction() {
         harness.end(producer, true, 2),
         Err(TransactionError::ProducerFenced)
     );
-    assert_eq!(harness.end((101, 1), false, 2), Ok((101, 2)));
+    assert_eq!(
+        harness.end(ProducerIdAndEpoch::new(101, 1), false, 2),
+        Ok(ProducerIdAndEpoch::new(101, 2))
+    );
     assert!(!harness.write_markers().marker.commits);
     assert_eq!(
-        harness.end((101, 1), false, 2),
-        Ok((101, 2)),
+        harness.end(ProducerIdAndEpoch::new(101, 1), false, 2),
+        Ok(ProducerIdAndEpoch::new(101, 2)),
         "a retried EndTxn must succeed"
     );
     assert_eq!(
-        harness.end((101, 2), true, 2),
+        harness.end(ProducerIdAndEpoch::new(101, 2), true, 2),
         Err(TransactionError::InvalidTxnState)
     );
     assert_eq!(
-        harness.end((101, 2), false, 2),
-        Ok((101, 3)),
+        harness.end(ProducerIdAndEpoch::new(101, 2), false, 2),
+        Ok(ProducerIdAndEpoch::new(101, 3)),
         "aborting without an open transaction must bump the epoch"
     );
     assert!(harness.work.is_empty());
@@ -291,11 +313,14 @@ fn older_clients_keep_their_epoch() {
         recorded: 2,
     };
     assert_eq!(harness.call(verify), Reply::Added(Ok(expected)));
-    assert_eq!(harness.end(producer, true, 0), Ok((-1, -1)));
+    assert_eq!(
+        harness.end(producer, true, 0),
+        Ok(ProducerIdAndEpoch::new(-1, -1))
+    );
     assert_eq!(harness.write_markers().marker.producer_epoch, 0);
     assert_eq!(
         harness.end(producer, true, 0),
-        Ok((-1, -1)),
+        Ok(ProducerIdAndEpoch::new(-1, -1)),
         "a retried EndTxn must succeed"
     );
     assert_eq!(
@@ -328,7 +353,7 @@ fn new_producer_aborts_open_transaction_and_fences_previous() {
     );
     assert_eq!(
         harness.replies.remove(&second),
-        Some(Reply::Initialized(Ok((101, 2))))
+        Some(Reply::Initialized(Ok(ProducerIdAndEpoch::new(101, 2))))
     );
     assert_eq!(
         harness.add(first, &[0]),
@@ -343,17 +368,17 @@ fn new_producer_aborts_open_transaction_and_fences_previous() {
         Err(TransactionError::ProducerFenced)
     );
     assert_eq!(
-        harness.init(Some((101, 2))),
-        Ok((101, 3)),
+        harness.init(Some(ProducerIdAndEpoch::new(101, 2))),
+        Ok(ProducerIdAndEpoch::new(101, 3)),
         "recovery must bump the epoch"
     );
     assert_eq!(
-        harness.init(Some((101, 2))),
-        Ok((101, 3)),
+        harness.init(Some(ProducerIdAndEpoch::new(101, 2))),
+        Ok(ProducerIdAndEpoch::new(101, 3)),
         "a retry must return the same epoch"
     );
     assert_eq!(
-        harness.add((7, 0), &[0]),
+        harness.add(ProducerIdAndEpoch::new(7, 0), &[0]),
         Err(TransactionError::InvalidProducerIdMapping)
     );
 }
@@ -428,9 +453,13 @@ fn epoch_exhaustion_assigns_new_producer_id() {
         .unwrap()
         .metadata
         .epoch = last;
-    harness.add((producer.0, last), &[0]).unwrap();
-    let next = harness.end((producer.0, last), true, 2).unwrap();
-    assert!(next.0 > producer.0 && next.1 == 0);
+    harness
+        .add(ProducerIdAndEpoch::new(producer.id, last), &[0])
+        .unwrap();
+    let next = harness
+        .end(ProducerIdAndEpoch::new(producer.id, last), true, 2)
+        .unwrap();
+    assert!(next.id > producer.id && next.epoch == 0);
     let early = harness.send(Request::Add(add_request(next, &[1])));
     assert_eq!(harness.write_markers().marker.producer_epoch, i16::MAX);
     assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
@@ -445,11 +474,15 @@ fn epoch_exhaustion_assigns_new_producer_id() {
         .unwrap()
         .metadata
         .epoch = last;
-    harness.add((next.0, last), &[0]).unwrap();
+    harness
+        .add(ProducerIdAndEpoch::new(next.id, last), &[0])
+        .unwrap();
     harness.advance(Duration::from_secs(60));
     assert_eq!(harness.write_markers().marker.producer_epoch, i16::MAX);
-    let recovered = harness.init(Some((next.0, last))).unwrap();
-    assert!(recovered.0 > next.0 && recovered.1 == 0);
+    let recovered = harness
+        .init(Some(ProducerIdAndEpoch::new(next.id, last)))
+        .unwrap();
+    assert!(recovered.id > next.id && recovered.epoch == 0);
 }
 
 #[test]
@@ -457,8 +490,13 @@ fn deferred_requests_are_limited_in_count_and_time() {
     let mut harness = Harness::new();
     let producer = harness.init(None).unwrap();
     harness.add(producer, &[0]).unwrap();
-    let (_, epoch) = harness.end(producer, true, 2).unwrap();
-    let add = || Request::Add(add_request((producer.0, epoch), &[1]));
+    let epoch = harness.end(producer, true, 2).unwrap().epoch;
+    let add = || {
+        Request::Add(add_request(
+            ProducerIdAndEpoch::new(producer.id, epoch),
+            &[1],
+        ))
+    };
     let deferred: Vec<u64> = (0..DEFERRED_REQUESTS_MAX)
         .map(|_| harness.send(add()))
         .collect();

@@ -100,16 +100,31 @@ pub fn encode_response(header: &RequestHeader, error_code: i16, payload: Bytes) 
     }
 }
 
-/// Decodes a response frame without its length. Returns the correlation ID, the error code and the
-/// payload.
+/// A decoded response frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RpcResponse {
+    /// The correlation ID of the request.
+    pub correlation_id: i32,
+    /// The Kafka error code, or 0 for success.
+    pub error_code: i16,
+    /// The encoded reply.
+    pub payload: Bytes,
+}
+
+/// Decodes a response frame without its length.
 ///
 /// # Errors
 /// The frame is truncated.
-pub fn decode_response(frame: &Bytes) -> Result<(i32, i16, Bytes), WireError> {
+pub fn decode_response(frame: &Bytes) -> Result<RpcResponse, WireError> {
     let mut reader = Reader::new(frame);
     let correlation_id = reader.i32()?;
     let error_code = reader.i16()?;
-    Ok((correlation_id, error_code, payload(&mut reader, frame)?))
+    let payload = payload(&mut reader, frame)?;
+    Ok(RpcResponse {
+        correlation_id,
+        error_code,
+        payload,
+    })
 }
 
 /// Reads a payload as a slice of `source`, the buffer being read. Null is read as empty.
@@ -136,7 +151,12 @@ mod tests {
         let encoded = encode_response(&read.header, 0, payload.clone());
         let frame = Bytes::from(encoded.pieces.concat()).slice(4..);
         assert_eq!(frame.len() + 4, encoded.total_bytes);
-        assert_eq!(decode_response(&frame), Ok((5, 0, payload)));
+        let expected = RpcResponse {
+            correlation_id: 5,
+            error_code: 0,
+            payload,
+        };
+        assert_eq!(decode_response(&frame), Ok(expected));
         assert!(decode_response(&frame.slice(..frame.len() - 1)).is_err());
     }
 

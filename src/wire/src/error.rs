@@ -1,7 +1,8 @@
 //! Errors from decoding and encoding protocol messages.
 //!
-//! Kafka closes the connection when it cannot parse a request, and so does Tailwater for nearly
-//! every variant. [`WireError`] carries the details for the debug log line that gives the reason.
+//! Kafka closes the connection when it cannot parse a request, and so does Tailwater. An
+//! ApiVersions request of an unsupported version gets a response instead, and is no error here.
+//! [`WireError`] carries the details for the debug log line that gives the reason.
 
 use tailwater_codec::DecodeError;
 
@@ -54,7 +55,8 @@ pub enum WireError {
     /// to the frame for a header and to the body for a body.
     #[error("malformed message at byte {}: {}", .0.at, .0.reason)]
     Malformed(DecodeError),
-    /// The `kafka-protocol` crate rejected a body that passed prevalidation.
+    /// The `kafka-protocol` crate rejected a body that had passed this crate's own check against
+    /// the schema (the `prevalidate` module).
     #[error("cannot decode {api:?} version {version}: {reason}")]
     Decode {
         /// The message's API.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tailwater_broker::transaction::ProducerIdAndEpoch;
 use tailwater_metadata::Topic;
 use uuid::Uuid;
 
@@ -284,13 +285,13 @@ pub(crate) enum Event {
     /// A producer initialized a transactional ID, fencing the previous owner.
     TransactionalIdInitialized {
         id: u8,
-        given: (i64, i16),
+        given: ProducerIdAndEpoch,
     },
     /// A transaction began. `given` is the producer ID and epoch at that time.
     TransactionBegan {
         id: u8,
         transaction: u64,
-        given: (i64, i16),
+        given: ProducerIdAndEpoch,
     },
     /// A transactional record was acknowledged.
     TransactionWrote {

@@ -349,8 +349,7 @@ fn metadata(world: &World, replay: &MetadataReplay) -> Result<MetadataState, Str
 
 /// Verifies the files of all existing topics while the broker is down.
 pub(crate) async fn verify(world: Rc<World>) -> Vec<String> {
-    let known =
-        |replay: &MetadataReplay| metadata(&world, replay).map(|state| recovery_topics(&state));
+    let known = |replay: &MetadataReplay| Ok(recovery_topics(&metadata(&world, replay)?));
     let config = StorageConfig {
         encryption: world.model.borrow().is_encrypted.then(master_keys),
         ..StorageConfig::new(DATA)

@@ -274,7 +274,8 @@ fn placements(t: &mut Table<'_>) {
     t.load("placement/durable", ONE).fresh();
 
     // The quick suite repeats only the row that was just added, and the full suite all rows.
-    let originals = t.rows[t.sized(t.rows.len() - 1, 0)..].to_vec();
+    let first_repeated = t.sized(t.rows.len() - 1, 0);
+    let originals = t.rows[first_repeated..].to_vec();
     for (name, placement, wait) in [
         ("parked", Separate, Park),
         ("swapped", Swapped, Spin),
@@ -451,7 +452,7 @@ fn components(t: &mut Table<'_>) {
     t.row("idle/fetches", |deployment| idle::fetches(deployment, 1000))
         .target(metric(idle::CPU_SHARE).at_most(1.0));
     let [empty, filled, restarted] = idle::PARTITION_MEMORY.map(|name| metric(name).at_most(4.0));
-    // The first limit is 30 MiB.
+    // The limit of 31.46 MB is 30 MiB.
     t.row("memory", idle::memory)
         .target(metric(RESIDENT).at_most(31.46))
         .target(empty)

@@ -32,7 +32,7 @@ pub(crate) fn many_groups(deployment: &mut Deployment, protocol: Protocol) -> Re
         for index in 0..deployment.scaled(MEMBERS) {
             swarm.add(&format!("group-{index}"))?;
         }
-        let (formed_ms, ()) = timed(|| swarm.settle())?;
+        let formed_ms = timed(|| swarm.settle())?.elapsed_ms;
         Ok(swarm.steady_state(deployment)?.with(FORMED, formed_ms))
     })
 }
@@ -46,13 +46,13 @@ pub(crate) fn large_group(deployment: &mut Deployment, protocol: Protocol) -> Re
         for _ in 0..topic.partitions {
             swarm.add(GROUP)?;
         }
-        let (formed_ms, ()) = timed(|| swarm.settle())?;
+        let formed_ms = timed(|| swarm.settle())?.elapsed_ms;
 
         // Rebalance twice: one member leaves, then a new one joins.
         let ((leave_ms, join_ms), usage) = deployment.usage_during(|| {
-            let (leave_ms, ()) = timed(|| swarm.remove_last().and_then(|()| swarm.settle()))?;
+            let leave_ms = timed(|| swarm.remove_last().and_then(|()| swarm.settle()))?.elapsed_ms;
             swarm.add(GROUP)?;
-            Ok((leave_ms, timed(|| swarm.settle())?.0))
+            Ok((leave_ms, timed(|| swarm.settle())?.elapsed_ms))
         })?;
 
         Ok(swarm

@@ -71,12 +71,12 @@ pub(crate) fn produce(deployment: &mut Deployment, partitions: usize) -> Result<
     let topic = create(deployment, partitions)?;
     let before = journal_puts(deployment)?;
     let load = Traffic::open(16, 1000).parked().load(&topic, DURATION);
-    let (ms, result) = timed(|| load::run(&load))?;
+    let run = timed(|| load::run(&load))?;
 
-    let rate = (journal_puts(deployment)? - before) * 1e3 / ms;
+    let rate = (journal_puts(deployment)? - before) * 1e3 / run.elapsed_ms;
     ensure!(rate > 0.0, "no journal object was stored");
     let dollars = rate * MONTH_SECONDS * JOURNAL_OBJECT_DOLLARS;
-    Ok(latencies(&result)
+    Ok(latencies(&run.value)
         .with(PUT_RATE, rate)
         .with("journal requests, $ per month", dollars))
 }

@@ -159,9 +159,12 @@ pub(crate) fn download(deployment: &mut Deployment) -> Result<Sample> {
             .sum()
     };
 
-    let (ms, sizes) = timed(|| in_parallel(0..THREADS, download))?;
-    let bytes: u64 = sizes.iter().sum();
-    Ok(Sample::of(READ_RATE, bytes as f64 / 1e3 / ms))
+    let downloads = timed(|| in_parallel(0..THREADS, download))?;
+    let bytes: u64 = downloads.value.iter().sum();
+    Ok(Sample::of(
+        READ_RATE,
+        bytes as f64 / 1e3 / downloads.elapsed_ms,
+    ))
 }
 
 /// Counts the bucket requests of writing and of reading, each including those of a startup.
@@ -202,7 +205,7 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
         deployment.restart(Signal::TERM)?;
         sleep(SETTLE);
         let url = format!("http://{proxy}{}", small_objects[0]);
-        let (request_ms, _) = timed(|| http::download(&url))?;
+        let request_ms = timed(|| http::download(&url))?.elapsed_ms;
         anyhow::Ok((read(deployment, 60..61, Duration::ZERO)?, request_ms))
     };
     // The first read fills the S3 server's caches, so that the transfer takes the same time on both
@@ -250,7 +253,7 @@ pub(crate) fn produce(
             || read(deployment, 0..read_records, INTERVAL),
         )
     };
-    let (result, (ms, _)) = alongside(
+    let (result, background) = alongside(
         || load::run(&load),
         || deployment.as_client(|| timed(background)),
     )?;
@@ -259,7 +262,8 @@ pub(crate) fn produce(
     wait_until("a segment is uploaded", || {
         Ok(tier == Tier::Local || control.remote_status(&bulk.name)?.size_bytes > 0)
     })?;
-    Ok(latencies(&result).with(BACKGROUND_SHARE, duration.as_secs_f64() * 1e3 / ms))
+    let share = duration.as_secs_f64() * 1e3 / background.elapsed_ms;
+    Ok(latencies(&result).with(BACKGROUND_SHARE, share))
 }
 
 /// Measures the broker's CPU time to write 100 MB and to read them once from `tier`.
@@ -317,7 +321,7 @@ pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sampl
     })?;
 
     let responded_ms = deployment.restart(Signal::TERM)?;
-    let (listed_ms, _) = timed(|| deployment.control()?.log_start(TOPIC))?;
+    let listed_ms = timed(|| deployment.control()?.log_start(TOPIC))?.elapsed_ms;
     sleep(SETTLE);
     Ok(Sample::of(ELAPSED, responded_ms + listed_ms).with(RESIDENT, deployment.memory_mb("VmRSS")))
 }

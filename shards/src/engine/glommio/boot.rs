@@ -39,6 +39,7 @@ use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::wake_signal::WakeSignal;
 use crate::engine::{EngineHandle, host, probe};
+use crate::task::TaskPanicked;
 
 /// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap
 /// buffers. This is glommio's minimum.
@@ -83,7 +84,11 @@ impl ThreadEngine for Glommio {
         })
     }
 
-    fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
+    fn run_shard(
+        thread: &ShardThread,
+        prepared: Arc<Prepared>,
+        main: &Main,
+    ) -> Result<(), TaskPanicked> {
         let (executor, shard) = match make_shard(thread, &prepared.usable_cpus) {
             Ok(made) => made,
             Err(error) => {
@@ -120,7 +125,7 @@ impl ThreadEngine for Glommio {
 
 /// Checks that glommio can run on this host with `cfg`.
 pub(crate) fn check_host(cfg: &RunConfig) -> Result<(), BootError> {
-    probe::rings(Engine::Glommio, cfg.cpus.len(), cfg.is_embedded)?;
+    probe::check_io_uring(Engine::Glommio, cfg.cpus.len(), cfg.is_embedded)?;
 
     // NAPI busy polling works only for a thread that waits inside an io_uring. An idle glommio
     // shard waits in `epoll_wait` instead (parker.rs).
@@ -148,7 +153,7 @@ async fn run(
     shard: Shard,
     prepared: Arc<Prepared>,
     main: &Main,
-) -> Result<(), String> {
+) -> Result<(), TaskPanicked> {
     // The driver is not running yet, so glommio waits for this I/O in its own way.
     if let Err(error) = prepare_devices(&shard, &prepared.probe_files).await {
         let message = format!("cannot open a file in the data directory: {error}");

@@ -31,6 +31,7 @@ use crate::engine::blocking::Blocking;
 use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, napi, probe};
+use crate::task::TaskPanicked;
 use crate::{ShardId, context};
 
 /// Size of the io_uring submission queue. Further operations wait for the next I/O poll.
@@ -62,8 +63,10 @@ impl Prepared {
 /// A newly created I/O backend.
 struct Backend {
     kernel: Kernel,
-    /// Whether the threads that perform blocking file I/O (the *workers*) run on the shard's CPU. A
-    /// busy-polling shard must then sleep to let them run.
+    /// Whether the threads that perform blocking file I/O (the *workers*) are bound to the shard's
+    /// CPU. Only a pinned shard that busy-polls binds them. Unbound, a worker could wait several
+    /// milliseconds behind another spinning thread. On the shard's own CPU it need not wait,
+    /// because the shard stops spinning and sleeps whenever a worker may need to run.
     shares_with_workers: bool,
 }
 
@@ -71,19 +74,23 @@ impl ThreadEngine for Uring {
     type Prepared = Prepared;
 
     fn prepare(cfg: &RunConfig) -> Result<Prepared, BootError> {
-        probe::rings(Engine::Uring, cfg.cpus.len(), cfg.is_embedded)?;
+        probe::check_io_uring(Engine::Uring, cfg.cpus.len(), cfg.is_embedded)?;
         probe_ring()?;
         Prepared::for_current_thread()
     }
 
-    fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
+    fn run_shard(
+        thread: &ShardThread,
+        prepared: Arc<Prepared>,
+        main: &Main,
+    ) -> Result<(), TaskPanicked> {
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let uring = make_ring().map_err(|failure| failure.error)?;
             if let Some(busy_poll_us) = thread.napi_busy_poll_us {
                 napi::enable_for_ring(uring.as_raw_fd(), busy_poll_us)?;
             }
 
-            // Only a pinned shard that busy-polls takes io_uring's workers onto its own CPU.
+            // See `Backend::shares_with_workers` for when and why the workers are bound.
             let shares_with_workers = thread.poll != PollMode::Park
                 && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
             Ok(Backend {
@@ -108,9 +115,12 @@ impl ThreadEngine for Epoll {
         Prepared::for_current_thread()
     }
 
-    fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
-        // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's
-        // CPU, as `bind_workers` does for io_uring's workers.
+    fn run_shard(
+        thread: &ShardThread,
+        prepared: Arc<Prepared>,
+        main: &Main,
+    ) -> Result<(), TaskPanicked> {
+        // Choose the CPUs of the workers; see `Backend::shares_with_workers`.
         let shares_with_workers = thread.poll != PollMode::Park && thread.cpu.is_some();
         let cpus = if shares_with_workers {
             cpu_set(thread.cpu)
@@ -138,7 +148,7 @@ fn run_shard(
     thread: &ShardThread,
     shard: Result<Shard, BootError>,
     main: &Main,
-) -> Result<(), String> {
+) -> Result<(), TaskPanicked> {
     let shard = match shard {
         Ok(shard) => shard,
         Err(error) => {
@@ -196,7 +206,7 @@ impl Shard {
                 defers_until_nanos: Cell::new(None),
                 blocking: Rc::new(Blocking::new(cpu_set(prepared.usable_cpus.iter().copied()))),
                 free_list: RemoteFreeList::for_current_thread(),
-                watch: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
+                stall_detector: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
                 scheduling_delay_nanos: Cell::new(0),
                 poll: thread.poll,
                 spinning: AdaptiveSpin::default(),
@@ -206,7 +216,7 @@ impl Shard {
     }
 
     /// Runs `main` to completion.
-    fn run(&self, id: ShardId, main: &Main) -> Result<(), String> {
+    fn run(&self, id: ShardId, main: &Main) -> Result<(), TaskPanicked> {
         // Free the buffers that other threads have dropped, whenever enough of them have
         // accumulated.
         let free_list = Arc::clone(self.free_list());
@@ -241,9 +251,8 @@ impl Shard {
     }
 }
 
-/// Binds this ring's kernel workers to the shard's CPU, where the shard sleeps to let them run. On
-/// another CPU they could wait several milliseconds behind a spinning thread. Returns false if the
-/// kernel rejects the request.
+/// Binds this ring's kernel workers to the shard's CPU. Returns false if the kernel rejects the
+/// request.
 fn bind_workers(uring: &IoUring, cpu: usize) -> bool {
     // SAFETY: `cpu_set_t` is a bit array, and all zeros is the empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };

@@ -56,7 +56,7 @@ const POLLS_PER_CLOCK_READ: u32 = 16;
 /// The maximum number of times that shard shutdown cancels all tasks.
 const CANCEL_ROUNDS_MAX: usize = 64;
 
-/// The latest idle gap contributes 1/`GAP_SMOOTHING` to the moving average.
+/// The latest idle gap (see [`AdaptiveSpin`]) contributes 1/`GAP_SMOOTHING` to the moving average.
 const GAP_SMOOTHING: u64 = 8;
 
 /// An idle gap counts as at most this multiple of the busy-polling time.
@@ -97,7 +97,7 @@ impl AdaptiveSpin {
 impl Shard {
     /// Runs the event loop until `is_over` returns true.
     pub(super) fn run_until(&self, is_over: impl Fn() -> bool) {
-        self.inner.watch.begin_polling();
+        self.inner.stall_detector.begin_polling();
         loop {
             self.run_internal_tasks();
 
@@ -167,7 +167,7 @@ impl Shard {
             let ready_nanos = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
             let delay = self
                 .inner
-                .watch
+                .stall_detector
                 .last_poll_end_nanos()
                 .saturating_sub(ready_nanos);
             self.inner.scheduling_delay_nanos.set(delay);
@@ -180,7 +180,7 @@ impl Shard {
 
             // Charge the poll to its flow. Continue unless the slice is used up or many sends are
             // waiting to be submitted.
-            let now = self.inner.watch.last_poll_end_nanos();
+            let now = self.inner.stall_detector.last_poll_end_nanos();
             slice_left_nanos = slice_left_nanos.saturating_sub(elapsed);
             let may_continue =
                 slice_left_nanos > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
@@ -209,17 +209,17 @@ impl Shard {
     fn poll_task(&self, runnable: Runnable) -> u64 {
         let name = runnable.metadata().name;
         let inner = &self.inner;
-        let elapsed = inner.watch.watch(name, || _ = runnable.run());
+        let elapsed = inner.stall_detector.watch(name, || _ = runnable.run());
 
         // Submit the deferred sends if the shard has stayed awake for longer than
         // `DEFER_NANOS_MAX`.
         if let Some(until) = inner.defers_until_nanos.get()
-            && inner.watch.last_poll_end_nanos() > until
+            && inner.stall_detector.last_poll_end_nanos() > until
         {
             inner.defers_until_nanos.set(None);
             if inner.operations.kernel().sends() > 0 {
                 inner.operations.kernel().enter_without_waiting();
-                inner.watch.begin_polling();
+                inner.stall_detector.begin_polling();
             }
         }
         elapsed
@@ -230,7 +230,7 @@ impl Shard {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
         let sends = kernel.sends();
-        let began = inner.watch.last_poll_end_nanos();
+        let began = inner.stall_detector.last_poll_end_nanos();
 
         // Skip the system call if it would only submit sends that are being deferred.
         let may_defer = inner.defers_until_nanos.get().is_some()
@@ -245,8 +245,8 @@ impl Shard {
         // Time spent on sending counts as busy time.
         if sends > 0 {
             inner
-                .watch
-                .add_busy_time(inner.watch.last_poll_end_nanos() - began);
+                .stall_detector
+                .add_busy_time(inner.stall_detector.last_poll_end_nanos() - began);
         }
     }
 
@@ -254,11 +254,12 @@ impl Shard {
     fn process_completions(&self) {
         let inner = &self.inner;
         inner.operations.reap();
-        let now = inner.watch.begin_polling();
+        let now = inner.stall_detector.begin_polling();
         inner.queue.with_local(|local| local.now_nanos = now);
         inner.timers.fire(now);
 
-        // Wake the tasks that yielded. The flag puts client tasks into the scheduler's bulk queue.
+        // Wake the tasks that yielded. While `yielded` is set, a woken client task goes into the
+        // scheduler's bulk queue.
         if inner.after_io_poll.borrow().is_empty() {
             return;
         }
@@ -334,7 +335,7 @@ impl Shard {
             }
 
             if self.has_ready_tasks() {
-                inner.watch.begin_polling();
+                inner.stall_detector.begin_polling();
                 return true;
             }
             polls += 1;
@@ -366,7 +367,7 @@ impl Shard {
 
         // Start to defer sends; see `DEFER_NANOS_MAX`.
         if inner.poll == PollMode::Park && kernel.ring_for_sockets().is_some() {
-            let until = inner.watch.last_poll_end_nanos() + DEFER_NANOS_MAX;
+            let until = inner.stall_detector.last_poll_end_nanos() + DEFER_NANOS_MAX;
             inner.defers_until_nanos.set(Some(until));
         }
     }
@@ -401,7 +402,7 @@ impl Shard {
 
         // Wait for the kernel and for the helper thread. Then drop the tasks that were woken
         // meanwhile, and the buffers that other threads have handed back.
-        let is_done = self.drain();
+        let is_done = self.drain_operations();
         inner.blocking.end();
         for runnable in inner.queue.close() {
             drop(runnable);
@@ -413,7 +414,7 @@ impl Shard {
 
     /// Waits up to [`DRAIN_MAX`] until the only operation in flight is the poll on the shard's
     /// wakeup eventfd. Returns false on timeout.
-    fn drain(&self) -> bool {
+    fn drain_operations(&self) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
         let began = host::now_nanos();

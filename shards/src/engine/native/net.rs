@@ -60,7 +60,7 @@ impl Socket {
 
     /// Waits until the socket is ready for `events`. A socket error is reported by the caller's
     /// next system call.
-    async fn until(&self, events: u32) -> io::Result<()> {
+    async fn wait_until_ready(&self, events: u32) -> io::Result<()> {
         let finished = self.wait(events).end().await;
         to_io_result(finished.result).map(drop)
     }
@@ -198,7 +198,7 @@ impl Listener {
             match rustix::net::accept_with(&self.socket.fd, SocketFlags::CLOEXEC) {
                 Ok(socket) => return Ok(Accepted { socket }),
                 Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => self.socket.until(READABLE).await?,
+                Err(Errno::AGAIN) => self.socket.wait_until_ready(READABLE).await?,
                 Err(errno) => return Err(errno.into()),
             }
         }
@@ -235,7 +235,7 @@ pub(crate) struct Stream {
     /// The state for sends and receives through io_uring, if the backend supports them.
     in_ring: Option<Rc<RingSocket>>,
     /// Whether the last write was large, so that the socket buffer may be full.
-    was_large: Cell<bool>,
+    last_write_was_large: Cell<bool>,
 }
 
 impl Stream {
@@ -246,7 +246,7 @@ impl Stream {
             socket,
             arrivals: RefCell::default(),
             writes: WritableWait::default(),
-            was_large: Cell::new(false),
+            last_write_was_large: Cell::new(false),
         })
     }
 
@@ -263,7 +263,7 @@ impl Stream {
 
         // The socket becomes writable when the connection attempt has ended, whether or not it
         // succeeded.
-        socket.until(WRITABLE).await?;
+        socket.wait_until_ready(WRITABLE).await?;
         sockopt::socket_error(&socket.fd)??;
         Stream::new(socket)
     }
@@ -366,7 +366,7 @@ impl Stream {
             // Queue a small write in the ring, unless the socket buffer may be full: after a large
             // write, or while a write waits for space.
             let count = bufs.iter().map(|buf| buf.len()).sum();
-            let may_be_full = self.was_large.replace(count > SMALL_BYTES_MAX)
+            let may_be_full = self.last_write_was_large.replace(count > SMALL_BYTES_MAX)
                 || self.writes.operation.borrow().is_some();
             if !may_be_full && (1..=SMALL_BYTES_MAX).contains(&count) {
                 in_ring.send(bufs, count);

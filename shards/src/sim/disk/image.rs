@@ -100,10 +100,19 @@ pub(crate) struct FileImage {
     /// The changes that are not durable yet, oldest first.
     unsynced: Vec<Unsynced>,
     /// Torn, unreadable blocks, with the data that they hold if they become readable again.
-    weak: BTreeMap<u64, Block>,
+    recoverable: BTreeMap<u64, Block>,
     /// Number of blocks allocated by `preallocate`, from the start of the file.
     reserved_blocks: u64,
     allocated_blocks: u64,
+}
+
+/// The cause of a new file length.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Resize {
+    /// A write has extended the file.
+    Growth,
+    /// A truncation has set the length, which may be shorter or longer than before.
+    Truncation,
 }
 
 /// The effect of a power loss on one unsynced change.
@@ -284,10 +293,10 @@ impl FileImage {
                     self.persist_block(index, block.clone(), seq);
                 }
                 if let Some(bytes) = grows_to {
-                    self.persist_size(*bytes, seq, false);
+                    self.persist_size(*bytes, seq, Resize::Growth);
                 }
             }
-            Change::Truncate { bytes } => self.persist_size(*bytes, seq, true),
+            Change::Truncate { bytes } => self.persist_size(*bytes, seq, Resize::Truncation),
         }
     }
 
@@ -304,10 +313,12 @@ impl FileImage {
 
     /// Makes a length durable, unless a newer change has already set it. Only a truncation may
     /// shorten the file.
-    fn persist_size(&mut self, bytes: u64, seq: u64, is_truncation: bool) {
+    fn persist_size(&mut self, bytes: u64, seq: u64, cause: Resize) {
         if seq < self.durable_bytes_seq {
             return;
         }
+
+        let is_truncation = cause == Resize::Truncation;
 
         // Drop the blocks beyond the new end, except those that a newer change has written.
         if is_truncation && bytes < self.durable_bytes {
@@ -376,7 +387,7 @@ impl FileImage {
     /// Applies a power loss (a *cut*). Each unsynced change gets a random outcome, and the
     /// resulting durable contents become the visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
-        self.recover_weak_blocks(rng);
+        self.recover_torn_blocks(rng);
 
         for unsynced in std::mem::take(&mut self.unsynced) {
             let outcome = CrashOutcome::draw(rng);
@@ -395,7 +406,7 @@ impl FileImage {
                 }
                 Change::Truncate { bytes } => {
                     if rng.coin() {
-                        self.persist_size(bytes, unsynced.seq, true);
+                        self.persist_size(bytes, unsynced.seq, Resize::Truncation);
                     }
                 }
             }
@@ -440,7 +451,7 @@ impl FileImage {
 
                 let torn = tear(old.map(|durable| &durable.block), &block, rng);
                 if matches!(torn, Block::Unreadable) {
-                    self.weak.insert(index, block);
+                    self.recoverable.insert(index, block);
                 }
                 self.persist_block(index, torn, seq);
             }
@@ -448,8 +459,8 @@ impl FileImage {
     }
 
     /// Makes a random subset of the torn, unreadable blocks readable again.
-    fn recover_weak_blocks(&mut self, rng: &mut Rng) {
-        for (index, block) in std::mem::take(&mut self.weak) {
+    fn recover_torn_blocks(&mut self, rng: &mut Rng) {
+        for (index, block) in std::mem::take(&mut self.recoverable) {
             let Some(durable) = self.durable.get_mut(&index) else {
                 continue;
             };
@@ -459,7 +470,7 @@ impl FileImage {
             if rng.coin() {
                 durable.block = block;
             } else {
-                self.weak.insert(index, block);
+                self.recoverable.insert(index, block);
             }
         }
     }
@@ -476,9 +487,9 @@ impl FileImage {
             2 if bytes > old => {
                 let blocks = (bytes - old).div_ceil(BLOCK_BYTES as u64);
                 let part = old + rng.range(0..blocks) * BLOCK_BYTES as u64;
-                self.persist_size(part.min(bytes), seq, false);
+                self.persist_size(part.min(bytes), seq, Resize::Growth);
             }
-            _ => self.persist_size(bytes, seq, false),
+            _ => self.persist_size(bytes, seq, Resize::Growth),
         }
     }
 

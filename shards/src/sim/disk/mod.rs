@@ -22,7 +22,7 @@ use rustix::io::Errno;
 
 pub(crate) use self::image::{BLOCK_BYTES, FileImage};
 pub(crate) use self::namespace::error;
-use self::namespace::{Ino, Namespace, ROOT};
+use self::namespace::{EntryName, Ino, Namespace, ROOT};
 pub use self::op::IoKind;
 pub(crate) use self::op::{Fd, Op, Output};
 use super::rng::Rng;
@@ -31,7 +31,7 @@ use crate::dir::Entry;
 
 /// Number of unlinks between two garbage collections of unreachable files. With more files than
 /// this, the file count is used instead, which keeps the amortized cost low.
-const GARBAGE_MAX: usize = 64;
+const UNLINKS_PER_COLLECTION_MIN: usize = 64;
 
 /// The pseudo process that performs the operations left in flight by a dead process.
 const ORPHANED: ProcessId = ProcessId::MAX;
@@ -94,7 +94,7 @@ pub(crate) struct Disk {
     capacity_bytes: u64,
     used_bytes: u64,
     /// The number of unlinks since the last garbage collection.
-    garbage: usize,
+    unlinks_since_collection: usize,
 }
 
 impl Disk {
@@ -109,7 +109,7 @@ impl Disk {
             seq: 0,
             capacity_bytes: DEFAULT_CAPACITY_BYTES,
             used_bytes: 0,
-            garbage: 0,
+            unlinks_since_collection: 0,
         }
     }
 
@@ -162,7 +162,7 @@ impl Disk {
         self.used_bytes
     }
 
-    fn free(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         self.capacity_bytes.saturating_sub(self.used_bytes)
     }
 
@@ -222,7 +222,7 @@ impl Disk {
             }
             Op::Exists { path } => Ok(Output::Flag(self.names.resolve(path).is_ok())),
             Op::Free { .. } => Ok(Output::Space {
-                free_bytes: self.free(),
+                free_bytes: self.free_bytes(),
                 total_bytes: self.capacity_bytes,
             }),
         }
@@ -251,7 +251,7 @@ impl Disk {
         write: bool,
         owner: ProcessId,
     ) -> io::Result<Output> {
-        let (dir, name) = self.names.parent(path)?;
+        let EntryName { dir, name } = self.names.parent(path)?;
         let ino = if create_new {
             if self.has(path) {
                 return Err(error(Errno::EXIST));
@@ -289,8 +289,7 @@ impl Disk {
         let ino = self.new_ino();
         let seq = self.next_seq();
 
-        // `false`: the new entry is not a directory.
-        self.names.link(seq, dir, name, ino, false);
+        self.names.link(seq, dir, name, ino);
         self.files.insert(
             ino,
             File {
@@ -340,7 +339,7 @@ impl Disk {
 
     fn write(&mut self, fd: Fd, pos: u64, data: &[u8]) -> io::Result<Output> {
         let missing = self.file(fd)?.missing_bytes(pos, data.len() as u64);
-        if missing > self.free() {
+        if missing > self.free_bytes() {
             return Err(error(Errno::NOSPC));
         }
         self.change(fd, |file, seq| file.write(seq, pos, data))?;
@@ -348,7 +347,7 @@ impl Disk {
     }
 
     fn preallocate(&mut self, fd: Fd, bytes: u64) -> io::Result<Output> {
-        if self.file(fd)?.missing_bytes(0, bytes) > self.free() {
+        if self.file(fd)?.missing_bytes(0, bytes) > self.free_bytes() {
             return Err(error(Errno::NOSPC));
         }
         self.change(fd, |file, _| file.preallocate(bytes))?;
@@ -363,12 +362,11 @@ impl Disk {
                 Ok(ino) if self.names.is_dir(ino) => {}
                 Ok(_) => return Err(error(Errno::NOTDIR)),
                 Err(_) => {
-                    let (dir, name) = self.names.parent(&prefix)?;
+                    let EntryName { dir, name } = self.names.parent(&prefix)?;
                     let ino = self.new_ino();
                     let seq = self.next_seq();
 
-                    // `true`: the new entry is a directory.
-                    self.names.link(seq, dir, &name, ino, true);
+                    self.names.link_new_dir(seq, dir, &name, ino);
                 }
             }
         }
@@ -394,7 +392,7 @@ impl Disk {
     }
 
     fn remove_file(&mut self, path: &Path) -> io::Result<Output> {
-        let (dir, name) = self.names.parent(path)?;
+        let EntryName { dir, name } = self.names.parent(path)?;
         if self.names.is_dir(self.names.resolve(path)?) {
             return Err(error(Errno::ISDIR));
         }
@@ -414,7 +412,7 @@ impl Disk {
 
     /// Removes a directory tree, leaves first, and stops after `names_max` entries.
     fn remove_dir_all(&mut self, path: &Path, names_max: usize) -> io::Result<Output> {
-        let (dir, name) = self.names.parent(path)?;
+        let EntryName { dir, name } = self.names.parent(path)?;
         let top = self.names.resolve(path)?;
         if !self.names.is_dir(top) {
             return Err(error(Errno::NOTDIR));
@@ -501,8 +499,8 @@ impl Disk {
     /// Records that an inode has lost its name, and collects garbage if that is due.
     fn on_unlinked(&mut self, ino: Ino) {
         self.update(ino, |file| file.named = false);
-        self.garbage += 1;
-        if self.garbage > GARBAGE_MAX.max(self.files.len()) {
+        self.unlinks_since_collection += 1;
+        if self.unlinks_since_collection > UNLINKS_PER_COLLECTION_MIN.max(self.files.len()) {
             self.collect_garbage();
         }
     }
@@ -522,7 +520,7 @@ impl Disk {
         kept.extend(self.descriptors.values().map(|descriptor| descriptor.ino));
         self.files.retain(|ino, _| kept.contains(ino));
         self.names.retain(&kept);
-        self.garbage = 0;
+        self.unlinks_since_collection = 0;
     }
 
     /// Applies a power loss. In-flight operations must already have been performed or dropped.
@@ -532,7 +530,7 @@ impl Disk {
 
         // Decide which unsynced directory changes survive, and then which unsynced changes of each
         // file.
-        self.names.cut(rng);
+        self.names.lose_power(rng);
         let named = self.names.named();
         for (ino, file) in &mut self.files {
             file.image.cut(rng);

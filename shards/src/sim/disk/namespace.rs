@@ -1,8 +1,9 @@
 //! The simulated directory tree, in a visible and a durable version.
 //!
-//! A creation, rename or removal is visible immediately, but is durable only once a later-submitted
-//! sync of its directory covers it. Until then, a power loss keeps or loses it independently of
-//! earlier changes. A rename is atomic, because file systems journal it as one change; a rename
+//! A creation, rename or removal is visible immediately, and gets the disk's next sequence number,
+//! `seq`. A sync of a directory *covers* the changes that were made before the sync was submitted,
+//! and makes them durable. Until then, a power loss keeps or loses each change independently of
+//! earlier ones. A rename is atomic, because file systems journal it as one change; a rename
 //! between directories needs a sync of both. Syncing a file does not make its directory entry
 //! durable.
 
@@ -30,9 +31,9 @@ struct Directory {
 
 /// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct EntryName {
-    dir: Ino,
-    name: String,
+pub(crate) struct EntryName {
+    pub(crate) dir: Ino,
+    pub(crate) name: String,
 }
 
 impl EntryName {
@@ -148,7 +149,7 @@ impl Namespace {
     }
 
     /// Returns the parent directory of `path` and the last component.
-    pub(crate) fn parent(&self, path: &Path) -> io::Result<(Ino, String)> {
+    pub(crate) fn parent(&self, path: &Path) -> io::Result<EntryName> {
         let mut names = components(path)?;
 
         // The root has no parent, and cannot be removed or renamed.
@@ -157,7 +158,7 @@ impl Namespace {
             .into_iter()
             .try_fold(ROOT, |dir, name| self.child(dir, name))?;
         if self.is_dir(dir) {
-            Ok((dir, last.to_owned()))
+            Ok(EntryName::new(dir, last))
         } else {
             Err(error(Errno::NOTDIR))
         }
@@ -211,13 +212,17 @@ impl Namespace {
         self.unsynced.insert(seq, Unsynced { change, needs });
     }
 
+    /// Creates the empty directory `ino`, and links it into `dir` under a name that must be free.
+    pub(crate) fn link_new_dir(&mut self, seq: u64, dir: Ino, name: &str, ino: Ino) {
+        self.link(seq, dir, name, ino);
+        self.dirs.insert(ino, Directory::default());
+    }
+
     /// Links `ino` into `dir` under a name that must be free.
-    pub(crate) fn link(&mut self, seq: u64, dir: Ino, name: &str, ino: Ino, is_dir: bool) {
+    pub(crate) fn link(&mut self, seq: u64, dir: Ino, name: &str, ino: Ino) {
         let before = self.view(dir).insert(name.to_owned(), ino);
         assert!(before.is_none(), "the name was free");
-        if is_dir {
-            self.dirs.insert(ino, Directory::default());
-        }
+
         let entry = EntryName::new(dir, name);
         self.push(seq, Change::Link { entry, ino });
     }
@@ -233,8 +238,8 @@ impl Namespace {
 
     /// Renames an entry. Returns the inode that it replaced, if any.
     pub(crate) fn rename(&mut self, seq: u64, from: &Path, to: &Path) -> io::Result<Option<Ino>> {
-        let from = self.entry_name(from)?;
-        let to = self.entry_name(to)?;
+        let from = self.parent(from)?;
+        let to = self.parent(to)?;
         let ino = self.child(from.dir, &from.name)?;
         if from == to {
             return Ok(None);
@@ -249,11 +254,6 @@ impl Namespace {
         self.view(to.dir).insert(to.name.clone(), ino);
         self.push(seq, Change::Rename { from, to, ino });
         Ok(replaced)
-    }
-
-    fn entry_name(&self, path: &Path) -> io::Result<EntryName> {
-        let (dir, name) = self.parent(path)?;
-        Ok(EntryName { dir, name })
     }
 
     /// Checks the rules of rename(2): a file may replace a file, and a directory may replace an
@@ -311,7 +311,7 @@ impl Namespace {
 
     /// Applies a power loss. Each unsynced change is randomly kept or lost, and the resulting
     /// durable tree becomes the visible one.
-    pub(crate) fn cut(&mut self, rng: &mut Rng) {
+    pub(crate) fn lose_power(&mut self, rng: &mut Rng) {
         self.by_dir.clear();
         for unsynced in std::mem::take(&mut self.unsynced).into_values() {
             if rng.coin() {

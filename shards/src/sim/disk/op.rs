@@ -65,7 +65,9 @@ pub(crate) enum Op {
     /// submission. With `only`, it covers just the change with that sequence number.
     Sync {
         fd: Fd,
+        /// The sequence number of the last change that the sync covers.
         covers: u64,
+        /// Whether the sync covers only that one change, as a write with O_DSYNC does.
         only: bool,
     },
     Read {

@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 
 use super::Shard;
 use super::file::File;
+use crate::Space;
 use crate::dir::Entry;
 use crate::sim::disk::{Op, Output};
 
@@ -116,7 +117,7 @@ pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     }
 }
 
-pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
+pub(crate) async fn free_bytes(path: &Path) -> io::Result<Space> {
     let op = Op::Free {
         path: path.to_owned(),
     };
@@ -124,7 +125,10 @@ pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
         Output::Space {
             free_bytes,
             total_bytes,
-        } => Ok((free_bytes, total_bytes)),
+        } => Ok(Space {
+            total_bytes,
+            free_bytes,
+        }),
         other => unexpected(&other),
     }
 }

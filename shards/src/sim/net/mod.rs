@@ -123,16 +123,16 @@ pub(crate) struct Net {
     next_listener: u64,
     next_port: u16,
     /// The directions that a network partition currently blocks. Nothing is delivered in them.
-    splits: BTreeSet<(Party, Party)>,
+    splits: BTreeSet<Route>,
     /// The (client, server) pairs whose connections are blocked in both directions.
-    firewall: BTreeSet<(Party, Party)>,
+    firewall: BTreeSet<Route>,
     /// Connection attempts that are waiting for a network partition to heal.
     held_openings: Vec<ConnId>,
     /// Connection attempts to a machine that has no power or is behind a network partition.
     unreachable_openings: BTreeSet<ConnId>,
     delay_us: Range<u64>,
     /// The delays that replace `delay_us` from one machine, or the clients, to another.
-    link_delay_us: BTreeMap<(Party, Party), Range<u64>>,
+    link_delay_us: BTreeMap<Route, Range<u64>>,
     client_ip: IpAddr,
     pub(crate) hosts: BTreeMap<String, IpAddr>,
     pub(crate) lookup_delay: Duration,
@@ -161,10 +161,23 @@ impl Default for Net {
     }
 }
 
+/// One direction between two parties.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Route {
+    from: Party,
+    to: Party,
+}
+
+impl Route {
+    fn new(from: Party, to: Party) -> Route {
+        Route { from, to }
+    }
+}
+
 /// Returns whether `pairs` contains a pair of any party in `from` and any party in `to`. Each array
 /// holds the two parties of one endpoint: its machine and its process.
-fn contains_any(pairs: &BTreeSet<(Party, Party)>, from: [Party; 2], to: [Party; 2]) -> bool {
-    let contains = |from: &Party| to.iter().any(|to| pairs.contains(&(*from, *to)));
+fn contains_any(pairs: &BTreeSet<Route>, from: [Party; 2], to: [Party; 2]) -> bool {
+    let contains = |from: &Party| to.iter().any(|to| pairs.contains(&Route::new(*from, *to)));
     !pairs.is_empty() && from.iter().any(contains)
 }
 
@@ -183,7 +196,7 @@ impl Net {
     /// Returns a random delay for a segment from one side of a connection.
     fn delay(&self, conn: ConnId, from: Side, rng: &mut Rng) -> Duration {
         let link_delay_us = self.conns.get(&conn).and_then(|state| {
-            let link = (state.ends[from].host(), state.ends[1 - from].host());
+            let link = Route::new(state.ends[from].host(), state.ends[1 - from].host());
             self.link_delay_us.get(&link)
         });
         let delay_range_us = link_delay_us.unwrap_or(&self.delay_us).clone();

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Conn, NO_PROCESS, NetEvent};
+use super::{Conn, NO_PROCESS, NetEvent, Route};
 use crate::sim::machine::MachineId;
 use crate::sim::simulation::Process;
 use crate::sim::world::{Event, Shared, World};
@@ -39,14 +39,14 @@ impl Network {
     /// sent meanwhile is delayed, as with TCP retransmission, and neither side is notified.
     pub fn split(&self, from: Party, to: Party) {
         self.shared
-            .world(|world| world.net.splits.insert((from, to)));
+            .world(|world| world.net.splits.insert(Route { from, to }));
     }
 
     /// Blocks the connections that `client` has opened or opens to `server` until healed, like a
     /// firewall rule that drops packets to the server's ports. Connections in the opposite
     /// direction keep working.
     pub fn block_connections(&self, client: Party, server: MachineId) {
-        let pair = (client, Party::Machine(server));
+        let pair = Route::new(client, Party::Machine(server));
         self.shared.world(|world| world.net.firewall.insert(pair));
     }
 
@@ -59,7 +59,7 @@ impl Network {
     /// Removes all partitions between `a` and `b`, and delivers the held data.
     pub fn heal(&self, a: Party, b: Party) {
         self.shared.world(|world| {
-            for pair in [(a, b), (b, a)] {
+            for pair in [Route::new(a, b), Route::new(b, a)] {
                 world.net.splits.remove(&pair);
                 world.net.firewall.remove(&pair);
             }
@@ -93,8 +93,11 @@ impl Network {
             "links connect machines"
         );
         self.shared.world(|world| match delay {
-            Some(delay) => world.net.link_delay_us.insert((from, to), micros(delay)),
-            None => world.net.link_delay_us.remove(&(from, to)),
+            Some(delay) => world
+                .net
+                .link_delay_us
+                .insert(Route { from, to }, micros(delay)),
+            None => world.net.link_delay_us.remove(&Route { from, to }),
         });
     }
 

@@ -142,7 +142,7 @@ fn unlinked_file_frees_space_on_close() {
         let before = dir::free_bytes(Path::new("/"))
             .await
             .expect("query succeeds")
-            .0;
+            .free_bytes;
         dir::remove_file(Path::new("/f")).await.expect("removed");
         assert_eq!(
             file.read(IoClass::ColdRead, 0, 4096).await.expect("read")[0],
@@ -152,7 +152,7 @@ fn unlinked_file_frees_space_on_close() {
             dir::free_bytes(Path::new("/"))
                 .await
                 .expect("query succeeds")
-                .0,
+                .free_bytes,
             before
         );
         file.close().await;
@@ -160,7 +160,7 @@ fn unlinked_file_frees_space_on_close() {
             dir::free_bytes(Path::new("/"))
                 .await
                 .expect("query succeeds")
-                .0,
+                .free_bytes,
             before + BLOCK
         );
     });
@@ -189,7 +189,10 @@ fn full_disk_rejects_new_blocks_but_allows_overwrites() {
             dir::free_bytes(Path::new("/f"))
                 .await
                 .expect("query succeeds"),
-            (0, 4 * BLOCK)
+            crate::Space {
+                total_bytes: 4 * BLOCK,
+                free_bytes: 0
+            }
         );
         write(&file, 3, 2).await;
         assert_eq!(
@@ -201,7 +204,7 @@ fn full_disk_rejects_new_blocks_but_allows_overwrites() {
             dir::free_bytes(Path::new("/f"))
                 .await
                 .expect("query succeeds")
-                .0,
+                .free_bytes,
             3 * BLOCK
         );
     });

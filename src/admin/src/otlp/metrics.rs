@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 
-use super::text_attribute;
+use super::{ExportError, text_attribute};
 
 /// The most data points in one request, which keeps it far below a collector's size limit.
 const POINTS_MAX: usize = 1_000;
@@ -79,8 +79,8 @@ pub(super) fn for_each_batch(
     text: &str,
     start_ns: u64,
     now_ns: u64,
-    mut send: impl FnMut(Vec<Value>) -> Result<(), String>,
-) -> Result<(), String> {
+    mut send: impl FnMut(Vec<Value>) -> Result<(), ExportError>,
+) -> Result<(), ExportError> {
     let mut batch = Vec::new();
     let mut batch_points = 0;
     // Every metric family begins with its HELP line.
@@ -247,7 +247,7 @@ mod tests {
             all.push(batch);
             Ok(())
         });
-        assert_eq!(sent, Ok(()));
+        sent.unwrap();
         all
     }
 

@@ -22,8 +22,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 use serde_json::{Value, json};
-use tailwater_security::http::JsonClient;
-use tailwater_shards::{ShardId, TracePolicy};
+use tailwater_security::http::{HttpError, JsonClient};
+use tailwater_shards::{ShardId, TracePolicy, TracedRequests};
 
 use crate::StatusHandle;
 use crate::broker_state::BrokerState;
@@ -174,7 +174,7 @@ impl Worker {
         }
     }
 
-    fn export_metrics(&self) -> Result<(), String> {
+    fn export_metrics(&self) -> Result<(), ExportError> {
         let text = self.state.metrics(Instant::now());
         let text = String::from_utf8_lossy(&text);
         metrics::for_each_batch(&text, self.start_ns, unix_ns(), |metrics| {
@@ -190,14 +190,17 @@ impl Worker {
     /// Sends each shard's queued requests. After a failure, the remaining shards' requests are
     /// dropped without an attempt, so that a stalled collector costs one timeout and not one per
     /// shard.
-    fn export_spans(&self) -> Result<(), String> {
+    fn export_spans(&self) -> Result<(), ExportError> {
         let Some(serving) = self.state.serving() else {
             return Ok(());
         };
 
         let mut result = Ok(());
         for shard in serving.shards() {
-            let (requests, mut dropped) = serving.metrics.slowest.take_traced(shard);
+            let TracedRequests {
+                requests,
+                mut dropped,
+            } = serving.metrics.slowest.take_traced(shard);
             if result.is_ok() && !requests.is_empty() {
                 result = self.post_spans(shard, &requests);
             }
@@ -215,7 +218,7 @@ impl Worker {
         &self,
         shard: ShardId,
         requests: &[tailwater_shards::SlowRequest],
-    ) -> Result<(), String> {
+    ) -> Result<(), ExportError> {
         let threshold = self.config.trace_policy.threshold;
         let spans = requests
             .iter()
@@ -229,11 +232,11 @@ impl Worker {
         self.post("/v1/traces", &body)
     }
 
-    fn post(&self, path: &str, body: &Value) -> Result<(), String> {
+    fn post(&self, path: &str, body: &Value) -> Result<(), ExportError> {
         check_response(&self.config.collector.post(path, &body.to_string())?)
     }
 
-    fn warn(&mut self, signal: &str, error: &str) {
+    fn warn(&mut self, signal: &str, error: &ExportError) {
         if self
             .warned_at
             .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
@@ -241,15 +244,25 @@ impl Worker {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
                 signal,
-                error,
+                error = error.to_string(),
                 "OTLP export failed; check --otlp-endpoint and the collector"
             );
         }
     }
 }
 
+/// The reason why an export has failed.
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    /// A partial success. `reason` is the collector's text.
+    #[error("the collector rejected {count} items: {reason:.200}")]
+    Rejected { count: u64, reason: String },
+}
+
 /// Fails if the response reports a partial success, in which the collector has rejected some items.
-fn check_response(body: &[u8]) -> Result<(), String> {
+fn check_response(body: &[u8]) -> Result<(), ExportError> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let partial = &response["partialSuccess"];
     // A 64-bit integer may be a number or a string.
@@ -260,9 +273,10 @@ fn check_response(body: &[u8]) -> Result<(), String> {
             let reason = partial["errorMessage"]
                 .as_str()
                 .unwrap_or("no reason given");
-            Err(format!(
-                "the collector rejected {rejected} items: {reason:.200}"
-            ))
+            Err(ExportError::Rejected {
+                count: rejected,
+                reason: reason.to_owned(),
+            })
         }
     }
 }
@@ -319,11 +333,11 @@ mod tests {
             "[1]",
             r#"{"partialSuccess":{"rejectedSpans":"0"}}"#,
         ] {
-            assert_eq!(check_response(accepted.as_bytes()), Ok(()));
+            check_response(accepted.as_bytes()).unwrap();
         }
         let rejected = br#"{"partialSuccess":{"rejectedDataPoints":"3","errorMessage":"too old"}}"#;
         assert_eq!(
-            check_response(rejected).unwrap_err(),
+            check_response(rejected).unwrap_err().to_string(),
             "the collector rejected 3 items: too old"
         );
     }

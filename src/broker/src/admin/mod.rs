@@ -31,16 +31,9 @@ use tailwater_metadata::{
 };
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 
-/// The result of CreateTopics for one topic name.
-pub type CreateTopicOutcome = (String, Result<CreatedTopic, BrokerError>);
-/// The result of a configuration change for one resource.
-pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
-/// A resource with its configuration entries.
-type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
-
 /// Waits at most `wait_max` for the controller. A change that has started still completes after the
 /// timeout.
-async fn within<T>(
+async fn with_request_timeout<T>(
     wait_max: Duration,
     requested: impl Future<Output = Result<T, BrokerError>>,
 ) -> Result<T, BrokerError> {
@@ -87,7 +80,7 @@ impl Broker {
         request: C,
         wait_max: Duration,
     ) -> Result<C::Response, BrokerError> {
-        within(wait_max, self.inner.send_to_controller(request)).await
+        with_request_timeout(wait_max, self.inner.send_to_controller(request)).await
     }
 
     /// Returns the path of the broker's only log directory.
@@ -111,7 +104,7 @@ impl Broker {
         topics: Vec<CreateTopic>,
         validate_only: bool,
         wait_max: Duration,
-    ) -> LocalBoxFuture<'_, Vec<CreateTopicOutcome>> {
+    ) -> LocalBoxFuture<'_, Vec<(String, Result<CreatedTopic, BrokerError>)>> {
         Box::pin(async move {
             let names = topics.iter().map(|topic| topic.name.clone());
             let names: BTreeSet<String> = names.collect_yielding().await;
@@ -122,7 +115,8 @@ impl Broker {
                 validate_only,
             };
 
-            let response = within(wait_max, self.inner.send_to_controller(request)).await;
+            let response =
+                with_request_timeout(wait_max, self.inner.send_to_controller(request)).await;
             item_results(names, response).await
         })
     }
@@ -169,8 +163,9 @@ impl Broker {
 
         // Create the topics, and add the failures to the rejected names.
         if !topics.is_empty() {
+            let validate_only = false;
             let outcomes = self
-                .create_topics(topics, false, AUTO_CREATE_WAIT_MAX)
+                .create_topics(topics, validate_only, AUTO_CREATE_WAIT_MAX)
                 .await;
             for (name, outcome) in outcomes {
                 work.spend(1).await;
@@ -204,7 +199,7 @@ impl Broker {
             let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
             let request = DeleteTopicsRequest { topics: keys };
 
-            match within(wait_max, broker.send_to_controller(request)).await {
+            match with_request_timeout(wait_max, broker.send_to_controller(request)).await {
                 Ok(deleted) => {
                     deleted
                         .into_iter()
@@ -236,7 +231,7 @@ impl Broker {
                 validate_only,
             };
 
-            let response = within(wait_max, broker.send_to_controller(request)).await;
+            let response = with_request_timeout(wait_max, broker.send_to_controller(request)).await;
             item_results(names, response).await
         })
     }
@@ -256,7 +251,7 @@ impl Broker {
         &self,
         changes: Vec<ConfigChange>,
         validate_only: bool,
-    ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
+    ) -> LocalBoxFuture<'_, Vec<(ConfigResource, Result<(), BrokerError>)>> {
         Box::pin(async move {
             // A *link* mirrors topics from another cluster. Operators start an action on a link,
             // such as a failover, by setting a special key of its configuration. Run those actions
@@ -299,7 +294,7 @@ impl Broker {
         queries: Vec<ConfigQuery>,
         synonyms: bool,
         documentation: bool,
-    ) -> Vec<Described> {
+    ) -> Vec<(ConfigResource, Result<Vec<ConfigEntry>, BrokerError>)> {
         let describe = |query: ConfigQuery| {
             let listing = Listing {
                 names: query.names.as_ref(),
@@ -339,7 +334,7 @@ impl Broker {
                 let scope = broker_scope(&resource.name, &self.inner.nodes)?;
                 let entries = broker_entries(image.settings(), scope, listing);
                 match resource.name.parse() {
-                    Ok(id) => self.of_node(id, entries),
+                    Ok(id) => self.adapt_to_broker_id(id, entries),
                     // A name that is not a broker ID selects the defaults of all brokers.
                     Err(_) => Ok(entries),
                 }
@@ -361,7 +356,7 @@ impl Broker {
     /// With shard-direct routing, each shard of the process is advertised as a broker with its own
     /// ID and port, so some values differ by ID. When queried on its own port, a shard describes
     /// only itself, as a Kafka broker does.
-    fn of_node(
+    fn adapt_to_broker_id(
         &self,
         id: i32,
         mut entries: Vec<ConfigEntry>,
@@ -374,9 +369,9 @@ impl Broker {
         for (name, value) in self.inner.nodes.configs(id) {
             for entry in entries.iter_mut().filter(|entry| entry.name == *name) {
                 entry.value = Some(value.clone());
-                for (_, synonym, source) in &mut entry.synonyms {
-                    if *source == ConfigSource::StaticBroker {
-                        *synonym = Some(value.clone());
+                for synonym in &mut entry.synonyms {
+                    if synonym.source == ConfigSource::StaticBroker {
+                        synonym.value = Some(value.clone());
                     }
                 }
             }

@@ -81,7 +81,8 @@ impl BrokerShard {
         &self,
         request: C,
     ) -> Result<C::Response, BrokerError> {
-        self.send_to_controller_within(&self.changes, request).await
+        self.send_to_controller_within(&self.metadata_changes, request)
+            .await
     }
 
     /// Like [`Self::send_to_controller`], but with a separate limit on the requests in flight.

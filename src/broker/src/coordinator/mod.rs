@@ -39,7 +39,8 @@ pub(crate) use memory::{CoordinatorMemory, MemoryReservation};
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
 pub(crate) use routing::{
-    call_all, call_each, call_local, call_one, call_parked, coordinator_of, leader_of, node_of,
+    CoordinatorLocation, call_all, call_each, call_local, call_one, call_parked, coordinator_of,
+    leader_of, node_of,
 };
 pub(crate) use runtime::{CoordinatorRuntime, since_start};
 
@@ -115,7 +116,7 @@ pub(crate) struct Coordinators<M: CoordinatorKind> {
     /// This shard's requests that are parked (in a long wait) at other shards' coordinators, by ID.
     parked: PendingRequests<M::Reply>,
     /// Other shards' requests that are parked (in a long wait) at this shard's coordinators.
-    remote: RefCell<routing::RemoteWaits>,
+    parked_here: RefCell<routing::RemoteWaits>,
     /// When the timer task wakes next.
     armed: Cell<Duration>,
     /// Wakes the timer task when a deadline may be earlier than `armed`.
@@ -127,7 +128,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
         Self {
             runtimes: RefCell::default(),
             parked: PendingRequests::new(PARKED_MAX),
-            remote: RefCell::default(),
+            parked_here: RefCell::default(),
             armed: Cell::new(Duration::ZERO),
             earlier: Notify::new(),
         }
@@ -151,8 +152,8 @@ impl<M: CoordinatorKind> Coordinators<M> {
         runtime: &Rc<CoordinatorRuntime<M>>,
         step_ok: bool,
     ) {
-        for (work, end_offset) in runtime.take_work() {
-            M::run_follow_up(broker, runtime, work, end_offset);
+        for follow_up in runtime.take_work() {
+            M::run_follow_up(broker, runtime, follow_up.work, follow_up.end_offset);
         }
 
         if !step_ok {
@@ -188,7 +189,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
             .iter()
             .map(|runtime| runtime.waits())
             .sum::<usize>();
-        here + self.parked.len() + self.remote.borrow().len()
+        here + self.parked.len() + self.parked_here.borrow().len()
     }
 
     /// Panics if an invariant is violated. Returns the coordinators' memory usage in bytes.

@@ -32,7 +32,7 @@ use tailwater_storage::TopicPartition;
 
 use super::partition_of::partition_of;
 use super::pending::{CompletedReply, ReplyResult, Slot};
-use super::runtime::{CoordinatorRuntime, Submission};
+use super::runtime::{CoordinatorRuntime, Submission, Submitted};
 use super::{CoordinatorKind, Coordinators};
 use crate::ResponseBudget;
 use crate::broker::BrokerShard;
@@ -45,9 +45,35 @@ struct AddressedRequest<M: CoordinatorShard> {
     request: M::Request,
 }
 
-/// Requests of other shards that are parked on this shard, by requesting shard and request ID. The
-/// value is the request's cancellation signal.
-pub(super) type RemoteWaits = BTreeMap<(ShardId, u64), Rc<Notify>>;
+/// Where the coordinator of a group or transactional ID runs on this broker.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CoordinatorLocation {
+    /// The partition of the coordinator's internal topic.
+    pub(crate) partition: i32,
+    /// The shard that owns the partition.
+    pub(crate) owner: ShardId,
+}
+
+/// The leader of a coordinator's partition.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CoordinatorLeader {
+    /// The leader's broker ID, or `NO_LEADER`.
+    pub(crate) broker_id: i32,
+    /// The leader epoch, which Kafka calls the coordinator epoch.
+    pub(crate) epoch: i32,
+}
+
+/// The identity of another shard's request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RemoteRequestId {
+    /// The requesting shard.
+    pub(super) from: ShardId,
+    /// The ID that the requesting shard assigned.
+    pub(super) request_id: u64,
+}
+
+/// Requests of other shards that are parked on this shard, each with its cancellation signal.
+pub(super) type RemoteWaits = BTreeMap<RemoteRequestId, Rc<Notify>>;
 
 /// Sends one request to the coordinator of `id` and returns its reply.
 pub(crate) async fn call_one<M: CoordinatorKind>(
@@ -56,7 +82,7 @@ pub(crate) async fn call_one<M: CoordinatorKind>(
     id: &str,
     request: M::Request,
 ) -> ReplyResult<M::Reply> {
-    let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
+    let CoordinatorLocation { partition, owner } = route_to_coordinator::<M>(broker, routing, id)?;
     let request = AddressedRequest::<M> { partition, request };
     let handle = async move |broker: &Rc<BrokerShard>| finish(begin(broker, request)).await;
     broker.invoke_on(owner, CallKind::Client, handle).await?
@@ -72,7 +98,8 @@ pub(crate) async fn call_each<M: CoordinatorKind>(
     budget: &ResponseBudget,
 ) -> Vec<ReplyResult<M::Reply>> {
     let routed = requests.map(|(id, request)| {
-        let (partition, owner) = route_to_coordinator::<M>(broker, routing, &id)?;
+        let CoordinatorLocation { partition, owner } =
+            route_to_coordinator::<M>(broker, routing, &id)?;
         Ok((owner, AddressedRequest::<M> { partition, request }))
     });
     scatter_gather(routed, async |owner, requests| {
@@ -88,14 +115,14 @@ pub(crate) async fn call_each<M: CoordinatorKind>(
 pub(crate) fn coordinator_of<M: CoordinatorKind>(
     broker: &BrokerShard,
     id: &str,
-) -> Result<(i32, ShardId), CoordinatorError> {
+) -> Result<CoordinatorLocation, CoordinatorError> {
     let image = broker.image();
     let topic = image
         .topic(M::TOPIC.name)
         .ok_or(CoordinatorError::NotCoordinator)?;
     let partition = partition_of(id, topic.partitions);
     let owner = broker.owner(TopicPartition::new(topic.id, partition));
-    Ok((partition, owner))
+    Ok(CoordinatorLocation { partition, owner })
 }
 
 /// Returns the broker ID of the coordinator of `id`, or `None` if its partition does not exist or
@@ -107,14 +134,19 @@ pub(crate) fn node_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Opt
     (state.leader != NO_LEADER).then_some(state.leader)
 }
 
-/// Returns the broker ID and leader epoch of the coordinator of `id` in a cluster. The ID is
-/// `NO_LEADER` if its partition has no leader. Returns `None` on a standalone broker, and until the
-/// internal topic exists.
-pub(crate) fn leader_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<(i32, i32)> {
+/// Returns the leader of the coordinator partition of `id` in a cluster. Returns `None` on a
+/// standalone broker, and until the internal topic exists.
+pub(crate) fn leader_of<M: CoordinatorKind>(
+    broker: &BrokerShard,
+    id: &str,
+) -> Option<CoordinatorLeader> {
     let image = broker.image.borrow();
     let topic = image.topic(M::TOPIC.name)?;
     let state = topic.state(partition_of(id, topic.partitions))?;
-    Some((state.leader, state.leader_epoch))
+    Some(CoordinatorLeader {
+        broker_id: state.leader,
+        epoch: state.leader_epoch,
+    })
 }
 
 /// Like [`coordinator_of`], but fails if `routing` does not allow forwarding to that shard.
@@ -122,51 +154,51 @@ fn route_to_coordinator<M: CoordinatorKind>(
     broker: &BrokerShard,
     routing: Routing,
     id: &str,
-) -> Result<(i32, ShardId), CoordinatorError> {
-    let (partition, owner) = coordinator_of::<M>(broker, id)?;
-    if routing.covers(broker.shard, owner) {
-        Ok((partition, owner))
+) -> Result<CoordinatorLocation, CoordinatorError> {
+    let location = coordinator_of::<M>(broker, id)?;
+    if routing.covers(broker.shard, location.owner) {
+        Ok(location)
     } else {
         Err(CoordinatorError::NotCoordinator)
     }
 }
 
-/// Sends a request that may wait for other clients. Calls `taken` as soon as the coordinator has
-/// received it. Dropping the future cancels the request.
+/// Sends a request that may wait for other clients. Calls `on_received` as soon as the coordinator
+/// has received it. Dropping the future cancels the request.
 pub(crate) async fn call_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     routing: Routing,
     id: &str,
     request: M::Request,
-    taken: impl FnOnce(),
+    on_received: impl FnOnce(),
 ) -> ReplyResult<M::Reply> {
-    let (partition, owner) = route_to_coordinator::<M>(broker, routing, id)?;
+    let CoordinatorLocation { partition, owner } = route_to_coordinator::<M>(broker, routing, id)?;
     let request = AddressedRequest { partition, request };
 
     // A request to a local coordinator needs no mesh credit, so it waits in place.
     if owner == broker.shard {
         let wait = begin(broker, request);
-        taken();
+        on_received();
         return finish(wait).await;
     }
 
     // Register a slot for the reply, which arrives in a message of its own.
     let parked = &M::coordinators(broker).parked;
-    let (number, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
+    let (request_id, slot) = parked.begin().ok_or(CoordinatorError::NotAvailable)?;
     // This guard is dropped when the reply arrives or the caller gives up.
     let _guard = RemoteWaitGuard::<M> {
         broker,
         owner,
-        number,
+        request_id,
         kind: std::marker::PhantomData,
     };
 
     // Hand the request to the owning shard.
     let from = broker.shard;
     let park =
-        async move |broker: &Rc<BrokerShard>| handle_parked::<M>(broker, from, number, request);
+        async move |broker: &Rc<BrokerShard>| handle_parked::<M>(broker, from, request_id, request);
     broker.invoke_on(owner, CallKind::Client, park).await?;
-    taken();
+    on_received();
 
     slot.completed().await.result
 }
@@ -192,25 +224,25 @@ pub(crate) async fn call_local<M: CoordinatorKind>(
 struct RemoteWaitGuard<'a, M: CoordinatorKind> {
     broker: &'a Rc<BrokerShard>,
     owner: ShardId,
-    number: u64,
+    request_id: u64,
     kind: std::marker::PhantomData<M>,
 }
 
 impl<M: CoordinatorKind> Drop for RemoteWaitGuard<'_, M> {
     fn drop(&mut self) {
         let parked = &M::coordinators(self.broker).parked;
-        if !parked.forget(self.number) || self.broker.is_stopping() {
+        if !parked.forget(self.request_id) || self.broker.is_stopping() {
             return;
         }
 
         // The caller gave up before the reply arrived. Tell the owning shard to cancel the request.
         let broker = self.broker.clone();
         let owner = self.owner;
-        let number = self.number;
+        let request_id = self.request_id;
         spawn("coordinator cancel", async move {
             let from = broker.shard;
             let cancel =
-                async move |broker: &Rc<BrokerShard>| cancel_parked::<M>(broker, from, number);
+                async move |broker: &Rc<BrokerShard>| cancel_parked::<M>(broker, from, request_id);
             let _ = broker.invoke_on(owner, CallKind::Internal, cancel).await;
         })
         .detach();
@@ -325,17 +357,17 @@ where
 fn handle_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     from: ShardId,
-    number: u64,
+    request_id: u64,
     request: AddressedRequest<M>,
 ) {
     let wait = begin(broker, request);
 
     // Register the signal through which `cancel_parked` ends the wait.
     let cancelled = Rc::new(Notify::new());
-    let remote = &M::coordinators(broker).remote;
-    remote
+    let parked_here = &M::coordinators(broker).parked_here;
+    parked_here
         .borrow_mut()
-        .insert((from, number), cancelled.clone());
+        .insert(RemoteRequestId { from, request_id }, cancelled.clone());
 
     let broker = broker.clone();
     spawn("coordinator reply", async move {
@@ -349,12 +381,15 @@ fn handle_parked<M: CoordinatorKind>(
             }
         };
 
-        let remote = &M::coordinators(&broker).remote;
-        remote.borrow_mut().remove(&(from, number));
+        let parked_here = &M::coordinators(&broker).parked_here;
+        parked_here
+            .borrow_mut()
+            .remove(&RemoteRequestId { from, request_id });
 
         if let Some(result) = result {
-            let complete =
-                async move |broker: &Rc<BrokerShard>| complete_parked::<M>(broker, number, result);
+            let complete = async move |broker: &Rc<BrokerShard>| {
+                complete_parked::<M>(broker, request_id, result)
+            };
             let _ = broker.invoke_on(from, CallKind::Internal, complete).await;
         }
     })
@@ -362,9 +397,11 @@ fn handle_parked<M: CoordinatorKind>(
 }
 
 /// Cancels the request that shard `from` has parked on this shard, unless it has completed.
-fn cancel_parked<M: CoordinatorKind>(broker: &BrokerShard, from: ShardId, number: u64) {
-    let remote = &M::coordinators(broker).remote;
-    let cancelled = remote.borrow_mut().remove(&(from, number));
+fn cancel_parked<M: CoordinatorKind>(broker: &BrokerShard, from: ShardId, request_id: u64) {
+    let parked_here = &M::coordinators(broker).parked_here;
+    let cancelled = parked_here
+        .borrow_mut()
+        .remove(&RemoteRequestId { from, request_id });
     if let Some(cancelled) = cancelled {
         cancelled.notify_one();
     }
@@ -373,7 +410,7 @@ fn cancel_parked<M: CoordinatorKind>(broker: &BrokerShard, from: ShardId, number
 /// Delivers the reply to a request that this shard has parked on another shard.
 fn complete_parked<M: CoordinatorKind>(
     broker: &BrokerShard,
-    number: u64,
+    request_id: u64,
     result: ReplyResult<M::Reply>,
 ) {
     // The owning shard has already waited for the commit.
@@ -381,19 +418,21 @@ fn complete_parked<M: CoordinatorKind>(
         result,
         end_offset: None,
     };
-    M::coordinators(broker).parked.complete(number, completed);
+    M::coordinators(broker)
+        .parked
+        .complete(request_id, completed);
 }
 
 /// A request pending on a local coordinator. Dropping it cancels the request.
 struct LocalWaitGuard<M: CoordinatorKind> {
     runtime: Rc<CoordinatorRuntime<M>>,
-    number: u64,
+    request_id: u64,
     slot: Rc<Slot<M::Reply>>,
 }
 
 impl<M: CoordinatorKind> Drop for LocalWaitGuard<M> {
     fn drop(&mut self) {
-        self.runtime.forget(self.number);
+        self.runtime.forget(self.request_id);
     }
 }
 
@@ -410,13 +449,16 @@ fn begin<M: CoordinatorKind>(
         .find(partition)
         .ok_or(CoordinatorError::NotCoordinator)?;
 
-    let (submission, step_ok) = runtime.submit(request, &*broker.image());
+    let Submitted {
+        submission,
+        step_ok,
+    } = runtime.submit(request, &*broker.image());
     Coordinators::after_step(broker, &runtime, step_ok);
     match submission {
         Submission::Rejected(error) => Err(error),
-        Submission::Accepted(number, slot) => Ok(LocalWaitGuard {
+        Submission::Accepted(request_id, slot) => Ok(LocalWaitGuard {
             runtime,
-            number,
+            request_id,
             slot,
         }),
     }

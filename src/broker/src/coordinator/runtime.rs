@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::{
-    CoordinatorError, CoordinatorResult, Record, ReplyTo, StepContext, Topics,
+    CoordinatorError, CoordinatorResult, ProducerIdAndEpoch, Record, ReplyTo, StepContext, Topics,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Acks, Partition, PartitionError};
@@ -48,8 +48,8 @@ use super::pending::{CompletedReply, PendingRequests, Slot};
 /// COORDINATOR_NOT_AVAILABLE.
 const PENDING_MAX: usize = 65_536;
 
-/// The longest time that a reply waits for its records to be committed in a cluster, where that may
-/// never happen.
+/// The longest time that a reply waits for its records to be committed. It applies only in a
+/// cluster, where the followers may never acknowledge them.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and
@@ -80,9 +80,8 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     state: RefCell<Phase<M>>,
     /// The requests that the state machine has not replied to yet.
     waiting: PendingRequests<M::Reply>,
-    /// Follow-up work from the state machine, each item with the offset up to which the log must be
-    /// committed first.
-    work: RefCell<Vec<(M::Work, i64)>>,
+    /// Follow-up work from the state machine that has not been started yet.
+    work: RefCell<Vec<FollowUp<M::Work>>>,
     /// The number of loads so far. It identifies the state machine instance that a snapshot belongs
     /// to.
     load_count: Cell<u64>,
@@ -95,9 +94,9 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
 #[derive(Default)]
 struct Snapshots {
     /// Bytes appended since the last snapshot started.
-    since: Cell<u64>,
-    /// The value of `since` at which the next snapshot is due.
-    due: Cell<u64>,
+    appended_bytes: Cell<u64>,
+    /// The value of `appended_bytes` at which the next snapshot is due.
+    due_at_bytes: Cell<u64>,
     /// Whether a snapshot is in progress.
     in_progress: Cell<bool>,
     /// The snapshot bytes and log bytes that the last load read.
@@ -114,11 +113,27 @@ pub(crate) struct LoadedBytes {
 
 /// The result of submitting a request.
 pub(crate) enum Submission<R> {
-    /// Accepted: the reply arrives in this slot. The caller must cancel the ID when it stops
-    /// waiting.
+    /// Accepted: the reply arrives in this slot. The caller must pass the request ID to
+    /// [`CoordinatorRuntime::forget`] when it stops waiting.
     Accepted(u64, Rc<Slot<R>>),
     /// Rejected, because the coordinator cannot take requests now.
     Rejected(CoordinatorError),
+}
+
+/// A submitted request, and its effect on the state machine.
+pub(crate) struct Submitted<R> {
+    /// Whether the request was accepted.
+    pub(crate) submission: Submission<R>,
+    /// False if the state machine was discarded and must be reloaded.
+    pub(crate) step_ok: bool,
+}
+
+/// Follow-up work that a step emitted.
+pub(super) struct FollowUp<W> {
+    /// What to do.
+    pub(super) work: W,
+    /// The offset up to which the log must be committed first.
+    pub(super) end_offset: i64,
 }
 
 impl<M: CoordinatorKind> CoordinatorRuntime<M> {
@@ -244,11 +259,11 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
         // Schedule the next snapshot. It is due once the log has grown by the size of the last
         // snapshot, or by the minimum. The log that was just replayed counts as growth.
-        let (_, snapshot_bytes_min) = machine.batch_and_snapshot_bytes();
+        let snapshot_bytes_min = machine.snapshot_bytes_min();
         self.snapshots
-            .due
+            .due_at_bytes
             .set(read.snapshot.max(snapshot_bytes_min));
-        self.snapshots.since.set(read.log);
+        self.snapshots.appended_bytes.set(read.log);
         #[cfg(test)]
         self.snapshots.loaded.set(read);
 
@@ -289,21 +304,22 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.waiting.fail_all(CoordinatorError::NotCoordinator);
     }
 
-    /// Submits a request. The second value is false if the state machine was discarded and must be
-    /// reloaded.
-    pub(crate) fn submit(
-        &self,
-        request: M::Request,
-        topics: &dyn Topics,
-    ) -> (Submission<M::Reply>, bool) {
+    /// Submits a request.
+    pub(crate) fn submit(&self, request: M::Request, topics: &dyn Topics) -> Submitted<M::Reply> {
+        // A request that runs no step leaves the state machine intact.
+        let without_step = |submission: Submission<M::Reply>| Submitted {
+            submission,
+            step_ok: true,
+        };
+
         if let Some(rejection) = self.rejection() {
-            return (Submission::Rejected(rejection), true);
+            return without_step(Submission::Rejected(rejection));
         }
         if M::may_write(&request) && self.is_write_blocked() {
-            return (Submission::Rejected(CoordinatorError::NotAvailable), true);
+            return without_step(Submission::Rejected(CoordinatorError::NotAvailable));
         }
-        let Some((number, slot)) = self.waiting.begin() else {
-            return (Submission::Rejected(CoordinatorError::NotAvailable), true);
+        let Some((request_id, slot)) = self.waiting.begin() else {
+            return without_step(Submission::Rejected(CoordinatorError::NotAvailable));
         };
 
         // Some requests are rejected on the partition's state or the metadata alone, such as an
@@ -312,27 +328,30 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             let result = Ok(reply);
             let end_offset = None;
             self.waiting
-                .complete(number, CompletedReply { result, end_offset });
-            return (Submission::Accepted(number, slot), true);
+                .complete(request_id, CompletedReply { result, end_offset });
+            return without_step(Submission::Accepted(request_id, slot));
         }
 
         // The guard removes the pending request if the step panics.
         let guard = PendingGuard {
             waiting: &self.waiting,
-            number,
+            request_id,
         };
-        let step_ok =
-            self.step(|machine, context| machine.handle(context, topics, ReplyTo(number), request));
+        let step_ok = self
+            .step(|machine, context| machine.handle(context, topics, ReplyTo(request_id), request));
         std::mem::forget(guard);
-        (Submission::Accepted(number, slot), step_ok)
+        Submitted {
+            submission: Submission::Accepted(request_id, slot),
+            step_ok,
+        }
     }
 
     /// Cancels a request whose caller stopped waiting for the reply.
-    pub(crate) fn forget(&self, number: u64) {
-        if self.waiting.forget(number)
+    pub(crate) fn forget(&self, request_id: u64) {
+        if self.waiting.forget(request_id)
             && let Phase::Serving(machine) = &mut *self.state.borrow_mut()
         {
-            machine.cancel(ReplyTo(number));
+            machine.cancel(ReplyTo(request_id));
         }
     }
 
@@ -364,14 +383,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Applies a transaction marker that was written to the coordinator's partition.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
         if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
-            let counts = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
-            machine.replay_txn_marker(producer_id, counts);
+            let is_committed = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
+            machine.replay_txn_marker(producer_id, is_committed);
             self.reservation.set(machine.bytes());
         }
     }
 
     /// Takes the follow-up work emitted since the last call.
-    pub(super) fn take_work(&self) -> Vec<(M::Work, i64)> {
+    pub(super) fn take_work(&self) -> Vec<FollowUp<M::Work>> {
         self.work.take()
     }
 
@@ -443,7 +462,10 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         // committed up to the offset that they carry.
         let is_acked_early = mutant::is_injected(Mutant::GroupAckedEarly);
         let end = self.partition.log_end();
-        let work = outcome.work.into_iter().map(|work| (work, end));
+        let work = outcome.work.into_iter().map(|work| FollowUp {
+            work,
+            end_offset: end,
+        });
         self.work.borrow_mut().extend(work);
 
         for (to, reply) in outcome.replies {
@@ -468,19 +490,16 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     fn append_all(
         &self,
         records: Vec<Record>,
-        transaction: Option<(i64, i16)>,
+        transaction: Option<ProducerIdAndEpoch>,
     ) -> Result<(), PartitionError> {
         let batch_bytes_max = match &*self.state.borrow() {
-            Phase::Serving(machine) => {
-                let (batch_bytes, _) = machine.batch_and_snapshot_bytes();
-                batch_bytes.saturating_mul(2)
-            }
+            Phase::Serving(machine) => machine.batch_bytes_max().saturating_mul(2),
             Phase::Loading { .. } | Phase::Closed => u64::MAX,
         };
 
         let mut rest = &records[..];
         while !rest.is_empty() {
-            let (batch, others) = rest.split_at(fitting(rest, batch_bytes_max));
+            let (batch, others) = rest.split_at(count_fitting(rest, batch_bytes_max));
             self.append(batch, transaction)?;
             rest = others;
         }
@@ -491,15 +510,15 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     fn append(
         &self,
         records: &[Record],
-        transaction: Option<(i64, i16)>,
+        transaction: Option<ProducerIdAndEpoch>,
     ) -> Result<(), PartitionError> {
         let batch = batch_of(records, transaction);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
         self.partition
             .append_internal(batch, &header, wall_clock_ms())?;
-        let since = self.snapshots.since.get() + bytes as u64;
-        self.snapshots.since.set(since);
+        let appended_bytes = self.snapshots.appended_bytes.get() + bytes as u64;
+        self.snapshots.appended_bytes.set(appended_bytes);
         Ok(())
     }
 
@@ -541,7 +560,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Returns the bytes appended since the last snapshot started.
     pub(super) fn since_snapshot(&self) -> u64 {
-        self.snapshots.since.get()
+        self.snapshots.appended_bytes.get()
     }
 
     /// Returns true if a snapshot is due and none is in progress. The caller must then take the
@@ -549,7 +568,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
         let is_serving = matches!(&*self.state.borrow(), Phase::Serving(_));
-        let is_due = snapshots.since.get() >= snapshots.due.get();
+        let is_due = snapshots.appended_bytes.get() >= snapshots.due_at_bytes.get();
         if !is_serving || !is_due || snapshots.in_progress.get() {
             return false;
         }
@@ -562,19 +581,23 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// appended bytes that had accumulated when it started. If no snapshot was written (`bytes` is
     /// `None`), the next attempt is due after the log has grown by the minimum snapshot interval.
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
-        let Snapshots { since, due, .. } = &self.snapshots;
+        let Snapshots {
+            appended_bytes,
+            due_at_bytes,
+            ..
+        } = &self.snapshots;
         self.snapshots.in_progress.set(false);
         let Phase::Serving(machine) = &*self.state.borrow() else {
             return;
         };
 
-        let (_, snapshot_bytes_min) = machine.batch_and_snapshot_bytes();
+        let snapshot_bytes_min = machine.snapshot_bytes_min();
         match bytes {
             Some(bytes) => {
-                since.set(since.get().saturating_sub(covered));
-                due.set(bytes.max(snapshot_bytes_min));
+                appended_bytes.set(appended_bytes.get().saturating_sub(covered));
+                due_at_bytes.set(bytes.max(snapshot_bytes_min));
             }
-            None => due.set(since.get() + snapshot_bytes_min),
+            None => due_at_bytes.set(appended_bytes.get() + snapshot_bytes_min),
         }
     }
 
@@ -617,13 +640,13 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 }
 
 /// Builds one batch from `records`, transactional if `transaction` gives a producer ID and epoch.
-pub(super) fn batch_of(records: &[Record], transaction: Option<(i64, i16)>) -> Bytes {
+pub(super) fn batch_of(records: &[Record], transaction: Option<ProducerIdAndEpoch>) -> Bytes {
     let timestamp = wall_clock_ms();
     let mut builder = BatchBuilder::new();
-    if let Some((producer_id, producer_epoch)) = transaction {
+    if let Some(producer) = transaction {
         // The sequence is always 0, as in Kafka: the coordinator alone orders these batches.
         builder = builder
-            .producer(producer_id, producer_epoch, 0)
+            .producer(producer.id, producer.epoch, 0)
             .transactional(true);
     }
 
@@ -648,7 +671,7 @@ fn drop_group_records<M: CoordinatorKind>(mut records: Vec<Record>) -> Vec<Recor
 }
 
 /// Returns how many records fit in a batch of `max` bytes, but at least one.
-fn fitting(records: &[Record], max: u64) -> usize {
+fn count_fitting(records: &[Record], max: u64) -> usize {
     let mut bytes = 0;
     for (index, record) in records.iter().enumerate() {
         bytes += (record.bytes() + RECORD_OVERHEAD_BYTES) as u64;
@@ -667,11 +690,11 @@ pub(crate) fn since_start(at: Instant) -> Duration {
 /// Guard that removes a pending request if its step panics.
 struct PendingGuard<'a, R> {
     waiting: &'a PendingRequests<R>,
-    number: u64,
+    request_id: u64,
 }
 
 impl<R> Drop for PendingGuard<'_, R> {
     fn drop(&mut self) {
-        self.waiting.forget(self.number);
+        self.waiting.forget(self.request_id);
     }
 }

@@ -226,7 +226,7 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
     // fetches the rest. As in Kafka, records from tiered storage do not wait for `min_bytes`
     // either.
     let cannot_wait = |outcome: &ReadOutcome| {
-        outcome.is_rejected() || ((outcome.more || outcome.is_tiered) && bytes > 0)
+        outcome.is_rejected() || ((outcome.hit_fetch_limit || outcome.is_tiered) && bytes > 0)
     };
 
     let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);

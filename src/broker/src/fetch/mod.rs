@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::TopicKey;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_partition::Isolation;
+use tailwater_partition::{EpochEnd, Isolation};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, ShardId, YieldBudget, now};
 use tailwater_storage::AbortedTransaction;
@@ -146,7 +146,7 @@ pub struct FetchedPartition {
     pub log_start_offset: i64,
     /// If the client's log diverges: this broker's epoch and end offset for the client's
     /// `last_fetched_epoch`.
-    pub diverging_epoch: Option<(i32, i64)>,
+    pub diverging_epoch: Option<EpochEnd>,
     /// The current leader epoch; set with leader and epoch errors.
     pub leader_epoch: Option<i32>,
     /// The follower from which the consumer should fetch instead (KIP-392). If set, nothing was
@@ -306,9 +306,10 @@ impl FetchParams {
         }
     }
 
-    /// Awaits read results, and counts the wait as cross-shard time if any read is remote.
-    async fn await_reads<T>(&self, is_remote: bool, responses: impl Future<Output = T>) -> T {
-        if !is_remote {
+    /// Awaits read results, and counts the wait as cross-shard time if any read is on another
+    /// shard.
+    async fn await_reads<T>(&self, is_cross_shard: bool, responses: impl Future<Output = T>) -> T {
+        if !is_cross_shard {
             return responses.await;
         }
 
@@ -388,7 +389,7 @@ async fn forward(
         return not_found();
     };
 
-    // Run the fetch on the session's shard, as a client that does not lag. The reservation is
+    // Run the fetch on the session's shard, as for a client that does not lag. The reservation is
     // released there, so only its size is returned.
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {

@@ -41,8 +41,8 @@ const RESPONSE_BYTES_DEFAULT: u64 = 64 << 20;
 /// The ID of every follower's session. A connection has only one.
 const SESSION_ID: i32 = 1;
 
-/// How many more partitions than this broker's metadata a session may have. The follower's metadata
-/// may be newer or older.
+/// The number by which a session's partitions may exceed the partitions in this broker's metadata.
+/// The follower's metadata may be newer or older.
 const UNKNOWN_PARTITIONS_MAX: usize = 1024;
 
 /// The follower that sends a fetch.
@@ -218,7 +218,7 @@ impl Broker {
         let opened = async {
             let memory = memory_of(broker, &image, replica)?;
             broker.note_peer_contact(replica.broker_id);
-            let state = open(
+            let state = open_session(
                 broker,
                 &image,
                 session.0.take(),
@@ -328,10 +328,10 @@ fn memory_of(
 /// Continues the connection's session or starts one, and moves the request's partitions into it. A
 /// session that is dropped leaves its watches behind, and the next session that watches the same
 /// partition removes them.
-async fn open(
+async fn open_session(
     broker: &Rc<BrokerShard>,
     image: &MetadataImage,
-    before: Option<Box<SessionState>>,
+    previous: Option<Box<SessionState>>,
     replica: ReplicaId,
     request: &mut FetchRequest,
     is_pipelined: bool,
@@ -347,10 +347,10 @@ async fn open(
             epoch: INITIAL_EPOCH,
             partitions: RefCell::new(partitions),
             is_catching_up: false,
-            exceeds_throttle: before.is_some_and(|before| before.exceeds_throttle),
+            exceeds_throttle: previous.is_some_and(|previous| previous.exceeds_throttle),
         })
     } else {
-        let state = before.filter(|state| id == SESSION_ID && state.replica == replica);
+        let state = previous.filter(|state| id == SESSION_ID && state.replica == replica);
         let state = state.ok_or(BrokerError::FetchSessionIdNotFound { id })?;
         let expected = state.epoch;
         if got != expected {
@@ -404,8 +404,9 @@ async fn replica_fetch_params(
     } else {
         None
     };
-    // The `true` is `in_session`: the watches stay registered after the response.
-    let params = FetchParams::new(image.settings(), Routing::AnyShard, request, true);
+    // A follower's watches always stay registered after the response.
+    let in_session = true;
+    let params = FetchParams::new(image.settings(), Routing::AnyShard, request, in_session);
     if let Some(wait) = throttle_wait {
         params
             .deadline

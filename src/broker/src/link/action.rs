@@ -20,11 +20,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tailwater_metadata::config::{Alteration, ConfigChange, ResourceKind, SET};
+use tailwater_metadata::config::{Alteration, ConfigChange, ConfigOperation, ResourceKind, SET};
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, PromotedTopic, TopicState};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{MetadataError, Topic};
 use tailwater_shards::{now, sleep};
+use tailwater_storage::TopicPartition;
 
 use crate::{Broker, BrokerError};
 
@@ -51,7 +52,12 @@ pub(crate) fn action_of(
     // The change is an action if every operation sets the action key. A long action is split over
     // several operations.
     let mut json = String::new();
-    for (name, operation, part) in operations {
+    for ConfigOperation {
+        name,
+        operation,
+        value: part,
+    } in operations
+    {
         if name != ACTION_CONFIG || *operation != SET {
             return None;
         }
@@ -180,7 +186,7 @@ impl Broker {
             .by_partition();
         let handovers = |topic: &Topic| {
             (0..topic.partitions)
-                .map(|index| reports.get(&(topic.id, index))?.handover)
+                .map(|index| reports.get(&TopicPartition::new(topic.id, index))?.handover)
                 .collect::<Option<Vec<_>>>()
         };
         let ended = Vec::from_iter(

@@ -28,7 +28,7 @@ use std::rc::{Rc, Weak};
 use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::Topic;
 use tailwater_metadata::config::{
-    ConfigEntry, ConfigSource, ConfigType, Listing, SET, alter_topic,
+    ConfigEntry, ConfigOperation, ConfigSource, ConfigType, Listing, alter_topic,
 };
 use tailwater_metadata::link::{
     HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
@@ -40,7 +40,7 @@ pub(crate) use self::action::action_of;
 pub use self::partition::{LogEnd, MirrorPartition};
 pub use self::query::LinkQuery;
 pub use self::status::{LinkReport, PartitionReport};
-use crate::{Broker, BrokerError};
+use crate::{Broker, BrokerError, PeerCallError};
 
 /// The most queries of each kind that a shard has in flight. Further queries wait.
 const QUERIES_MAX: u64 = 2;
@@ -65,7 +65,7 @@ pub trait LinkPeers {
         &self,
         node_id: i32,
         query: LinkQuery,
-    ) -> LocalBoxFuture<'_, Result<LinkReport, String>>;
+    ) -> LocalBoxFuture<'_, Result<LinkReport, PeerCallError>>;
 }
 
 /// A shard's state for links.
@@ -146,6 +146,15 @@ pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigE
     entries.collect()
 }
 
+/// The part of a source topic's configs that its mirror can use.
+#[derive(Debug)]
+pub struct UsableOverrides {
+    /// The supported configs, by name.
+    pub overrides: BTreeMap<String, String>,
+    /// A note on each config that is dropped (`NAME=VALUE`) or clamped.
+    pub notes: Vec<String>,
+}
+
 impl Broker {
     /// Connects this shard to the tasks that run its links. Later calls have no effect.
     pub fn set_link_service(&self, service: Weak<dyn LinkService>) {
@@ -181,10 +190,7 @@ impl Broker {
 
     /// Returns the source topic's configs that this broker supports, and a note on each config that
     /// is dropped (`NAME=VALUE`) or clamped.
-    pub fn usable_overrides(
-        &self,
-        configs: &[(String, String)],
-    ) -> (BTreeMap<String, String>, Vec<String>) {
+    pub fn usable_overrides(&self, configs: &[(String, String)]) -> UsableOverrides {
         let settings = self.inner.settings();
         let mut overrides = BTreeMap::new();
         let mut left_out = Vec::new();
@@ -192,7 +198,7 @@ impl Broker {
         // Apply the configs one at a time, so that an unsupported config does not reject the
         // others. Skip the configs that describe how the source cluster stores or places the topic.
         for (name, value) in configs.iter().filter(|(name, _)| !is_local_config(name)) {
-            let set = (name.clone(), SET, Some(value.clone()));
+            let set = ConfigOperation::set(name, value);
             match alter_topic(&overrides, &[set], &settings) {
                 Ok(more) => overrides = more,
                 Err(_) => left_out.push(format!("{name}={value}")),
@@ -203,6 +209,9 @@ impl Broker {
         left_out.extend(settings.clamped(&overrides).map(|(name, value)| {
             format!("{name}={value} (clamped to {limit}; raise --memory for larger batches)")
         }));
-        (overrides, left_out)
+        UsableOverrides {
+            overrides,
+            notes: left_out,
+        }
     }
 }

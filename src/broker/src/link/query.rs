@@ -127,7 +127,7 @@ impl Broker {
         };
         match timeout(wait_max, peers.query(id, query.clone())).await {
             Ok(Ok(report)) => report,
-            Ok(Err(error)) => failed(&error),
+            Ok(Err(error)) => failed(&error.to_string()),
             Err(_) => failed("timed out"),
         }
     }
@@ -146,7 +146,7 @@ impl Broker {
                 .await;
             all.problem = match result {
                 Ok(Ok(())) => None,
-                Ok(Err(problem)) => Some(problem.to_owned()),
+                Ok(Err(problem)) => Some(problem.to_string()),
                 Err(_) => Some("the node is stopping".to_owned()),
             };
         }
@@ -155,7 +155,7 @@ impl Broker {
         let call =
             async move |broker: &Rc<BrokerShard>| match wait_for_metadata(broker, &query).await {
                 Ok(()) => Broker::of(broker).shard_link_report(&query.link).await,
-                Err(problem) => LinkReport::failed(problem.to_owned()),
+                Err(problem) => LinkReport::failed(problem.to_string()),
             };
         for report in self.inner.broadcast(call).await {
             all.merge(
@@ -189,7 +189,7 @@ impl Broker {
 
         match self.inner.links.service() {
             Some(service) => service.complete_report(link, &mut report),
-            None => report.problem = Some("a node is starting".to_owned()),
+            None => report.problem = Some(QueryError::Starting.to_string()),
         }
         report
     }
@@ -244,8 +244,21 @@ impl Broker {
     }
 }
 
+/// Why a node cannot handle a link query. Operators see the message.
+#[derive(Debug, thiserror::Error)]
+enum QueryError {
+    #[error("the metadata of a node is out of date")]
+    MetadataOutOfDate,
+    #[error("a node is starting")]
+    Starting,
+    #[error("the sync timed out")]
+    SyncTimedOut,
+    #[error("a group coordinator moved during the sync")]
+    CoordinatorMoved,
+}
+
 /// Waits until this shard's metadata is at least as new as the metadata of the query's sender.
-async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static str> {
+async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<(), QueryError> {
     let applied = async {
         while broker.image().version() < query.metadata_version {
             broker.links.metadata_applied.notified().await;
@@ -253,21 +266,21 @@ async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<()
     };
     timeout(METADATA_WAIT_MAX, applied)
         .await
-        .map_err(|_| "the metadata of a node is out of date")
+        .map_err(|_| QueryError::MetadataOutOfDate)
 }
 
-/// Syncs the link on this node. The error is a message for operators.
-async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), &'static str> {
+/// Syncs the link on this node.
+async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), QueryError> {
     wait_for_metadata(broker, query).await?;
-    let service = broker.links.service().ok_or("a node is starting")?;
+    let service = broker.links.service().ok_or(QueryError::Starting)?;
     timeout(SYNC_WAIT_MAX, service.sync(&query.link))
         .await
-        .map_err(|_| "the sync timed out")?;
+        .map_err(|_| QueryError::SyncTimedOut)?;
 
     if query.sync == Some(coordinator_epochs(&broker.image())) {
         Ok(())
     } else {
-        Err("a group coordinator moved during the sync")
+        Err(QueryError::CoordinatorMoved)
     }
 }
 

@@ -15,6 +15,7 @@ use tailwater_metadata::link::{
     LinkConfig, LinkStatus, MirrorMarks, PartitionStatus, TopicState, TopicStatus, revision_of,
 };
 use tailwater_metadata::{Handover, MetadataError, MetadataImage, Phase, Topic};
+use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 /// What one or more shards know about a link.
@@ -84,12 +85,12 @@ impl LinkReport {
         self.partitions.extend(other.partitions);
     }
 
-    /// Returns each partition's report from its latest leader, by topic ID and index.
-    pub(super) fn by_partition(&self) -> BTreeMap<(Uuid, i32), PartitionReport> {
+    /// Returns each partition's report from its latest leader.
+    pub(super) fn by_partition(&self) -> BTreeMap<TopicPartition, PartitionReport> {
         let mut latest = BTreeMap::new();
         for report in &self.partitions {
             let known = latest
-                .entry((report.topic_id, report.index))
+                .entry(TopicPartition::new(report.topic_id, report.index))
                 .or_insert(*report);
             if known.status.leader_epoch < report.status.leader_epoch {
                 *known = *report;
@@ -115,7 +116,7 @@ impl LinkReport {
             let mut status = stored_status(topic, config);
             let reported = |index| {
                 partitions
-                    .get(&(topic.id, index))
+                    .get(&TopicPartition::new(topic.id, index))
                     .map(|report| report.status)
             };
             status.partitions = (0..topic.partitions).map(reported).collect();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use tailwater_group::TopicOffsets;
+use tailwater_group::{OffsetsCursor, TopicOffsets};
 use tailwater_partition::{BatchTime, Isolation, OffsetSpec};
 use tailwater_shards::{Instant, ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
@@ -32,12 +32,16 @@ const READ_WORK: usize = 16;
 /// The most batches that a shard downloads concurrently for their timestamps.
 const REMOTE_READS_MAX: usize = 8;
 
+/// The current leader epoch with which a lookup skips the leader epoch check.
+const UNCHECKED_EPOCH: i32 = -1;
+
 /// The committed offsets of the groups that this broker coordinates.
 #[derive(Debug, Default)]
 pub struct CommittedOffsets {
     /// One entry per group and topic, each with at least one offset.
     pub topics: Vec<TopicOffsets>,
-    /// The number of further entries, whose offsets exceeded the limit.
+    /// The number of entries that were left out, because they would have taken the total number of
+    /// offsets above the limit.
     pub skipped: usize,
 }
 
@@ -74,8 +78,9 @@ impl Broker {
         let mut all = CommittedOffsets::default();
         for shard in (0..broker.shards).map(ShardId) {
             let scan = async move |broker: &Rc<BrokerShard>| scan(broker, offsets_max).await;
-            if let Ok((found, left)) = broker.invoke_on(shard, CallKind::Internal, scan).await {
-                offsets_max = left;
+            if let Ok(found) = broker.invoke_on(shard, CallKind::Internal, scan).await {
+                let found_count: usize = found.topics.iter().map(|topic| topic.offsets.len()).sum();
+                offsets_max -= found_count;
                 all.topics.extend(found.topics);
                 all.skipped += found.skipped;
             }
@@ -130,8 +135,8 @@ async fn shard_lags(
     lags
 }
 
-/// Returns this shard's committed offsets, and what is left of `offsets_max`.
-async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets, usize) {
+/// Returns this shard's committed offsets, at most `offsets_max` of them.
+async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> CommittedOffsets {
     let mut found = CommittedOffsets::default();
     let mut work = ScrapePacer::default();
     for runtime in broker.groups.all() {
@@ -140,10 +145,12 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
         let mut last = None;
         loop {
             let after = last.as_ref();
-            let after = after.map(|(group, topic): &(Arc<str>, Arc<str>)| (&**group, &**topic));
             let next = runtime.inspect(|groups| groups.offsets_after(after, &*broker.image()));
             let Some(next) = next.flatten() else { break };
-            last = Some((Arc::clone(&next.group), Arc::clone(&next.topic)));
+            last = Some(OffsetsCursor {
+                group: Arc::clone(&next.group),
+                topic: Arc::clone(&next.topic),
+            });
 
             let count = next.offsets.len();
             if count > offsets_max {
@@ -155,7 +162,7 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
             work.spend(1 + count).await;
         }
     }
-    (found, offsets_max)
+    found
 }
 
 /// Fills in the oldest unread batch of each lag whose unread records start in tiered storage.
@@ -164,8 +171,8 @@ async fn add_remote_times(
     queries: &[LagQuery],
     lags: &mut [Option<PartitionLag>],
 ) {
-    // The `Option` result only serves the early returns: a lag that fails stays as it
-    // is.
+    // The `Option` result only serves the early returns: a lag whose batch cannot be read stays
+    // unchanged.
     let add = async |(query, lag): (&LagQuery, &mut Option<PartitionLag>)| {
         let lag = lag.as_mut()?;
         if lag.is_caught_up || lag.oldest.is_some() {
@@ -203,9 +210,12 @@ async fn partition_lag(
     work.spend(1).await;
     let partition = broker.partitions.borrow().find(query.tp).ok()?;
 
-    // Like ListOffsets, this fails on a new leader whose high watermark may be stale. The -1 skips
-    // the leader epoch check.
-    let latest = partition.list_offset(OffsetSpec::Latest, Isolation::ReadUncommitted, -1);
+    // Like ListOffsets, this fails on a new leader whose high watermark may be stale.
+    let latest = partition.list_offset(
+        OffsetSpec::Latest,
+        Isolation::ReadUncommitted,
+        UNCHECKED_EPOCH,
+    );
     let end = latest.await.ok()?.offset;
     let unread = query.offset.max(partition.log_start())..end;
     let mut lag = PartitionLag {

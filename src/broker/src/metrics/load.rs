@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
-use tailwater_metadata::balancer::{BalancerStatus, LoadReport};
-use tailwater_shards::{Instant, ShardId, YieldBudget, dir, now};
+use tailwater_metadata::balancer::{BalancerStatus, LoadReport, TrafficRates};
+use tailwater_shards::{Instant, ShardId, Space, YieldBudget, dir, now};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -41,6 +41,17 @@ pub(super) struct RecentTraffic {
 struct WindowBytes {
     written: u64,
     read: u64,
+}
+
+/// One window's contribution to a partition's traffic.
+#[derive(Debug, PartialEq)]
+struct PartitionRates {
+    /// The partition.
+    tp: TopicPartition,
+    /// The rate at which clients wrote.
+    written_bytes_per_s: u64,
+    /// The rate at which clients read.
+    read_bytes_per_s: u64,
 }
 
 impl RecentTraffic {
@@ -74,14 +85,18 @@ impl RecentTraffic {
 
     /// Returns each partition's write rate and read rate, in bytes per second. A partition has one
     /// entry for each window with traffic, and its entries add up.
-    fn rates(&mut self, now: Instant) -> Vec<(TopicPartition, u64, u64)> {
+    fn rates(&mut self, now: Instant) -> Vec<PartitionRates> {
         // The windows cover the time from the start of the previous window until now.
         let window_left = self.advance(now) - now;
         let seconds = (2 * WINDOW - window_left).as_secs_f64();
         let rate = |bytes: u64| (bytes as f64 / seconds) as u64;
         let entries = self.windows.iter().flatten();
         entries
-            .map(|(tp, bytes)| (*tp, rate(bytes.written), rate(bytes.read)))
+            .map(|(tp, bytes)| PartitionRates {
+                tp: *tp,
+                written_bytes_per_s: rate(bytes.written),
+                read_bytes_per_s: rate(bytes.read),
+            })
             .collect()
     }
 }
@@ -95,8 +110,8 @@ impl Broker {
     /// `ShuttingDown` if a shard has stopped.
     pub async fn partition_traffic(
         &self,
-    ) -> Result<BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>, BrokerError> {
-        let mut totals = BTreeMap::<Uuid, BTreeMap<i32, (u64, u64)>>::new();
+    ) -> Result<BTreeMap<Uuid, BTreeMap<i32, TrafficRates>>, BrokerError> {
+        let mut totals = BTreeMap::<Uuid, BTreeMap<i32, TrafficRates>>::new();
         let mut work = YieldBudget::default();
 
         // Add up all shards, because a fetch is counted on the shard of its session, which need not
@@ -104,14 +119,14 @@ impl Broker {
         for shard in (0..self.inner.shards).map(ShardId) {
             let rates =
                 async |broker: &Rc<BrokerShard>| broker.traffic.recent.borrow_mut().rates(now());
-            for (tp, written, read) in self.inner.invoke_on(shard, CallKind::Client, rates).await? {
-                let (total_written, total_read) = totals
-                    .entry(tp.topic)
+            for entry in self.inner.invoke_on(shard, CallKind::Client, rates).await? {
+                let total = totals
+                    .entry(entry.tp.topic)
                     .or_default()
-                    .entry(tp.partition)
+                    .entry(entry.tp.partition)
                     .or_default();
-                *total_written += written;
-                *total_read += read;
+                total.written_bytes_per_s += entry.written_bytes_per_s;
+                total.read_bytes_per_s += entry.read_bytes_per_s;
                 work.spend(1).await;
             }
         }
@@ -124,7 +139,10 @@ impl Broker {
     /// `Storage` if the free space is unknown, and `ShuttingDown` if a shard has stopped.
     pub async fn load_report(&self) -> Result<LoadReport, BrokerError> {
         let space = dir::free_bytes(Path::new(self.log_dir())).await;
-        let (free_bytes, total_bytes) = space.map_err(|error| BrokerError::Storage {
+        let Space {
+            total_bytes,
+            free_bytes,
+        } = space.map_err(|error| BrokerError::Storage {
             detail: error.to_string(),
         })?;
 
@@ -177,7 +195,8 @@ mod tests {
             ..Traffic::default()
         };
         for second in 0..100 {
-            let rate: u64 = recent.rates(at(second)).iter().map(|it| it.1).sum();
+            let rates = recent.rates(at(second));
+            let rate: u64 = rates.iter().map(|entry| entry.written_bytes_per_s).sum();
             assert!(second < 30 || (999..=1000).contains(&rate), "{rate}");
             recent.add(tp, traffic, at(second));
         }

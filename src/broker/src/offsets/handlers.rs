@@ -44,16 +44,27 @@ pub(super) async fn handle_delete_records(
     results
 }
 
-/// Returns each partition's local size in bytes and, on its leader, its remote part; `None` if it
-/// is not on this shard.
+/// The size of a partition's log.
+pub(super) struct LogSize {
+    /// The size of the local part in bytes.
+    pub(super) local_bytes: i64,
+    /// The remote part, if the partition is tiered and this broker leads it.
+    pub(super) remote: Option<RemoteStats>,
+}
+
+/// Returns each partition's size; `None` if it is not on this shard.
 pub(super) fn handle_log_sizes(
     partitions: &PartitionTable,
     tps: &[TopicPartition],
-) -> Vec<Option<(i64, Option<RemoteStats>)>> {
+) -> Vec<Option<LogSize>> {
     let size = |tp: &TopicPartition| {
         let partition = partitions.find(*tp).ok()?;
         let remote = partition.remote_stats().filter(|_| partition.is_leader());
-        Some((i64::try_from(partition.size_bytes()).ok()?, remote))
+        let local_bytes = i64::try_from(partition.size_bytes()).ok()?;
+        Some(LogSize {
+            local_bytes,
+            remote,
+        })
     };
     tps.iter().map(size).collect()
 }

@@ -54,8 +54,23 @@ pub struct DeleteRecords {
 /// The partitions of a DescribeLogDirs request; `None` means all.
 pub type LogDirQuery = Option<Vec<(Arc<str>, Vec<i32>)>>;
 
-/// A topic's name, and (index, size in bytes) of its partitions.
-pub type TopicSizes = (Arc<str>, Vec<(i32, i64)>);
+/// The local sizes of a topic's partitions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicSizes {
+    /// The topic name.
+    pub name: Arc<str>,
+    /// The requested partitions that exist.
+    pub partitions: Vec<PartitionSize>,
+}
+
+/// The local size of one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartitionSize {
+    /// The partition index.
+    pub index: i32,
+    /// The size in bytes.
+    pub bytes: i64,
+}
 
 /// The broker's single log directory.
 #[derive(Clone, Debug)]

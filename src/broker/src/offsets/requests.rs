@@ -10,7 +10,8 @@ use super::handlers::{
 };
 use super::list::list_offsets_on;
 use super::{
-    DeleteRecords, EpochQuery, LogDir, LogDirQuery, LowWatermark, OffsetQuery, TopicSizes,
+    DeleteRecords, EpochQuery, LogDir, LogDirQuery, LowWatermark, OffsetQuery, PartitionSize,
+    TopicSizes,
 };
 use crate::broker::{Broker, BrokerShard};
 use crate::cross_shard::{CallKind, ShardStopped, scatter_gather};
@@ -135,31 +136,36 @@ impl Broker {
             let mut remote = BTreeMap::new();
             let mut topics: Vec<TopicSizes> = Vec::new();
             for ((name, tp), size) in wanted.into_iter().zip(sizes) {
-                let Some((size, stats)) = size? else {
+                let Some(size) = size? else {
                     continue;
                 };
-                if let Some(stats) = stats {
+                if let Some(stats) = size.remote {
                     remote.insert((Arc::clone(&name), tp.partition), stats);
                 }
+                let partition = PartitionSize {
+                    index: tp.partition,
+                    bytes: size.local_bytes,
+                };
                 match topics.last_mut() {
-                    Some((last, partitions)) if *last == name => {
-                        partitions.push((tp.partition, size))
-                    }
-                    _ => topics.push((name, vec![(tp.partition, size)])),
+                    Some(last) if last.name == name => last.partitions.push(partition),
+                    _ => topics.push(TopicSizes {
+                        name,
+                        partitions: vec![partition],
+                    }),
                 }
             }
 
             // Measure the volume.
             let path = std::path::PathBuf::from(&broker.data_dir);
             let space = tailwater_shards::dir::free_bytes(&path).await;
-            let (free, total) = space.map_err(|error| BrokerError::Storage {
+            let space = space.map_err(|error| BrokerError::Storage {
                 detail: error.to_string(),
             })?;
 
             Ok(LogDir {
                 path: broker.data_dir.clone(),
-                total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
-                usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
+                total_bytes: i64::try_from(space.total_bytes).unwrap_or(i64::MAX),
+                usable_bytes: i64::try_from(space.free_bytes).unwrap_or(i64::MAX),
                 topics,
                 remote,
             })

@@ -151,4 +151,5 @@ pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 pub(crate) use append::ShardAppend;
 pub(crate) use append_queue::AppendQueue;
 pub(crate) use diskless_quota::DisklessQuota;
+pub use part::PartitionBatch;
 pub use submit::Produce;

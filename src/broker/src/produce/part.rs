@@ -2,6 +2,9 @@
 
 use super::check::ValidatedBatch;
 use super::{PartOutcome, ProduceRejection};
+use bytes::Bytes;
+use tailwater_coordinator::ProducerIdAndEpoch;
+use tailwater_metadata::TopicTarget;
 use tailwater_partition::TxnVerification;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
@@ -16,6 +19,16 @@ pub(super) enum ProducePartition {
     /// The batch was appended or rejected. An append may be acknowledged only after the wait for
     /// `acks` completes.
     Done(PartOutcome),
+}
+
+/// A record batch and the partition that it is for.
+pub struct PartitionBatch {
+    /// The topic.
+    pub topic: TopicTarget,
+    /// The partition index.
+    pub partition: i32,
+    /// The encoded record batch.
+    pub batch: Bytes,
 }
 
 /// A batch that its owning shard has not processed yet.
@@ -45,9 +58,12 @@ impl PendingBatch {
     }
 
     /// Returns the producer ID and epoch if the batch is transactional.
-    pub(super) fn transactional_producer(&self) -> Option<(i64, i16)> {
+    pub(super) fn transactional_producer(&self) -> Option<ProducerIdAndEpoch> {
         let header = &self.batch.as_ref().ok()?.header;
         let is_transactional = header.attributes.is_transactional();
-        is_transactional.then_some((header.producer_id, header.producer_epoch))
+        is_transactional.then_some(ProducerIdAndEpoch::new(
+            header.producer_id,
+            header.producer_epoch,
+        ))
     }
 }

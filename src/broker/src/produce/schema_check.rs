@@ -24,7 +24,7 @@ use super::check::{BatchCheck, CheckFailure, ValidatedBatch};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use crate::schema_ids::{SchemaWait, unregistered};
+use crate::schema_ids::{SchemaWait, SubjectId, unregistered};
 
 /// The most distinct schema IDs in one batch. A batch with more is invalid.
 const IDS_MAX: usize = 1024;
@@ -56,8 +56,17 @@ impl Field {
     }
 }
 
+/// A schema ID in one field of the records.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FieldId {
+    /// The key or the value.
+    field: Field,
+    /// The schema ID.
+    id: i32,
+}
+
 /// The schema IDs in a batch, each with the index of the first record that has it.
-type UsedIds = BTreeMap<(Field, i32), i32>;
+type UsedIds = BTreeMap<FieldId, i32>;
 
 /// A batch that is valid if its schema IDs are registered.
 pub(super) struct ScannedBatch {
@@ -73,6 +82,17 @@ impl ScannedBatch {
             ids: UsedIds::new(),
         }
     }
+}
+
+/// What is wrong with a record. The message continues a sentence that starts with the record.
+#[derive(Debug, thiserror::Error)]
+enum SchemaIdError {
+    #[error("has no schema ID")]
+    Missing,
+    #[error("has a malformed schema ID header")]
+    MalformedHeader,
+    #[error("exceeds the limit of distinct schema IDs in a batch")]
+    TooMany,
 }
 
 /// The first use of a schema ID in a batch.
@@ -133,14 +153,13 @@ fn scan(
     Ok(ids)
 }
 
-/// Adds the IDs in the prefix and the headers of one field. The error says what is wrong with the
-/// record.
+/// Adds the IDs in the prefix and the headers of one field.
 fn add_ids(
     ids: &mut UsedIds,
     record: &Record<'_>,
     index: i32,
     field: Field,
-) -> Result<(), &'static str> {
+) -> Result<(), SchemaIdError> {
     let data = match field {
         Field::Key => record.key,
         Field::Value => record.value,
@@ -155,12 +174,12 @@ fn add_ids(
     // loop, `None` stands for a malformed header. Data without a prefix adds no item.
     let in_headers = record.headers.filter(|header| header.key == field.header());
     let in_headers = in_headers.map(|header| header.value.and_then(schema_id));
-    let mut result = Err("has no schema ID");
+    let mut result = Err(SchemaIdError::Missing);
     for id in in_headers.chain(schema_id(data).map(Some)) {
-        let id = id.ok_or("has a malformed schema ID header")?;
-        ids.entry((field, id)).or_insert(index);
+        let id = id.ok_or(SchemaIdError::MalformedHeader)?;
+        ids.entry(FieldId { field, id }).or_insert(index);
         if ids.len() > IDS_MAX {
-            return Err("exceeds the limit of distinct schema IDs in a batch");
+            return Err(SchemaIdError::TooMany);
         }
         result = Ok(());
     }
@@ -192,13 +211,16 @@ pub(super) async fn check_registered(
     let subject = |field: Field| subjects[field as usize].as_str();
     let uses: Vec<IdUse> = ids
         .into_iter()
-        .map(|((field, id), record_index)| IdUse {
+        .map(|(FieldId { field, id }, record_index)| IdUse {
             field,
             id,
             record_index,
         })
         .collect();
-    let subject_and_id = |used: IdUse| (subject(used.field), used.id);
+    let subject_and_id = |used: IdUse| SubjectId {
+        subject: subject(used.field),
+        id: used.id,
+    };
     let mut missing = match unregistered(broker, wait, &uses, subject_and_id).await {
         Ok(missing) => missing,
         Err(error) => {
@@ -303,7 +325,7 @@ mod tests {
         let batch = builder.build();
         let workspace = &mut Workspace::new();
         match scan(&batch, "t", &[Field::Value], Limits::default(), workspace) {
-            Ok(ids) => Ok(ids.iter().map(|(key, index)| (key.1, *index)).collect()),
+            Ok(ids) => Ok(ids.iter().map(|(key, index)| (key.id, *index)).collect()),
             Err(failure) => Err(failure.rejection.message.unwrap()),
         }
     }

@@ -14,8 +14,8 @@
 //! Nearly all batches finish in the first stage, which needs no await and no allocation.
 //!
 //! Schema ID validation is an option of the same sequence. The stage that validates the batch also
-//! collects its schema IDs, and the validator then looks them up. Such a batch skips the stage in
-//! steps.
+//! collects its schema IDs, and the validator then looks them up. Such a batch skips
+//! [`Stage::InSteps`].
 //!
 //! A *slice* is the validation work that a request may do between two yields. A batch that cannot
 //! be finished in [`BatchValidator::validate_now`] is *deferred* to the asynchronous
@@ -191,7 +191,7 @@ impl BatchValidator {
             };
             stage = match result {
                 StageResult::Checked(scanned) => break (topic, scanned),
-                // The steps had a whole slice, so the inline stages would not finish either.
+                // `InSteps` had a whole slice, so the inline stages would not finish either.
                 StageResult::TooLarge if stage == Stage::InSteps => Stage::Worker,
                 StageResult::TooLarge | StageResult::Skipped => stage.next(&topic),
             };
@@ -348,7 +348,8 @@ impl BatchValidator {
             return Err(BrokerError::Metadata(MetadataError::InvalidTopic(message)).into());
         }
         // Reject a topic that is being mirrored from another cluster. A topic can also be read-only
-        // for a short time while it moves between clusters, but its partitions decide that case.
+        // for a short time while it moves between clusters, but each partition checks for that
+        // itself.
         if topic.followed().is_some() {
             topic.check_writable().map_err(BrokerError::from)?;
         }

@@ -94,8 +94,8 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     // One task runs the optional bucket checks of elected replicas, and another runs the required
     // checks.
     if broker.is_cluster_node {
-        for are_required in [false, true] {
-            let task = Box::pin(Rc::clone(&manager).check_elected_leaders(are_required));
+        for serves_required_checks in [false, true] {
+            let task = Box::pin(Rc::clone(&manager).check_elected_leaders(serves_required_checks));
             spawn("elected leaders", task).detach();
         }
     }
@@ -105,7 +105,7 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
 
 impl RemoteLogManager {
     /// Periodically starts tasks for new tiered partitions, and rolls segments. Never waits for the
-    /// bucket, so that the upload lag also grows while requests hang.
+    /// bucket, so that segments are still rolled while requests to the bucket hang.
     async fn run(self: Rc<Self>) {
         let broker = &self.broker;
         let mut work = YieldBudget::default();
@@ -183,7 +183,8 @@ impl RemoteLogManager {
             };
 
             // After an upload, continue at once, because more segments may be waiting.
-            if !matches!(result, Ok(true)) {
+            let has_uploaded = matches!(result, Ok(true));
+            if !has_uploaded {
                 partition.wait_until_tiering_is_due(delay).await;
             }
         }
@@ -284,10 +285,10 @@ impl RemoteLogManager {
     }
 
     /// Lets elected replicas lead once they have compared their logs with the bucket.
-    /// `are_required` selects the queue that this task serves. All replicas start in the queue of
-    /// optional checks, and move to the other queue if their check is required.
-    async fn check_elected_leaders(self: Rc<Self>, are_required: bool) {
-        let queue = if are_required {
+    /// `serves_required_checks` selects the queue that this task serves. All replicas start in the
+    /// queue of optional checks, and move to the other queue if their check is required.
+    async fn check_elected_leaders(self: Rc<Self>, serves_required_checks: bool) {
+        let queue = if serves_required_checks {
             &self.required_checks
         } else {
             &self.broker.replica_manager.context.unchecked_leaders
@@ -305,7 +306,7 @@ impl RemoteLogManager {
                 return;
             };
 
-            if !are_required && partition.requires_bucket_check() {
+            if !serves_required_checks && partition.requires_bucket_check() {
                 return self.required_checks.push(tp);
             }
             if is_unavailable.get() && partition.skip_optional_bucket_check() {
@@ -356,8 +357,8 @@ impl RemoteLogManager {
         }
     }
 
-    /// Counts and logs a failure. Returns `false` if it only reflects a concurrent change of the
-    /// replica.
+    /// Counts and logs a failure. Returns whether `error` is a real failure. An error that only
+    /// reflects a concurrent change of the replica is not, and is ignored.
     fn report(&self, partition: &Partition, error: &TieringError) -> bool {
         // Returns whether a rate-limited message may be logged now, and if so notes the time.
         let is_due = |last: &Cell<Option<Instant>>| {

@@ -104,7 +104,7 @@ impl Broker {
             // delete them.
             let image = broker.image();
             let id_text = cluster_id.to_string();
-            let is_view = |topic: &Topic| {
+            let is_view_of_source = |topic: &Topic| {
                 topic.is_bucket_view()
                     && topic
                         .followed()
@@ -112,7 +112,7 @@ impl Broker {
             };
             if let Some(topic) = image
                 .topics()
-                .find(|topic| !topic.is_internal() && !is_view(topic))
+                .find(|topic| !topic.is_internal() && !is_view_of_source(topic))
             {
                 return Err(ReadOnlyError::ForeignTopic(topic.name.to_string()));
             }
@@ -322,9 +322,9 @@ async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
     // A diskless partition's newest records are not in segments yet, but in other objects
     // (journals). The state for reading those is moved out of its cell, so that no borrow is held
     // across the await.
-    let mut views = broker.journal_views.take();
-    let replayed = Box::pin(views.refresh(&bucket, &broker.storage, diskless)).await;
-    broker.journal_views.replace(views);
+    let mut journal_views = broker.journal_views.take();
+    let replayed = Box::pin(journal_views.refresh(&bucket, &broker.storage, diskless)).await;
+    broker.journal_views.replace(journal_views);
     result.and(replayed)
 }
 

@@ -20,6 +20,7 @@ use tailwater_metadata::{
     MetadataImage, MetadataRecord, OFFSETS_TOPIC, PartitionState, TRANSACTIONS_TOPIC, Topic,
 };
 use tailwater_partition::{Partition, PartitionError, Role, Truncation, log_config};
+use tailwater_record::NO_LEADER_EPOCH;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{YieldBudget, spawn, wall_clock_ms};
 use tailwater_storage::{LogConfig, TopicPartition};
@@ -32,7 +33,7 @@ use crate::broker::BrokerShard;
 use crate::{BrokerError, coordinator, state_log};
 
 /// The number of replicas that are updated between two chances to yield.
-const REPLICAS_PER_STEP: usize = 32;
+const REPLICAS_PER_CHUNK: usize = 32;
 
 /// Whether the publication of metadata waits until the logs of the replicas that it closes are
 /// dropped.
@@ -139,11 +140,11 @@ impl BrokerShard {
         }
         self.update_coordinators(&update.deleted_topics);
 
-        // Update the remaining replicas, yielding between steps.
+        // Update the remaining replicas, yielding between chunks.
         let mut work = YieldBudget::default();
-        for step in others.chunks(REPLICAS_PER_STEP) {
-            self.reconcile_all(step.iter().copied());
-            work.spend(step.len()).await;
+        for chunk in others.chunks(REPLICAS_PER_CHUNK) {
+            self.reconcile_all(chunk.iter().copied());
+            work.spend(chunk.len()).await;
         }
         if update.affects_all_leaders {
             self.refresh_leaders().await;
@@ -224,7 +225,8 @@ impl BrokerShard {
         };
 
         // A corrupt diskless log can be replaced at once, because it is only a cache of the object
-        // store. That excludes a standalone broker, whose storage cannot open a dropped log again.
+        // store. A standalone broker cannot do this, because its storage cannot open a dropped log
+        // again.
         if topic.config.is_diskless && self.is_cluster_node {
             return lost.contains_key(&tp)
                 || self
@@ -254,7 +256,7 @@ impl BrokerShard {
         let mut closed = Vec::new();
         // The two IDs differ once an operator has recovered the cluster from the loss of
         // its metadata quorum.
-        let is_recovered = image
+        let has_recovered_quorum = image
             .cluster()
             .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
 
@@ -282,7 +284,7 @@ impl BrokerShard {
             // its files for a day. Either the replica is being replaced, or the metadata may have
             // forgotten the assignment: a recovered quorum does not know what the lost quorum
             // assigned last.
-            let may_be_forgotten = is_recovered && self.replica(tp).is_none();
+            let may_be_forgotten = has_recovered_quorum && self.replica(tp).is_none();
             closed.extend(self.close_replica(&image, tp));
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
                 self.notify_fetchers(tp);
@@ -338,7 +340,10 @@ impl BrokerShard {
                     "failed to open replica"
                 );
                 // The replica never opened, so it has acknowledged nothing in any epoch.
-                manager.lost.borrow_mut().insert(tp, LostReplica::new(-1));
+                manager
+                    .lost
+                    .borrow_mut()
+                    .insert(tp, LostReplica::new(NO_LEADER_EPOCH));
                 manager.context.offline.push(tp);
                 None
             }
@@ -364,7 +369,7 @@ impl BrokerShard {
             }
             // A mirror adopts the epochs of its source, and a cluster's replica begins an epoch
             // when it is elected.
-            _ => -1,
+            _ => NO_LEADER_EPOCH,
         };
 
         let opened = self.storage.open_log(tp, configs.get(topic), leader_epoch);

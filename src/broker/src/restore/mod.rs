@@ -70,7 +70,7 @@ const REPEATED_GENERATION_MARGIN: i32 = 100;
 const GENERATION_MAX: i32 = (i64::MAX / PRODUCER_IDS_PER_GENERATION / 2) as i32;
 /// The most attempts at a step that fails with a transient error or races with the old cluster.
 const ATTEMPTS_MAX: u32 = 6;
-/// The pause between those attempts. Their number limits it.
+/// The pause between those attempts. It needs no cap, because there are so few attempts.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::MAX);
 
 /// The parameters of a [`restore`].
@@ -123,12 +123,13 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     let epoch = restored_epoch(&backup)?;
 
     // Check the diskless partitions before anything is written.
-    let only = config.topic.as_deref();
+    let only_topic = config.topic.as_deref();
     let accepts_loss = config.accepts_journal_loss;
-    let mut lost = find_lost_partitions(&bucket, state.image(), only, accepts_loss).await?;
+    let mut lost_partitions =
+        find_lost_partitions(&bucket, state.image(), only_topic, accepts_loss).await?;
 
     // For a restore of one topic, reduce the metadata to that topic.
-    if let Some(name) = only {
+    if let Some(name) = only_topic {
         let id = find_topic(&backup, state.image(), name)?.id;
         Arc::make_mut(&mut backup.contents).records = records_of_topic(state.image(), id);
         state = backup.state(Arc::default())?;
@@ -162,13 +163,13 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         store_metadata(storage, &backup, state.clone()).await?;
     }
 
-    // Restore the logs, and add the missing manifests to their reports.
+    // Restore the logs. A diskless partition without a manifest reports that as journal damage.
     let restorer =
         PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
     let mut partitions = Box::pin(restorer.restore_all(state.image(), accepts_loss)).await?;
     for report in &mut partitions {
         if report.journal_damage.is_none() {
-            report.journal_damage = lost.remove(&report.name());
+            report.journal_damage = lost_partitions.remove(&report.name());
         }
     }
 
@@ -191,17 +192,17 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
 }
 
 /// Returns, by name, the diskless partitions that have no manifest, in all topics or only in the
-/// topic `only`. Such a partition is lost, because its first leader writes a manifest even if there
-/// are no records. Fails if there are lost partitions, unless `accepts_loss` is set.
+/// topic `only_topic`. Such a partition is lost, because its first leader writes a manifest even if
+/// there are no records. Fails if there are lost partitions, unless `accepts_loss` is set.
 async fn find_lost_partitions(
     bucket: &Bucket,
     image: &MetadataImage,
-    only: Option<&str>,
+    only_topic: Option<&str>,
     accepts_loss: bool,
 ) -> Result<BTreeMap<String, RemoteError>, RestoreError> {
-    let mut lost = BTreeMap::new();
+    let mut lost_partitions = BTreeMap::new();
     let diskless = image.topics().filter(|topic| topic.config.is_diskless);
-    for topic in diskless.filter(|topic| only.is_none_or(|name| name == &*topic.name)) {
+    for topic in diskless.filter(|topic| only_topic.is_none_or(|name| name == &*topic.name)) {
         let find = async || {
             Ok(bucket
                 .partitions_without_manifest(topic.id, topic.partitions)
@@ -216,10 +217,10 @@ async fn find_lost_partitions(
             if !accepts_loss {
                 return Err(RestoreError::DamagedJournal(damage));
             }
-            lost.insert(name, damage);
+            lost_partitions.insert(name, damage);
         }
     }
-    Ok(lost)
+    Ok(lost_partitions)
 }
 
 /// Returns the leader epoch of the restore, which is also the directory's generation.

@@ -40,6 +40,9 @@ use crate::remote::backup::format::BackupContents;
 /// bucket.
 const CONCURRENT_PARTITIONS: usize = 16;
 
+/// The `producer.id.expiration.ms` with which no producer's state expires.
+const NO_PRODUCER_EXPIRATION_MS: i64 = i64::MAX;
+
 /// A partition whose segments have been restored, and that awaits the later stages.
 struct PendingPartition {
     report: RestoredPartition,
@@ -165,8 +168,8 @@ impl PartitionRestorer {
     ) -> Result<PendingPartition, RestoreError> {
         let tp = TopicPartition::new(topic.id, index);
         let entry = self.backup.topics.get(&topic.id);
-        let kind = entry.and_then(|entry| entry.kind);
-        let manifest = retry(async || self.fence(tp, kind).await).await?;
+        let configured_kind = entry.and_then(|entry| entry.kind);
+        let manifest = retry(async || self.fence(tp, configured_kind).await).await?;
 
         // Describe what the manifest holds.
         let found = manifest.as_deref();
@@ -176,7 +179,7 @@ impl PartitionRestorer {
             topic: topic.name.to_string(),
             partition: index,
             replication_factor: entry.map_or(1, |entry| entry.replication_factor),
-            source: match found.map(|manifest| manifest.kind).or(kind) {
+            source: match found.map(|manifest| manifest.kind).or(configured_kind) {
                 Some(ManifestKind::Tiered) if is_diskless => RestoreSource::Diskless,
                 Some(ManifestKind::Tiered) => RestoreSource::Tiered,
                 Some(ManifestKind::Snapshot) => RestoreSource::Snapshot,
@@ -213,8 +216,8 @@ impl PartitionRestorer {
 
         // Tiered segments stay in a bucket that is taken over. Everything else is copied to the
         // local log.
-        let is_tiered =
-            manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot);
+        let is_tiered = manifest.kind == ManifestKind::Tiered
+            && configured_kind != Some(ManifestKind::Snapshot);
         if is_tiered && self.takes_over_bucket() {
             retry(async || self.attach(&partition, &manifest).await).await?;
         } else {
@@ -389,7 +392,7 @@ impl PartitionRestorer {
         };
         // Open the log without a leader epoch. As a mirror, it takes the epochs of its
         // batches.
-        let log = storage.open_log(tp, config, -1)?;
+        let log = storage.open_log(tp, config, tailwater_record::NO_LEADER_EPOCH)?;
         log.observe_epoch(self.epoch);
         Ok(Partition::open(
             log,
@@ -420,7 +423,8 @@ impl PartitionRestorer {
             first_offset: producer.open_from,
             last_offset: manifest.end_offset() - 1,
         }));
-        // A diskless partition's markers are in its journals.
+        // A diskless partition needs no such list, because its journals may still end those
+        // transactions.
         if aborted.is_empty() || partition.topic().config.is_diskless {
             return Ok(());
         }
@@ -448,8 +452,12 @@ impl PartitionRestorer {
             for batch in batches(&bytes) {
                 let batch = batch?;
                 storage.wait_for_capacity().await;
-                // `i64::MAX` keeps the producers' state from expiring during the copy.
-                partition.append_as_follower(bytes.slice(batch.range), &batch.header, i64::MAX)?;
+                // The producers' state must not expire during the copy.
+                partition.append_as_follower(
+                    bytes.slice(batch.range),
+                    &batch.header,
+                    NO_PRODUCER_EXPIRATION_MS,
+                )?;
             }
             if let Some(groups) = groups.as_deref_mut() {
                 let replayed =

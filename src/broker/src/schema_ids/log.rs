@@ -23,7 +23,7 @@ use super::SCHEMAS_TOPIC;
 use super::index::SchemaChange;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use crate::{Broker, BrokerError};
+use crate::{Broker, BrokerError, PeerCallError};
 
 /// The bytes of one read, unless its first batch is larger.
 const READ_BYTES: usize = 256 << 10;
@@ -77,12 +77,12 @@ pub trait SchemaLogClient {
     /// Calls [`Broker::read_schema_log`] on broker `broker_id`. Ends within a few seconds.
     ///
     /// # Errors
-    /// A message for the log, if the broker cannot be reached, fails or sends an invalid response.
+    /// The broker cannot be reached, fails or sends an invalid response.
     fn read(
         &self,
         broker_id: i32,
         request: SchemaLogRead,
-    ) -> LocalBoxFuture<'_, Result<Option<SchemaLogChunk>, String>>;
+    ) -> LocalBoxFuture<'_, Result<Option<SchemaLogChunk>, PeerCallError>>;
 }
 
 impl Broker {

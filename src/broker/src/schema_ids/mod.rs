@@ -22,8 +22,8 @@ use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Instant, YieldBudget, now, sleep, spawn, timeout};
 use uuid::Uuid;
 
-use crate::BrokerError;
 use crate::broker::BrokerShard;
+use crate::{BrokerError, PeerCallError};
 use index::SchemaIndex;
 pub use log::{SchemaLogChunk, SchemaLogClient, SchemaLogPosition, SchemaLogRead};
 
@@ -128,6 +128,14 @@ impl SchemaIds {
     }
 }
 
+/// A schema ID under one subject.
+pub(crate) struct SubjectId<'a> {
+    /// The subject, such as `orders-value`.
+    pub(crate) subject: &'a str,
+    /// The schema ID.
+    pub(crate) id: i32,
+}
+
 /// Returns the items of `wanted` whose subject and ID, as given by `key`, are not registered.
 ///
 /// # Errors
@@ -136,7 +144,7 @@ pub(crate) async fn unregistered<'a, T: Copy>(
     broker: &Rc<BrokerShard>,
     wait: SchemaWait,
     wanted: &[T],
-    key: impl Fn(T) -> (&'a str, i32),
+    key: impl Fn(T) -> SubjectId<'a>,
 ) -> Result<Vec<T>, BrokerError> {
     let ids = &broker.schema_ids;
     if !ids.is_following.replace(true) {
@@ -155,7 +163,7 @@ pub(crate) async fn unregistered<'a, T: Copy>(
                 .map(|topic| topic.id);
             if state.is_loaded && state.topic_id == topic_id {
                 let is_missing = |item: &T| {
-                    let (subject, id) = key(*item);
+                    let SubjectId { subject, id } = key(*item);
                     !state.index.contains(subject, id)
                 };
                 let missing: Vec<T> = wanted.iter().copied().filter(is_missing).collect();
@@ -203,6 +211,7 @@ async fn follow(broker: Rc<BrokerShard>) {
             Ok(true) => ids.completed_pass.set(pass),
             // Log only the first failure of a series.
             Err(error) if !is_failing => {
+                let error = error.to_string();
                 tracing::warn!(error, "cannot read the registered schema IDs; retrying");
             }
             Ok(false) | Err(_) => {}
@@ -236,9 +245,26 @@ fn validated_topic(image: &MetadataImage, previous: Option<Uuid>) -> Option<Uuid
     found.map(|topic| topic.id)
 }
 
+/// The reason why a pass over the schema log has failed.
+#[derive(Debug, thiserror::Error)]
+enum PassError {
+    #[error("{}", .0.log_message())]
+    Local(BrokerError),
+    #[error(transparent)]
+    Leader(#[from] PeerCallError),
+    #[error("the log was truncated at offset {0}")]
+    Truncated(i64),
+    #[error("no records found at offset {0}")]
+    NoRecords(i64),
+    #[error("the partition has no leader")]
+    NoLeader,
+    #[error("the node is starting")]
+    Starting,
+}
+
 /// Runs one pass. Returns whether the index now has every registration that was acknowledged before
 /// the call.
-async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
+async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, PassError> {
     let ids = &broker.schema_ids;
     let find_topic = || broker.image().topic(SCHEMAS_TOPIC).cloned();
     let mut is_metadata_current = !broker.is_cluster_node;
@@ -251,7 +277,7 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
             validate_only: true,
         };
         let response = broker.send_to_controller(request).await;
-        response.map_err(|error| error.log_message())?;
+        response.map_err(PassError::Local)?;
         is_metadata_current = true;
     }
 
@@ -273,7 +299,7 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
 /// The target is not the last stable offset, because EndTxn is acknowledged before the
 /// transaction's marker is written. A schema that was registered in a transaction can thus be
 /// acknowledged while it is still above the last stable offset.
-async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, String> {
+async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, PassError> {
     let ids = &broker.schema_ids;
     let mut target = i64::MAX;
     let mut work = YieldBudget::default();
@@ -281,7 +307,7 @@ async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, Strin
         let from = ids.state.borrow().position;
         let Some(chunk) = Box::pin(read(broker, topic, from)).await? else {
             ids.reset(Some(topic.id));
-            return Err(format!("the log was truncated at offset {}", from.offset));
+            return Err(PassError::Truncated(from.offset));
         };
 
         for change in chunk.changes {
@@ -304,7 +330,7 @@ async fn catch_up(broker: &Rc<BrokerShard>, topic: &Topic) -> Result<bool, Strin
             return Ok(false);
         }
         if chunk.next.offset <= from.offset {
-            return Err(format!("no records found at offset {}", from.offset));
+            return Err(PassError::NoRecords(from.offset));
         }
     }
     Ok(false)
@@ -316,7 +342,7 @@ async fn read(
     broker: &Rc<BrokerShard>,
     topic: &Topic,
     from: SchemaLogPosition,
-) -> Result<Option<SchemaLogChunk>, String> {
+) -> Result<Option<SchemaLogChunk>, PassError> {
     let state = topic.state(0);
     let request = SchemaLogRead {
         topic_id: topic.id,
@@ -328,13 +354,13 @@ async fn read(
     match leader.filter(|leader| *leader != broker.broker_id()) {
         None => {
             let chunk = log::read_on_owner(broker, request).await;
-            chunk.map_err(|error| error.log_message())
+            chunk.map_err(PassError::Local)
         }
-        Some(NO_LEADER) => Err("the partition has no leader".to_owned()),
+        Some(NO_LEADER) => Err(PassError::NoLeader),
         Some(leader) => {
             let client = broker.schema_ids.client.get();
-            let client = client.ok_or("the node is starting")?;
-            client.read(leader, request).await
+            let client = client.ok_or(PassError::Starting)?;
+            Ok(client.read(leader, request).await?)
         }
     }
 }

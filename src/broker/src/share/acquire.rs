@@ -104,7 +104,8 @@ impl GapCheck {
     fn find_deleted(&self, share: &SharePartition) -> Option<ShareGap> {
         let log_start = share.log.log_start();
         let first = share.window.borrow().first_available(0..log_start)?;
-        self.unreported(first..log_start, false)
+        let is_partial = false;
+        self.unreported(first..log_start, is_partial)
     }
 }
 
@@ -138,7 +139,7 @@ pub(super) enum Readiness {
 }
 
 impl Acquired {
-    fn with(self, readiness: Readiness) -> Self {
+    fn with_readiness(self, readiness: Readiness) -> Self {
         Self { readiness, ..self }
     }
 
@@ -174,7 +175,7 @@ pub(super) async fn acquire(
     // A session that is new to this partition must wait for a write of the state. That write proves
     // that the group's offsets have not been reset.
     if !share.attach(broker, holder, request.marker, request.is_added)? {
-        return Ok(result.with(Readiness::AwaitingWrite));
+        return Ok(result.with_readiness(Readiness::AwaitingWrite));
     }
     if mutant::is_injected(Mutant::ShareLockIgnored) {
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
@@ -186,7 +187,7 @@ pub(super) async fn acquire(
         .gap_check
         .and_then(|check| check.find_deleted(&share));
     if result.gap.is_some() {
-        return Ok(result.with(Readiness::Ready));
+        return Ok(result.with_readiness(Readiness::Ready));
     }
     share.skip_deleted(broker);
 
@@ -215,13 +216,13 @@ pub(super) async fn acquire(
 
     // Start over if the records were deleted or the share partition changed during the read.
     if from < share.log.log_start() || !share.is_ready_for(holder) {
-        return Ok(result.with(Readiness::Ready));
+        return Ok(result.with_readiness(Readiness::Ready));
     }
     if let Some(error) = read.error {
         return Err(error.into());
     }
     if read.bytes > 0 && !share.check_lease(broker, holder, request.as_of) {
-        return Ok(result.with(Readiness::RenewingLease));
+        return Ok(result.with_readiness(Readiness::RenewingLease));
     }
 
     result.oversized_batch_bytes = read.oversized_batch_bytes;
@@ -243,12 +244,13 @@ pub(super) async fn acquire(
         result.retained_bytes = read.retained_bytes.max(read.bytes);
         broker.count_traffic(tp, result.traffic());
     }
-    Ok(result.with(Readiness::Ready))
+    Ok(result.with_readiness(Readiness::Ready))
 }
 
 /// Acquires the records that are still available in a read that began at `from`, and sets the
-/// batches and the gap of `result`. Offsets without a record to deliver (markers, aborted and
-/// compacted records) are skipped. Returns the range of the compacted offsets that were skipped.
+/// batches and the gap of `result`. Offsets without a record to deliver (transaction markers, and
+/// aborted and compacted records) are skipped. Returns the range of the compacted offsets that were
+/// skipped.
 fn lock_batches(
     window: &mut DeliveryWindow,
     rules: &DeliveryRules,
@@ -265,7 +267,9 @@ fn lock_batches(
     let mut find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
         let first = window.first_available(sparse.clone())?;
         // Compaction leaves many gaps, so one report covers the rest of the log.
-        let gap = gap_check.and_then(|check| check.unreported(first..read.high_watermark, true));
+        let is_partial = true;
+        let gap =
+            gap_check.and_then(|check| check.unreported(first..read.high_watermark, is_partial));
         if gap.is_none() {
             compacted.get_or_insert(first..first).end = sparse.end;
         }

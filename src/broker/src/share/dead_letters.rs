@@ -48,7 +48,7 @@ const BATCH_RECORDS_MAX: usize = 500;
 /// The size of one append, which only its last record may exceed.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The errors with which the topic refuses particular records, as opposed to any append.
-const REFUSALS: [i16; 3] = [CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE];
+const RECORD_ERRORS: [i16; 3] = [CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE];
 /// The pause after any other error, or when only refused records remain.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause while the records are being downloaded from tiered storage.
@@ -119,7 +119,7 @@ fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), Brok
 pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>) {
     let mut refused_offsets = BTreeSet::new();
     let mut metadata_version = 0;
-    let mut batch_records = BATCH_RECORDS_MAX;
+    let mut batch_records_max = BATCH_RECORDS_MAX;
 
     while !share.is_closed() && share.window.borrow().dead_letters().next().is_some() {
         let letters: Vec<_> = share
@@ -127,7 +127,7 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
             .borrow()
             .dead_letters()
             .filter(|letter| !refused_offsets.contains(&letter.offset))
-            .take(batch_records)
+            .take(batch_records_max)
             .collect();
 
         if let Some(&DeadLetter { offset, .. }) = letters.first() {
@@ -147,11 +147,11 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
                             window.archive(letter.offset);
                         }
                     });
-                    batch_records = BATCH_RECORDS_MAX.min(2 * batch_records);
+                    batch_records_max = BATCH_RECORDS_MAX.min(2 * batch_records_max);
                     continue;
                 }
                 // Find the refused record by writing one record at a time, and set it aside.
-                Err(error) if REFUSALS.contains(&error.code) => {
+                Err(error) if RECORD_ERRORS.contains(&error.code) => {
                     if letters.len() == 1 {
                         refused_offsets.insert(offset);
                         let message =
@@ -159,7 +159,7 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
                                 .into();
                         report(&share, ShareError { message, ..error });
                     }
-                    batch_records = 1;
+                    batch_records_max = 1;
                     continue;
                 }
                 Err(error) => report(&share, error),
@@ -223,12 +223,12 @@ async fn write(
     check_target(&name, &source, target.config.compact)?;
 
     // Read the records, unless the group does not copy them or they have been deleted. The batch
-    // covers the letters below `end`.
+    // covers the letters below `covered_end`.
     let mut slices = Vec::new();
-    let mut end = share.log.log_start();
+    let mut covered_end = share.log.log_start();
     if !group_value::<bool>(&image, group, DEAD_LETTER_COPY_CONFIG) {
-        end = i64::MAX;
-    } else if letters[0].offset >= end {
+        covered_end = i64::MAX;
+    } else if letters[0].offset >= covered_end {
         let from = letters[0].offset;
         let isolation = Isolation::ReadUncommitted;
         let read = read_as_leader(broker, *tp, from, isolation, BATCH_BYTES_MAX, usize::MAX).await;
@@ -239,7 +239,7 @@ async fn write(
             return Ok(0);
         }
         slices = read.records.into_vec();
-        end = read.next_offset;
+        covered_end = read.next_offset;
     }
 
     // Build the batch off the shard's thread.
@@ -251,13 +251,13 @@ async fn write(
         builder: BatchBuilder::new(),
     };
     let build = move || {
-        let covered = letters.partition_point(|letter| letter.offset < end);
+        let covered = letters.partition_point(|letter| letter.offset < covered_end);
         batch.build(&slices.concat(), &letters[..covered])
     };
     let built = offload(build)
         .await
         .map_err(|error| BrokerError::CorruptMessage(error.to_string()))?;
-    let Some((count, batch)) = built else {
+    let Some(BuiltLetters { count, batch }) = built else {
         return Ok(0);
     };
 
@@ -281,15 +281,23 @@ struct LetterBatch {
     builder: BatchBuilder,
 }
 
+/// A finished batch for the dead-letter topic.
+struct BuiltLetters {
+    /// The number of letters in the batch.
+    count: usize,
+    /// The encoded record batch.
+    batch: Bytes,
+}
+
 impl LetterBatch {
     /// Builds a batch from as many of `letters` as fit, taking their records from the batches in
-    /// `log`. Returns the number of letters and the batch, or `None` if the batch is empty. A
-    /// letter whose record is not in `log` gets only the headers with its origin.
+    /// `log`. Returns `None` if the batch is empty. A letter whose record is not in `log` gets only
+    /// the headers with its origin.
     fn build(
         mut self,
         log: &[u8],
         letters: &[DeadLetter],
-    ) -> Result<Option<(usize, Bytes)>, RecordError> {
+    ) -> Result<Option<BuiltLetters>, RecordError> {
         let mut letters = letters.iter().peekable();
         let mut workspace = Workspace::new();
 
@@ -331,7 +339,10 @@ impl LetterBatch {
         }
 
         let count = self.builder.record_count() as usize;
-        Ok((count > 0).then(|| (count, self.builder.build_with(&mut workspace))))
+        Ok((count > 0).then(|| BuiltLetters {
+            count,
+            batch: self.builder.build_with(&mut workspace),
+        }))
     }
 
     fn is_full(&self) -> bool {

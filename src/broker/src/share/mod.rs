@@ -36,7 +36,7 @@ use tailwater_storage::TopicPartition;
 
 pub use self::dead_letters::encode_owner;
 use self::partition::SharePartition;
-pub use self::peer::{ShareChannel, ShareLane};
+pub use self::peer::{ShareChannel, ShareLane, ShareMessageError};
 pub use self::session::{ShareOutcome, ShareSessions};
 use crate::BrokerError;
 use crate::broker::BrokerShard;

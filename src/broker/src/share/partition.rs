@@ -89,7 +89,7 @@ pub(super) struct SharePartition {
     /// until the state is loaded.
     state_epoch: Cell<Option<i32>>,
     /// Why the coordinator has no state to load.
-    failure: RefCell<Option<ShareError>>,
+    load_error: RefCell<Option<ShareError>>,
     /// The latest version of the window that the coordinator has committed.
     stored_version: Cell<u64>,
     lease_end: Cell<Instant>,
@@ -135,7 +135,7 @@ impl SharePartition {
             log,
             window: RefCell::default(),
             state_epoch: Cell::new(None),
-            failure: RefCell::default(),
+            load_error: RefCell::default(),
             stored_version: Cell::new(0),
             lease_end: Cell::new(now()),
             next_gap_warning: Cell::new(now()),
@@ -202,7 +202,7 @@ impl SharePartition {
         self.is_closed.set(true);
         self.changed.notify_one();
         self.stored.notify_all();
-        self.wake_holders(0);
+        self.wake_all_holders();
     }
 
     pub(super) fn settings(&self, broker: &BrokerShard) -> ShareSettings {
@@ -223,8 +223,9 @@ impl SharePartition {
     ) -> Result<bool, ShareError> {
         let is_new = !self.holders.borrow().contains_key(&id);
         if is_new {
-            // Have new records wake the session. `true` replaces its earlier watch.
-            self.log.watch(id.0, marker.clone(), true);
+            // Have new records wake the session. A session's watch replaces its earlier watch.
+            let in_session = true;
+            self.log.watch(id.0, marker.clone(), in_session);
         }
         if is_new || is_added {
             let version = self.request_write(broker);
@@ -233,8 +234,8 @@ impl SharePartition {
                 .insert(id, Holder { marker, version });
         }
 
-        let failure = self.failure.borrow().clone();
-        if let Some(error) = failure {
+        let load_error = self.load_error.borrow().clone();
+        if let Some(error) = load_error {
             // Let the task try the load again.
             self.changed.notify_one();
             return Err(error);
@@ -247,7 +248,7 @@ impl SharePartition {
     pub(super) fn request_write(&self, broker: &BrokerShard) -> u64 {
         self.change(broker, |window, _| match self.state_epoch.get() {
             Some(_) => window.touch(),
-            // The first write after the load.
+            // The state is not loaded yet. The first write after the load will have version 1.
             None => 1,
         })
     }
@@ -287,8 +288,12 @@ impl SharePartition {
         });
     }
 
-    /// Wakes the sessions that wait for version `from_version` or a later one. Version 0 wakes all
-    /// sessions.
+    /// Wakes all attached sessions, whichever version they wait for.
+    fn wake_all_holders(&self) {
+        self.wake_holders(0);
+    }
+
+    /// Wakes the sessions that wait for version `from_version` or a later one.
     fn wake_holders(&self, from_version: u64) {
         for holder in self.holders.borrow().values() {
             if holder.version >= from_version {
@@ -312,7 +317,7 @@ impl SharePartition {
             .next_available(&rules)
             .is_some_and(|next| next < before)
         {
-            self.wake_holders(0);
+            self.wake_all_holders();
         }
 
         let holder_bytes = HOLDER_BYTES * self.holders.borrow().len();
@@ -335,14 +340,15 @@ impl SharePartition {
         let version = self.change(broker, |window, rules| {
             // When no memory is left, accept only an acknowledgement that cannot split a range of
             // the window, and so cannot make the window grow. That is one batch of one type, from
-            // the window's start. `old` is the memory left for the growth of existing entries.
+            // the window's start.
             let may_split = match batches {
                 [batch] => {
                     batch.acknowledge_types.len() != 1 || batch.first_offset > window.start()
                 }
                 _ => true,
             };
-            if may_split && broker.coordinator_memory.room(1).old == 0 {
+            let growth_bytes_left = || broker.coordinator_memory.room(1).old;
+            if may_split && growth_bytes_left() == 0 {
                 return Err(GroupError::CoordinatorNotAvailable);
             }
 
@@ -409,7 +415,7 @@ impl SharePartition {
             if let Err(error) = result {
                 self.handle_failure(error);
                 sleep(RETRY_PAUSE).await;
-                if self.failure.borrow().is_some() {
+                if self.load_error.borrow().is_some() {
                     // The coordinator has no state to load, so retry only when a fetch asks again.
                     self.changed.notified().await;
                 }
@@ -447,8 +453,8 @@ impl SharePartition {
         if is_final && self.state_epoch.get().is_some() {
             self.close();
         } else if is_final {
-            self.failure.replace(Some(error));
-            self.wake_holders(0);
+            self.load_error.replace(Some(error));
+            self.wake_all_holders();
         }
     }
 
@@ -532,7 +538,7 @@ impl SharePartition {
             current_leader_epoch: self.leader_epoch,
             last_fetched_epoch: state.log_epoch,
         };
-        let log_end = match self
+        let valid_end = match self
             .log
             .validate_fetch(position, Isolation::ReadUncommitted)
         {
@@ -544,12 +550,12 @@ impl SharePartition {
         };
 
         self.change(broker, |window, _| {
-            *window = DeliveryWindow::restore(&state, log_end);
+            *window = DeliveryWindow::restore(&state, valid_end);
             window.touch()
         });
 
         self.state_epoch.set(Some(state.state_epoch));
-        self.failure.take();
+        self.load_error.take();
         Ok(())
     }
 

@@ -16,10 +16,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join_all};
+use tailwater_codec::DecodeError;
 use tailwater_codec::kafka::Reader;
 use tailwater_codec::kafka::flexible::{Field, RecordSlices, Text};
 use tailwater_group::{
     GroupCoordinatorShard, GroupError, Reply, Request, ShareState, StateOperation, StateRequest,
+    TopicIdPartition,
 };
 use tailwater_metadata::TopicTarget;
 use tailwater_shards::mutant::{self, Mutant};
@@ -32,8 +34,8 @@ use super::{ShareError, ShareKey, status};
 use crate::broker::BrokerShard;
 use crate::coordinator::leader_of;
 use crate::cross_shard::CallKind;
-use crate::produce::ProduceParams;
-use crate::{Broker, BrokerError};
+use crate::produce::{PartitionBatch, ProduceParams};
+use crate::{Broker, BrokerError, PeerCallError};
 
 // The kinds of call. The first three go to the group's coordinator, and the others to a partition's
 // leader.
@@ -55,17 +57,20 @@ pub(super) const REFRESH: i8 = 6;
 
 /// The most calls in one request.
 const REQUEST_CALLS_MAX: usize = 64;
-/// The size of a request from which no further call is added.
+/// The size at which a request is full, so that no further call is added.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The most calls that wait for one node and lane. Further calls fail, and are retried.
 const QUEUED_MAX: usize = 16_384;
 /// The memory limit for decoding one request or response.
 const DECODED_BYTES_MAX: usize = 48 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// How often a waiting call checks that its node is still the coordinator or leader. A node that
-/// hangs is replaced.
+/// How often a waiting call checks that its node is still the coordinator or leader. The cluster
+/// replaces a node that hangs, and the call then gives up early.
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The value of a produce's `acks` that stands for `all`.
+const ACKS_ALL: i16 = -1;
 
 tailwater_codec::flexible_structs! {
     /// One call. Each kind sets only the fields that it needs.
@@ -123,7 +128,7 @@ pub trait ShareChannel {
         node_id: i32,
         lane: ShareLane,
         request: Bytes,
-    ) -> LocalBoxFuture<'_, Result<Bytes, String>>;
+    ) -> LocalBoxFuture<'_, Result<Bytes, PeerCallError>>;
 }
 
 /// A call to another node that is queued or in flight.
@@ -176,12 +181,23 @@ impl Peers {
     }
 }
 
+/// The reason why another node's share group calls, or their results, cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum ShareMessageError {
+    /// The bytes are not a list of calls or results.
+    #[error("{0}")]
+    Malformed(DecodeError),
+    /// The list is longer than one request may be.
+    #[error("too many share group calls")]
+    TooManyCalls,
+}
+
 /// Decodes the calls of a request, or the results of a response.
-fn decode<T: Field>(bytes: &[u8]) -> Result<Vec<T>, String> {
+fn decode<T: Field>(bytes: &[u8]) -> Result<Vec<T>, ShareMessageError> {
     let all: Vec<T> = Field::read(&mut Reader::with_limit(bytes, DECODED_BYTES_MAX), 0)
-        .map_err(|error| error.to_string())?;
+        .map_err(ShareMessageError::Malformed)?;
     if all.len() > REQUEST_CALLS_MAX {
-        return Err("too many share group calls".to_owned());
+        return Err(ShareMessageError::TooManyCalls);
     }
     Ok(all)
 }
@@ -196,7 +212,7 @@ impl Broker {
     ///
     /// # Errors
     /// The request is malformed.
-    pub async fn handle_share_calls(&self, request: Bytes) -> Result<Bytes, String> {
+    pub async fn handle_share_calls(&self, request: Bytes) -> Result<Bytes, ShareMessageError> {
         let failed = |error: ShareError| PeerResult {
             error_code: error.code,
             error_message: error.message,
@@ -233,7 +249,7 @@ pub(super) async fn call(
     // there is no leader, and the local handler then returns the right error.
     let find_node = || match lane {
         ShareLane::State => {
-            leader_of::<GroupCoordinatorShard>(broker, &group).map(|(node, _)| node)
+            leader_of::<GroupCoordinatorShard>(broker, &group).map(|leader| leader.broker_id)
         }
         _ => Some(broker.image().topic_by_id(topic)?.state(partition)?.leader),
     };
@@ -322,8 +338,9 @@ async fn send_queued(broker: Rc<BrokerShard>, destination: Destination) {
 
         let response = channel.call(node, lane, calls.encoded(0).into()).await;
         let results = response
-            .and_then(|bytes| decode(&bytes))
+            .and_then(|bytes| decode(&bytes).map_err(PeerCallError::new))
             .unwrap_or_else(|error| {
+                let error = error.to_string();
                 tracing::debug!(node, error, "share group call failed");
                 Vec::new()
             });
@@ -346,7 +363,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
     let access = |operation| {
         Request::ShareState(StateRequest {
             group: call.group.clone(),
-            partition: (tp.topic, tp.partition),
+            partition: TopicIdPartition::new(tp.topic, tp.partition),
             operation,
         })
     };
@@ -397,8 +414,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         Reply::ShareOffsets(offsets) => {
             let mut topics = Vec::new();
             for offset in offsets.iter().flatten() {
-                let (topic_id, _) = offset.partition;
-                topics.push(topic_id);
+                topics.push(offset.partition.topic_id);
             }
             topics.dedup();
             Ok(PeerResult {
@@ -412,8 +428,12 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
 
 /// Appends a batch to a partition with `acks=all`, and waits for its commit.
 async fn append(broker: &Broker, tp: TopicPartition, batch: Bytes) -> Result<(), BrokerError> {
-    let params = ProduceParams::new(-1, APPEND_TIMEOUT);
-    let batches = [(TopicTarget::Known(tp.topic), tp.partition, batch)];
+    let params = ProduceParams::new(ACKS_ALL, APPEND_TIMEOUT);
+    let batches = [PartitionBatch {
+        topic: TopicTarget::Known(tp.topic),
+        partition: tp.partition,
+        batch,
+    }];
     let produce = broker.submit_produce(params, batches).await;
 
     let result = produce.wait_for_results().await.remove(0);

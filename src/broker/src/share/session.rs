@@ -46,7 +46,7 @@ use crate::response_memory::{ResponseReservation, SLACK_BYTES};
 use crate::routing::topic_with_partition;
 use crate::{Broker, BrokerError};
 
-/// The most partitions that a session can have had.
+/// The most partitions of one session, including those that it has forgotten.
 const SLOTS_MAX: usize = 10_240;
 /// The most sessions of one connection. A client needs one.
 const SESSIONS_PER_CONNECTION_MAX: usize = 256;
@@ -92,7 +92,7 @@ pub struct ShareOutcome {
 
 impl ShareOutcome {
     /// Returns the response of a partition, adding an empty one if necessary.
-    fn of(&mut self, tp: TopicPartition) -> &mut ShareFetchedPartition {
+    fn partition_mut(&mut self, tp: TopicPartition) -> &mut ShareFetchedPartition {
         self.partitions
             .entry(tp)
             .or_insert_with(|| ShareFetchedPartition {
@@ -143,10 +143,11 @@ struct ShareSession {
     /// The slots that may have records or an error.
     ready: BTreeSet<usize>,
     /// The slots that have not been asked since they were added.
-    added: BTreeSet<usize>,
+    newly_added: BTreeSet<usize>,
     /// When the current request arrived.
     request_start: Instant,
-    /// Since when the current fetch has waited for the lease of `next_slot`.
+    /// When the current fetch began to wait for the partition at `next_slot` to renew its lease.
+    /// `None` if it is not waiting for a renewal.
     renewing_since: Option<Instant>,
     /// Where the next fetch starts, so that all partitions take turns.
     next_slot: usize,
@@ -208,7 +209,7 @@ impl Broker {
             return Ok(outcome);
         }
 
-        // A request that renews its locks only acknowledges.
+        // Acquire records, unless the request is there to renew its locks.
         if is_fetch && !request.is_renew_ack && request.max_records > 0 {
             session
                 .fetch(&request, max_wait, authorize, lags, &mut outcome)
@@ -288,7 +289,7 @@ impl ShareSession {
             broker: broker.clone(),
             group: group.clone(),
             principal: principal.clone(),
-            added: BTreeSet::new(),
+            newly_added: BTreeSet::new(),
             request_start: now(),
             renewing_since: None,
             id: HolderId(shard.fetches.next_watch_set()),
@@ -351,7 +352,7 @@ impl ShareSession {
 
         if !self.slots[slot].is_fetched {
             self.slots[slot].is_fetched = true;
-            self.added.insert(slot);
+            self.newly_added.insert(slot);
         }
         self.ready.insert(slot);
         Ok(())
@@ -386,7 +387,7 @@ impl ShareSession {
         for topic in topics {
             for partition in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, partition.partition_index);
-                outcome.of(tp);
+                outcome.partition_mut(tp);
                 if !partition.acknowledgement_batches.is_empty() {
                     all.entry(tp)
                         .or_default()
@@ -419,7 +420,7 @@ impl ShareSession {
 
         for (tp, result) in partitions.into_iter().zip(results.await) {
             if let Err(ShareError { code, message }) = result {
-                let partition = outcome.of(tp);
+                let partition = outcome.partition_mut(tp);
                 partition.acknowledge_error_code = code;
                 partition.acknowledge_error_message = Some(message);
             }
@@ -559,7 +560,7 @@ impl ShareSession {
             let part = AcquireRequest {
                 key: ShareKey::new(&self.group, tp),
                 principal: self.principal.clone(),
-                is_added: self.added.remove(&slot),
+                is_added: self.newly_added.remove(&slot),
                 marker: self.signals.marker(slot),
                 as_of,
                 fetch: fetch.clone(),
@@ -574,7 +575,7 @@ impl ShareSession {
 
             match self.acquire_from(part, authorize).await {
                 Err(ShareError { code, message }) => {
-                    let partition = outcome.of(tp);
+                    let partition = outcome.partition_mut(tp);
                     partition.error_code = code;
                     partition.error_message = Some(message);
                 }
@@ -611,7 +612,7 @@ impl ShareSession {
                     fetch = found.fetch;
                     retained_bytes += found.retained_bytes;
 
-                    let partition = outcome.of(tp);
+                    let partition = outcome.partition_mut(tp);
                     partition.records.0 = found.records;
                     partition.acquired_records = std::mem::take(&mut fetch.acquired);
                 }

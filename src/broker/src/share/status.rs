@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tailwater_codec::messages::{SharePartitionOffsets, SharePartitionStatus};
-use tailwater_group::ShareOffset;
+use tailwater_group::{ShareOffset, TopicIdPartition};
 use tailwater_metadata::{OFFSETS_TOPIC, SHARE_FEATURE};
 use tailwater_shards::{ShardId, now, timeout, yield_now};
 use tailwater_storage::TopicPartition;
@@ -79,7 +79,7 @@ impl Broker {
         let deadline = now() + wait_max;
         let describe = async |stored: &ShareOffset| {
             // Ask the partition's leader, and have it resume any pending dead letters.
-            let (topic_id, index) = stored.partition;
+            let TopicIdPartition { topic_id, index } = stored.partition;
             let key = ShareKey::new(group, TopicPartition::new(topic_id, index));
             let kind = if stored.dead_letters > 0 {
                 peer::RESUME
@@ -128,15 +128,18 @@ impl Broker {
     /// Tells the leaders that a group's offsets have been replaced, in case a removed member still
     /// has its session. A leader that does not respond finds out when it next has a record to
     /// deliver.
-    pub async fn refresh_share_partitions(&self, group: &Arc<str>, partitions: Vec<(Uuid, i32)>) {
-        let calls = stream::iter(partitions).for_each_concurrent(
-            CONCURRENT_CALLS_MAX,
-            async |(topic, index)| {
-                let key = ShareKey::new(group, TopicPartition::new(topic, index));
+    pub async fn refresh_share_partitions(
+        &self,
+        group: &Arc<str>,
+        partitions: Vec<TopicIdPartition>,
+    ) {
+        let calls =
+            stream::iter(partitions).for_each_concurrent(CONCURRENT_CALLS_MAX, async |partition| {
+                let tp = TopicPartition::new(partition.topic_id, partition.index);
+                let key = ShareKey::new(group, tp);
                 _ = peer::call(&self.inner, PeerCall::new(peer::REFRESH, &key)).await;
                 yield_now().await;
-            },
-        );
+            });
         _ = timeout(REFRESH_WAIT_MAX, calls).await;
     }
 

@@ -160,7 +160,7 @@ impl ClusterNode {
                 request.changes[0]
                     .new_isr
                     .iter()
-                    .map(|(id, _)| *id)
+                    .map(|member| member.id)
                     .collect()
             }
             other => panic!("unexpected request {other:?}"),

@@ -7,7 +7,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use tailwater_group::{CommitOffsets, OffsetToCommit, Reply, Request, TopicRef};
-use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use tailwater_metadata::{OFFSETS_TOPIC, error_code as code};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
@@ -30,7 +32,7 @@ fn keyed_at(timestamp: i64, key: &str, value: u32) -> Bytes {
 
 /// Sets configurations of topic `t`.
 pub(super) fn set(machine: &mut SimMachine, configs: &[(&str, &str)]) {
-    let operation = |(name, value): &(&str, &str)| (name.to_string(), 0, Some(value.to_string()));
+    let operation = |(name, value): &(&str, &str)| ConfigOperation::set(*name, *value);
     let change = ConfigChange {
         resource: ConfigResource {
             kind: ResourceKind::Topic,

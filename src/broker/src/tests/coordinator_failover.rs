@@ -25,8 +25,8 @@ use uuid::Uuid;
 use super::groups::{commit, committed, fetch, join};
 use super::harness::*;
 use crate::transaction::{
-    AddPartitions, Attempt, EndRequest, MarkerTarget, Partitions, ProducerTransaction, State,
-    TransactionChannel, TransactionError,
+    AddPartitions, Attempt, EndRequest, MarkerTarget, Partitions, ProducerIdAndEpoch,
+    ProducerTransaction, State, TransactionChannel, TransactionError,
 };
 use crate::{BrokerError, ControlPlane, code_of};
 
@@ -233,7 +233,10 @@ impl Node {
     fn open_transaction(&mut self) -> EndRequest {
         self.machine.on(0, async |broker| {
             let init = broker.init_transactional_id("a".into(), 60_000, None);
-            let (producer_id, epoch) = init.await.unwrap();
+            let ProducerIdAndEpoch {
+                id: producer_id,
+                epoch,
+            } = init.await.unwrap();
             let add = AddPartitions {
                 id: "a".into(),
                 producer_id,

@@ -3,6 +3,7 @@ use crate::fetch::FetchRequest;
 use crate::response_memory::FETCH_BYTES_FREE;
 use std::time::Duration;
 use tailwater_metadata::error_code as code;
+use tailwater_partition::EpochEnd;
 use tailwater_shards::sim::{IoKind, Matching};
 
 fn parked(partitions: &[(&str, i32, i64)], min_bytes: i32) -> FetchRequest {
@@ -370,7 +371,13 @@ fn offset_and_epoch_errors_match_kafka() {
         code::UNKNOWN_LEADER_EPOCH
     );
     assert_eq!(code_of(ask(&mut machine, 0, 1, -1)), 0);
-    assert_eq!(ask(&mut machine, 2, 1, 0).diverging_epoch, Some((0, 1)));
+    assert_eq!(
+        ask(&mut machine, 2, 1, 0).diverging_epoch,
+        Some(EpochEnd {
+            leader_epoch: 0,
+            end_offset: 1
+        })
+    );
     assert_eq!(ask(&mut machine, 2, 1, 1).diverging_epoch, None);
     let unknown = machine.fetch(0, fetch_request(&[("nope", 0, 0), ("t", 9, 0)]));
     for fetched in unknown.partitions {

@@ -3,7 +3,7 @@
 use crate::broker::BrokerShard;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
 use crate::offsets::OffsetQuery;
-use crate::produce::{PartOutcome, Produce, ProduceParams, Produced};
+use crate::produce::{PartOutcome, PartitionBatch, Produce, ProduceParams, Produced};
 use crate::routing::Routing;
 use crate::{Broker, BrokerConfig, BrokerError, BrokerMeshEnds, RecoveredMetadata, broker_mesh};
 use bytes::Bytes;
@@ -319,7 +319,7 @@ impl SimMachine {
 /// Batches for partitions of one topic.
 pub(super) struct ProduceRequest {
     pub(super) params: ProduceParams,
-    batches: Vec<(TopicTarget, i32, Bytes)>,
+    batches: Vec<PartitionBatch>,
 }
 
 impl ProduceRequest {
@@ -337,7 +337,11 @@ pub(super) fn produce_request(
     acks: i16,
     batches: Vec<(i32, Bytes)>,
 ) -> ProduceRequest {
-    let part = |(partition, batch)| (topic, partition, batch);
+    let part = |(partition, batch)| PartitionBatch {
+        topic,
+        partition,
+        batch,
+    };
     ProduceRequest {
         params: ProduceParams::new(acks, SECOND),
         batches: batches.into_iter().map(part).collect(),
@@ -497,8 +501,7 @@ async fn run(
         } else {
             let recovered = recover(&config, 1, shards, |replay| {
                 metadata =
-                    MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
-                        .map_err(|error| error.to_string())?;
+                    MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)?;
                 Ok(crate::recovery_topics(&metadata))
             });
             recovered.await

@@ -1,8 +1,11 @@
 use super::harness::*;
+use crate::link::UsableOverrides;
+use crate::offsets::{PartitionSize, TopicSizes};
 use futures_util::FutureExt;
 use std::collections::BTreeSet;
 use tailwater_metadata::config::{
-    Alteration, ConfigChange, ConfigQuery, ConfigResource, ConfigSource, ResourceKind,
+    Alteration, ConfigChange, ConfigOperation, ConfigQuery, ConfigResource, ConfigSource,
+    ResourceKind,
 };
 use tailwater_metadata::{CreatePartitions, CreateTopic, TopicKey, error_code as code};
 
@@ -240,11 +243,7 @@ fn config_change_applies_immediately_and_survives_restart() {
     machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
     let change = ConfigChange {
         resource: on_topic("t"),
-        alteration: Alteration::Operations(vec![(
-            "max.message.bytes".to_owned(),
-            0,
-            Some("500".to_owned()),
-        )]),
+        alteration: Alteration::Operations(vec![ConfigOperation::set("max.message.bytes", "500")]),
     };
     let outcome = machine.on(1, move |broker| async move {
         broker.alter_configs(vec![change], false).await
@@ -371,11 +370,16 @@ fn describe_log_dirs_reports_partition_sizes() {
     let all = machine.on(0, |broker| async move {
         broker.describe_log_dirs(None).await.unwrap()
     });
+    let topic = |name: &str, partitions| TopicSizes {
+        name: name.into(),
+        partitions,
+    };
+    let size = |index, bytes| PartitionSize { index, bytes };
     assert_eq!(
         all.topics,
         [
-            ("t".into(), vec![(0, 0), (1, bytes)]),
-            ("u".into(), vec![(0, 0)])
+            topic("t", vec![size(0, 0), size(1, bytes)]),
+            topic("u", vec![size(0, 0)])
         ]
     );
     assert_eq!(all.path, "/data");
@@ -384,7 +388,7 @@ fn describe_log_dirs_reports_partition_sizes() {
     let some = machine.on(1, move |broker| async move {
         broker.describe_log_dirs(query).await.unwrap()
     });
-    assert_eq!(some.topics, [("t".into(), vec![(1, bytes)])]);
+    assert_eq!(some.topics, [topic("t", vec![size(1, bytes)])]);
 }
 
 #[test]
@@ -414,11 +418,10 @@ fn deletes_topic_by_id() {
 #[test]
 fn mirror_does_not_inherit_tiered_storage() {
     let configs = [("remote.storage.enable".to_owned(), "true".to_owned())];
-    let (overrides, notes) =
-        SimMachine::bounded(8, 1).on(
-            0,
-            move |broker| async move { broker.usable_overrides(&configs) },
-        );
+    let UsableOverrides { overrides, notes } = SimMachine::bounded(8, 1).on(
+        0,
+        move |broker| async move { broker.usable_overrides(&configs) },
+    );
     assert!(overrides.is_empty());
     assert!(notes.is_empty());
 }
@@ -426,11 +429,10 @@ fn mirror_does_not_inherit_tiered_storage() {
 #[test]
 fn a_mirror_keeps_a_batch_size_limit_above_the_maximum_and_notes_the_clamp() {
     let configs = [("max.message.bytes".to_owned(), i32::MAX.to_string())];
-    let (overrides, notes) =
-        SimMachine::bounded(8, 1).on(
-            0,
-            move |broker| async move { broker.usable_overrides(&configs) },
-        );
+    let UsableOverrides { overrides, notes } = SimMachine::bounded(8, 1).on(
+        0,
+        move |broker| async move { broker.usable_overrides(&configs) },
+    );
     assert_eq!(overrides["max.message.bytes"], i32::MAX.to_string());
     assert!(notes.concat().contains("clamped to"), "{notes:?}");
 }

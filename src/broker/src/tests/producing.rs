@@ -1,7 +1,9 @@
 use super::harness::*;
 use crate::produce::ProduceRejection;
 use bytes::Bytes;
-use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use tailwater_metadata::{TopicTarget, error_code as code};
 use tailwater_record::{Codec, TimestampType};
 use tailwater_shards::sim::{IoKind, Matching};
@@ -335,11 +337,7 @@ fn in_flight_produce_is_durable_after_disabling_write_caching() {
             kind: ResourceKind::Topic,
             name: "t".to_owned(),
         },
-        alteration: Alteration::Operations(vec![(
-            "write.caching".to_owned(),
-            0,
-            Some("false".to_owned()),
-        )]),
+        alteration: Alteration::Operations(vec![ConfigOperation::set("write.caching", "false")]),
     };
     let outcome = machine.on(0, move |broker| async move {
         broker.alter_configs(vec![change], false).await

@@ -14,7 +14,7 @@ use tailwater_metadata::error_code::{
 use tailwater_metadata::{
     BrokerIdentity, BrokerRegistration, Endpoint, MetadataRecord, MetadataState, PartitionState,
 };
-use tailwater_partition::Partition;
+use tailwater_partition::{EpochEnd, Partition};
 use tailwater_record::BatchHeader;
 use tailwater_shards::sleep;
 use tailwater_storage::{TopicPartition, owner};
@@ -285,11 +285,17 @@ fn rejected_or_diverging_fetch_acknowledges_nothing() {
     }
     assert_eq!(
         node.replicate(&[at(0, 2, EPOCH - 1)])[0].diverging_epoch,
-        Some((EPOCH - 1, 0))
+        Some(EpochEnd {
+            leader_epoch: EPOCH - 1,
+            end_offset: 0
+        })
     );
     assert_eq!(
         node.replicate(&[at(0, 3, EPOCH)])[0].diverging_epoch,
-        Some((EPOCH, 2))
+        Some(EpochEnd {
+            leader_epoch: EPOCH,
+            end_offset: 2
+        })
     );
     let stale = ReplicaId {
         broker_epoch: FOLLOWER.broker_epoch - 1,

@@ -3,7 +3,7 @@
 use super::groups::{ask, commit};
 use super::harness::*;
 use crate::fetch::{FetchOutcome, FetchRequest};
-use crate::offsets::{DeleteRecords, EpochQuery, OffsetQuery};
+use crate::offsets::{DeleteRecords, EpochQuery, OffsetQuery, TopicSizes};
 use crate::{Broker, BrokerError};
 use std::sync::Arc;
 use tailwater_group::{GroupError, ListGroups, Request};
@@ -320,14 +320,16 @@ fn direct_port_serves_only_local_offsets_and_groups() {
             let dir = broker.describe_log_dirs(None).await.unwrap();
             (dir, broker.list_groups(filters).await.unwrap())
         });
-        for (name, sizes) in dir.topics {
-            parts.extend(sizes.into_iter().map(|size| (name.clone(), size)));
+        for TopicSizes { name, partitions } in dir.topics {
+            parts.extend(partitions.into_iter().map(|size| (name.clone(), size)));
         }
         listed.extend(groups.into_iter().map(|listed| listed.group));
     }
     let each = all_listed.topics.into_iter();
     let mut all: Vec<_> = each
-        .flat_map(|(name, sizes)| sizes.into_iter().map(move |size| (name.clone(), size)))
+        .flat_map(|TopicSizes { name, partitions }| {
+            partitions.into_iter().map(move |size| (name.clone(), size))
+        })
         .collect();
     all.sort();
     parts.sort();

@@ -6,7 +6,9 @@ use super::harness::*;
 use crate::BrokerError;
 use crate::offsets::{DeleteRecords, OffsetQuery};
 use crate::produce::{ProduceRejection, Produced};
-use crate::transaction::{EndRequest, ProducerTransaction, State, TransactionError};
+use crate::transaction::{
+    EndRequest, ProducerIdAndEpoch, ProducerTransaction, State, TransactionError,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +27,7 @@ const SETTINGS: &[(&str, &str)] = &[
 /// A producer that uses `transaction.version` 2.
 pub(super) struct Producer {
     id: Arc<str>,
-    pub(super) given: (i64, i16),
+    pub(super) given: ProducerIdAndEpoch,
     /// The next sequence of each partition of `t`.
     sequences: BTreeMap<i32, i32>,
 }
@@ -81,7 +83,7 @@ impl Producer {
         value: &str,
     ) -> Call<Result<Produced, Box<ProduceRejection>>> {
         let sequence = self.sequences.entry(partition).or_default();
-        let (id, epoch) = self.given;
+        let ProducerIdAndEpoch { id, epoch } = self.given;
         let batch = builder(&[value]).producer(id, epoch, *sequence);
         let batch = batch.transactional(true).build();
         *sequence += 1;
@@ -103,11 +105,11 @@ impl Producer {
         &self,
         machine: &mut SimMachine,
         commits: bool,
-    ) -> Call<Result<(i64, i16), TransactionError>> {
+    ) -> Call<Result<ProducerIdAndEpoch, TransactionError>> {
         let end = EndRequest {
             id: self.id.clone(),
-            producer_id: self.given.0,
-            epoch: self.given.1,
+            producer_id: self.given.id,
+            epoch: self.given.epoch,
             version: 2,
             commits,
             new_producer_id: -1,
@@ -223,7 +225,10 @@ fn markers_repeated_after_a_restart_change_nothing() {
     let mut machine = machine(4);
     let mut producer = Producer::new(&mut machine, "a");
     producer.produce(&mut machine, 0, "x");
-    let (producer_id, epoch) = producer.given;
+    let ProducerIdAndEpoch {
+        id: producer_id,
+        epoch,
+    } = producer.given;
     producer.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
     machine.restart_after_kill(2);
@@ -247,7 +252,10 @@ fn markers_repeated_after_a_restart_change_nothing() {
         let end = end(commits);
         let written = machine.on(1, move |broker| async move {
             broker
-                .write_txn_marker(end, &[("t".into(), 0), ("nowhere".into(), 0)])
+                .write_txn_marker(
+                    end,
+                    &["t", "nowhere"].map(|topic| tailwater_codec::TopicPartition::new(topic, 0)),
+                )
                 .await
         });
         assert_eq!(
@@ -307,7 +315,7 @@ fn new_producer_fences_previous_with_same_id() {
 /// Produces a large transactional record, so that minimum-size segments roll quickly.
 fn push(machine: &mut SimMachine, producer: &mut Producer, key: &str, value: &str) {
     let sequence = producer.sequences.entry(0).or_default();
-    let (id, epoch) = producer.given;
+    let ProducerIdAndEpoch { id, epoch } = producer.given;
     let value = format!("{value:0>60000}");
     let mut batch = BatchBuilder::new();
     batch.push(NewRecord {
@@ -539,7 +547,7 @@ fn transaction_completes_after_topic_deletion() {
     let mut producer = Producer::new(&mut machine, "a");
     producer.produce(&mut machine, 0, "x");
     let transaction = producer.transaction();
-    let (id, epoch) = producer.given;
+    let ProducerIdAndEpoch { id, epoch } = producer.given;
     let joined = machine.on(0, move |broker| async move {
         let topic = broker.image().resolve_name("gone");
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);

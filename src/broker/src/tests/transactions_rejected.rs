@@ -47,15 +47,17 @@ fn external_marker_does_not_block_later_commits() {
     producer.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
     let stranger = TxnMarker {
-        producer_id: producer.given.0,
-        producer_epoch: producer.given.1,
+        producer_id: producer.given.id,
+        producer_epoch: producer.given.epoch,
         commits: true,
         coordinator_epoch: i32::MAX,
         transaction_version: 2,
         decision_end: 0,
     };
     let written = machine.on(1, move |broker| async move {
-        broker.write_txn_marker(stranger, &[("t".into(), 0)]).await
+        broker
+            .write_txn_marker(stranger, &[tailwater_codec::TopicPartition::new("t", 0)])
+            .await
     });
     assert_eq!(written, [Ok(())]);
     producer.produce(&mut machine, 0, "y");

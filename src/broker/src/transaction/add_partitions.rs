@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_coordinator::ProducerIdAndEpoch;
 use tailwater_partition::{Partition, VerificationGuard};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{now, sleep};
@@ -25,7 +26,7 @@ use tailwater_transaction::{
 use super::{Attempt, added, commits_after};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
-use crate::coordinator::{call_local, call_parked, coordinator_of, leader_of};
+use crate::coordinator::{CoordinatorLocation, call_local, call_parked, coordinator_of, leader_of};
 use crate::cross_shard::{CallKind, scatter_gather};
 use crate::routing::Routing;
 
@@ -60,15 +61,14 @@ pub struct ProducerTransaction {
 pub(crate) async fn add_or_verify_partitions(
     broker: &Rc<BrokerShard>,
     transaction: &ProducerTransaction,
-    producer: (i64, i16),
+    producer: ProducerIdAndEpoch,
     partitions: Partitions,
     tps: &[TopicPartition],
 ) -> Result<Verified, BrokerError> {
-    let (producer_id, epoch) = producer;
     let add = AddPartitions {
         id: transaction.id.clone(),
-        producer_id,
-        epoch,
+        producer_id: producer.id,
+        epoch: producer.epoch,
         // The client's `transaction.version`.
         version: if transaction.adds { 2 } else { 0 },
         partitions,
@@ -81,16 +81,16 @@ pub(crate) async fn add_or_verify_partitions(
         taken_ns: now().as_nanos(),
         // A standalone broker has no `leader`. With the highest epoch, no marker can
         // appear to come from a later coordinator.
-        coordinator_epoch: leader.map_or(i32::MAX, |(_, epoch)| epoch),
+        coordinator_epoch: leader.map_or(i32::MAX, |leader| leader.epoch),
     };
 
     // The coordinator is on another broker, or else on one of this broker's shards.
     let missing = match leader {
-        Some((leader, _)) if leader != broker.broker_id() => {
+        Some(leader) if leader.broker_id != broker.broker_id() => {
             let verify_only = !transaction.adds;
             Box::pin(call_remote_coordinator(
                 broker,
-                leader,
+                leader.broker_id,
                 add,
                 verify_only,
                 tps,
@@ -173,7 +173,8 @@ async fn call_coordinator(
     tps: &[TopicPartition],
     request: Request,
 ) -> Result<Added, TransactionError> {
-    let (partition, owner) = coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
+    let CoordinatorLocation { partition, owner } =
+        coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
     if owner != broker.shard {
         // Forward to the coordinator's shard even if the request came on a shard's own port,
         // because clients send batches to the partition leader, not to the coordinator.

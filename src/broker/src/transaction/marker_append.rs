@@ -6,7 +6,6 @@
 //! and the result is returned once the marker is committed.
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_group::GroupCoordinatorShard;
@@ -45,16 +44,16 @@ impl Broker {
     pub async fn write_txn_marker(
         &self,
         marker: TxnMarker,
-        partitions: &[(Arc<str>, i32)],
+        partitions: &[tailwater_codec::TopicPartition],
     ) -> Vec<Result<(), BrokerError>> {
         // An administrator's marker has no decision in a coordinator's log.
         let marker = TxnMarker {
             decision_end: 0,
             ..marker
         };
-        let targets = partitions.iter().map(|(topic, partition)| MarkerTarget {
-            topic: topic.clone(),
-            partition: *partition,
+        let targets = partitions.iter().map(|name| MarkerTarget {
+            topic: name.topic.clone(),
+            partition: name.partition,
             leader_epoch: -1,
         });
         let deadline = self.inner.is_cluster_node.then(|| now() + ADMIN_WAIT_MAX);

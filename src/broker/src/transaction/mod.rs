@@ -44,6 +44,7 @@ use crate::{BrokerError, ResponseBudget};
 pub use add_partitions::ProducerTransaction;
 pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
 pub use channel::{Attempt, MarkerTarget, PEER_WAIT_MAX, TransactionChannel};
+pub use tailwater_coordinator::ProducerIdAndEpoch;
 pub use tailwater_transaction::{
     AddPartitions, Described, EndRequest, Filters, Listed, Partitions, State, TransactionError,
 };
@@ -163,13 +164,13 @@ impl Broker {
         &self,
         id: Arc<str>,
         timeout_ms: i32,
-        expected: Option<(i64, i16)>,
-    ) -> Result<(i64, i16), TransactionError> {
+        expected: Option<ProducerIdAndEpoch>,
+    ) -> Result<ProducerIdAndEpoch, TransactionError> {
         if mutant::is_injected(Mutant::ZombieNotFenced)
             && let Ok(known) = self.describe_transaction(id.clone()).await
             && known.state == State::Ongoing
         {
-            return Ok((known.producer_id, known.epoch + 1));
+            return Ok(ProducerIdAndEpoch::new(known.producer_id, known.epoch + 1));
         }
 
         // Check for an empty ID here, because the coordinator may not exist yet.
@@ -210,7 +211,7 @@ impl Broker {
     ///
     /// A commit with diskless partitions also waits for its markers, without which a restore would
     /// abort the transaction.
-    pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<(i64, i16)> {
+    pub async fn end_transaction(&self, mut end: EndRequest) -> TxnResult<ProducerIdAndEpoch> {
         let id = end.id.clone();
 
         // A producer whose epochs are used up needs a new producer ID.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tailwater_coordinator::CoordinatorError;
+use tailwater_coordinator::{CoordinatorError, ProducerIdAndEpoch};
 use tailwater_group::{
     CommitOffsets, CommitTransaction, GroupCoordinatorShard, GroupError, Reply, Request,
 };
@@ -19,8 +19,8 @@ impl Broker {
     /// Returns the group's `__consumer_offsets` partition, for adding it to a transaction; `None`
     /// until that topic exists.
     pub fn partition_of_group(&self, group: &str) -> Option<Partitions> {
-        let (partition, _) = coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok()?;
-        Some(of_groups(partition))
+        let location = coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok()?;
+        Some(of_groups(location.partition))
     }
 
     /// Handles TxnOffsetCommit: adds or verifies the group's partition in the transaction, then
@@ -29,7 +29,7 @@ impl Broker {
     pub async fn commit_offsets_in_transaction(
         &self,
         transaction: &ProducerTransaction,
-        producer: (i64, i16),
+        producer: ProducerIdAndEpoch,
         mut commit: CommitOffsets,
     ) -> Result<Vec<Result<(), GroupError>>, BrokerError> {
         let broker = &self.inner;
@@ -38,7 +38,7 @@ impl Broker {
 
         // Find the group's partition of `__consumer_offsets`.
         let partition = match coordinator_of::<GroupCoordinatorShard>(broker, &commit.group) {
-            Ok((partition, _)) => partition,
+            Ok(location) => location.partition,
             Err(error) => return rejected(error.into()),
         };
         let Some(topic_id) = broker
@@ -60,10 +60,9 @@ impl Broker {
 
         // Commit the offsets with the guard, which lets the group coordinator reject them if the
         // transaction has ended meanwhile.
-        let (producer_id, epoch) = producer;
         commit.transaction = Some(CommitTransaction {
-            producer_id,
-            epoch,
+            producer_id: producer.id,
+            epoch: producer.epoch,
             verified_ns: verified.guard.taken_ns,
             coordinator_epoch: verified.guard.coordinator_epoch,
         });

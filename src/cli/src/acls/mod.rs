@@ -250,6 +250,12 @@ impl Entry {
     }
 }
 
+/// The cluster's ACLs, divided by whether a command removes them.
+struct Removal {
+    removed: Vec<Acl>,
+    kept: Vec<Acl>,
+}
+
 /// A selection of ACLs. An empty field matches any value.
 #[derive(Default)]
 struct Selection {
@@ -297,12 +303,13 @@ impl List {
 
 impl Remove {
     /// Splits the cluster's ACLs into the ACLs to remove and the ACLs to keep.
-    fn select(&self, client: &mut BlockingClient) -> anyhow::Result<(Vec<Acl>, Vec<Acl>)> {
+    fn select(&self, client: &mut BlockingClient) -> anyhow::Result<Removal> {
         // Without a PRINCIPAL argument, the flags describe the exact ACLs.
         let Some(name) = &self.principal_name else {
             let exact = self.flags.acls()?;
             let all = block_on(client.acls())?.into_iter();
-            return Ok(all.partition(|acl| exact.contains(acl)));
+            let (removed, kept) = all.partition(|acl| exact.contains(acl));
+            return Ok(Removal { removed, kept });
         };
 
         let (operations, resources) = self.flags.filters()?;
@@ -324,14 +331,15 @@ impl Remove {
         }
 
         let all = block_on(client.acls())?.into_iter();
-        Ok(all.partition(|acl| selection.matches(acl)))
+        let (removed, kept) = all.partition(|acl| selection.matches(acl));
+        Ok(Removal { removed, kept })
     }
 
     fn run(&self) -> anyhow::Result<()> {
         let mut removed = Vec::new();
         let mut kept = Vec::new();
         let client = self.cluster_args.query(&COLUMNS, |client| {
-            (removed, kept) = self.select(client)?;
+            Removal { removed, kept } = self.select(client)?;
             anyhow::ensure!(
                 !removed.is_empty(),
                 "no matching ACLs: see `tailwater acls list`. An ACL for `all` operations can \
@@ -346,13 +354,13 @@ impl Remove {
         // Warn if a removal has no effect. For example, removing alice's `write` on a topic changes
         // nothing while she keeps `all` on that topic.
         for acl in kept.iter().filter(|acl| acl.operation == Operation::All) {
-            let is_included = |other: &Acl| {
+            let is_covered = |removal: &Acl| {
                 Acl {
                     operation: Operation::All,
-                    ..other.clone()
+                    ..removal.clone()
                 } == *acl
             };
-            if removed.iter().any(is_included) {
+            if removed.iter().any(is_covered) {
                 notice!(
                     "warning: this ACL remains, and includes every operation: {}",
                     format_acl(acl)

@@ -94,7 +94,7 @@ fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
 }
 
 /// Parses a duration into milliseconds. The empty string is kept, and removes the setting.
-fn duration_or_empty(text: &str) -> Result<Value, &'static str> {
+fn duration_or_empty(text: &str) -> anyhow::Result<Value> {
     match text {
         "" => Ok(text.into()),
         _ => parse_duration_ms(text).map(Value::from),

@@ -341,8 +341,8 @@ fn parse_pairs(pairs: &[String]) -> Result<ConnectorConfig, Usage> {
 /// Reads a connector's properties from a file. The file may hold the JSON body of a create request,
 /// only that body's `config` object, or the properties of a standalone worker.
 fn read_config(path: &Path) -> Result<ConnectorConfig, Usage> {
-    let read = || {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let read = || -> anyhow::Result<ConnectorConfig> {
+        let text = std::fs::read_to_string(path)?;
         if !text.trim_start().starts_with('{') {
             return Ok(properties::parse(&text)?
                 .into_iter()
@@ -350,11 +350,11 @@ fn read_config(path: &Path) -> Result<ConnectorConfig, Usage> {
                 .collect());
         }
 
-        let json: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-        match json.get("initial_state") {
-            Some(_) => Err("only the REST API supports initial_state".to_owned()),
-            None => connector_config(json.get("config").unwrap_or(&json)),
+        let json: Value = serde_json::from_str(&text)?;
+        if json.get("initial_state").is_some() {
+            anyhow::bail!("only the REST API supports initial_state");
         }
+        Ok(connector_config(json.get("config").unwrap_or(&json))?)
     };
     read().map_err(|error| Usage(format!("cannot read {}: {error}", path.display())))
 }

@@ -33,8 +33,8 @@ use crate::dry_run::Execute;
 use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a change polls a starting job, in order to report errors such as an unreachable
-/// catalog.
+/// How many times a command polls a job that it has just changed, while the job is starting. That
+/// lets the command report errors such as an unreachable catalog.
 const STARTUP_POLLS_MAX: usize = 12;
 
 /// Arguments of the command for one kind of job.
@@ -476,9 +476,9 @@ fn catch_up(
     // `log_goal` is the end of the database's log when it is first reported. A pipeline needs a
     // second goal, because its results wait in a buffer topic before they reach its output.
     let mut log_goal = None;
-    let mut has_second_goal = kind == JobKind::Pipeline;
+    let mut needs_second_goal = kind == JobKind::Pipeline;
     // A terminal shows errors in the progress line. Without a terminal, print the first error once.
-    let mut is_explained = std::io::stderr().is_terminal();
+    let mut has_shown_error = std::io::stderr().is_terminal();
 
     loop {
         let job = client.job(kind, name)?;
@@ -514,8 +514,8 @@ fn catch_up(
             // The pipeline has read its source up to the goal, but the results may still be in its
             // buffer topic. Clear the goal once. The next poll then takes the current end offsets,
             // including the buffer's, as the second goal.
-            JobState::Running if is_reached && has_second_goal => {
-                has_second_goal = false;
+            JobState::Running if is_reached && needs_second_goal => {
+                needs_second_goal = false;
                 goal.clear();
             }
             JobState::Running if is_reached => return Ok(job),
@@ -525,9 +525,9 @@ fn catch_up(
                 kind.plural(),
                 shell_word(name)
             ),
-            JobState::Retrying if !is_explained => {
+            JobState::Retrying if !has_shown_error => {
                 notice!("waiting while {kind} {name} retries: {error}");
-                is_explained = true;
+                has_shown_error = true;
             }
             state => progress.set_status(&format!("{state}, {activity} {error}")),
         }

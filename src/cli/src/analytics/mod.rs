@@ -18,6 +18,7 @@ mod views;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
@@ -80,7 +81,7 @@ impl AnalyticsArgs {
 
         // If the user has not selected a broker, the service alone determines the cluster, and
         // there is nothing to verify.
-        if target.is_explicit() || !is_default_broker(&target.resolved()?.0)? {
+        if target.is_explicit() || !is_default_broker(&target.resolved()?.bootstrap)? {
             self.verify(&client, target)?;
         }
         Ok(Some(client.with_authorization(endpoint.authorization)))
@@ -106,7 +107,7 @@ impl AnalyticsArgs {
             } else {
                 "may belong"
             };
-            let (bootstrap, _) = target.resolved()?;
+            let bootstrap = target.resolved()?.bootstrap;
             let message = format!(
                 "the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than \
                  {bootstrap}: name the right one with --analytics-url URL"
@@ -149,22 +150,23 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
 }
 
 /// Parses a duration such as `30s` into milliseconds.
-fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
+fn parse_duration_ms(text: &str) -> anyhow::Result<u64> {
     const INVALID: &str = "expected a duration such as 500ms, 30s, 5m, 24h or 7d";
     if text == "0" {
         return Ok(0);
     }
 
-    let span: jiff::Span = text.parse().map_err(|_| INVALID)?;
+    let span: jiff::Span = text.parse().ok().context(INVALID)?;
     let duration = span
         .to_duration(jiff::SpanRelativeTo::days_are_24_hours())
-        .map_err(|_| INVALID)?;
+        .ok()
+        .context(INVALID)?;
 
     // Reject less than a millisecond, because rounding down to 0 would turn some settings off.
     if !duration.is_zero() && duration.as_millis() <= 0 {
-        return Err(INVALID);
+        anyhow::bail!(INVALID);
     }
-    u64::try_from(duration.as_millis()).map_err(|_| INVALID)
+    u64::try_from(duration.as_millis()).ok().context(INVALID)
 }
 
 /// Formats Unix milliseconds as in RFC 3339.

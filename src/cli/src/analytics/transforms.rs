@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LOG_KEY_PREFIX, TransformSpec};
-use tailwater_client::{Consumer, OffsetQuery, Record, block_on, now_ms};
+use tailwater_client::{Consumer, OffsetLookup, OffsetQuery, Record, block_on, now_ms};
 use tailwater_schema::RegistryClient;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice, one_line};
@@ -291,8 +291,7 @@ impl Test {
     /// Parses a line as a whole record with `--records`, and as a value otherwise.
     fn parse_line(&self, line: String) -> anyhow::Result<Record> {
         if self.records {
-            let (_, record) = json::to_record(&line)?;
-            return Ok(record);
+            return Ok(json::to_record(&line)?.record);
         }
         Ok(Record {
             timestamp: now_ms(),
@@ -329,7 +328,11 @@ pub(super) fn print_log<O: JobOptions>(
     let mut consumer = Consumer::new(command.target.connect()?);
 
     // Read the state topic from its start. Unless following, stop at its current end.
-    let end_query = [(Arc::clone(&topic), 0, OffsetQuery::Latest)];
+    let end_query = [OffsetLookup::new(
+        Arc::clone(&topic),
+        0,
+        OffsetQuery::Latest,
+    )];
     let end = block_on(consumer.client().offsets_or_end(&end_query))?[0];
     consumer.assign(&topic, 0, 0);
     while follows

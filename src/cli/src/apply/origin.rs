@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::{Context as _, bail};
 use tailwater_client::security::tls::Secret;
 use tailwater_client::{ConfigChange, ConfigResource};
 use tailwater_settings::client::credentials;
@@ -39,8 +40,8 @@ impl<'a> Origin<'a> {
 
     /// Resolves `env:NAME` or `file:PATH`. `command:` is not supported, because showing the diff of
     /// a proposed file must not run a command.
-    pub(super) fn secret(self, reference: &str) -> Result<Secret, String> {
-        let resolved = match (self, reference.split_once(':')) {
+    pub(super) fn secret(self, reference: &str) -> anyhow::Result<Secret> {
+        match (self, reference.split_once(':')) {
             (Self::Local(_), Some(("env", _))) => credentials::secret(reference),
             (Self::Local(directory), Some(("file", path))) => {
                 credentials::secret(&format!("file:{}", directory.join(path).display()))
@@ -52,16 +53,15 @@ impl<'a> Origin<'a> {
                          value in `secrets`"
                     )
                 };
-                return secrets
+                secrets
                     .get(reference)
                     .cloned()
                     .map(Secret)
-                    .ok_or_else(missing);
+                    .with_context(missing)
             }
             // Do not quote the text, because it may be the secret itself.
-            _ => return Err("a password must be a reference: env:NAME or file:PATH".to_owned()),
-        };
-        resolved.map_err(|error| format!("{error:#}"))
+            _ => bail!("a password must be a reference: env:NAME or file:PATH"),
+        }
     }
 }
 

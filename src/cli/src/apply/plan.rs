@@ -398,16 +398,26 @@ impl Plan {
 
         // The first ACL on the cluster denies everyone else, so the caller's own permission must be
         // added first and removed last.
-        let is_callers = |acl: &Acl| {
+        let lets_caller_alter_acls = |acl: &Acl| {
             (acl.resource, acl.permission) == (ResourceType::Cluster, Permission::Allow)
                 && matches!(acl.operation, Operation::All | Operation::Alter)
                 && caller.is_none_or(|caller| [caller, "User:*"].contains(&&*acl.principal))
         };
 
-        // `false` sorts first. The additions are the caller's ACLs, then deny, then allow. The
-        // removals are allow, then deny, then the caller's ACLs.
-        added.sort_by_key(|acl| (!is_callers(acl), acl.permission == Permission::Allow));
-        removed.sort_by_key(|acl| (is_callers(acl), acl.permission == Permission::Deny));
+        // Add the caller's ACLs, then deny, then allow. Remove allow, then deny, then the caller's
+        // ACLs. In the sort keys, `false` comes first.
+        added.sort_by_key(|acl| {
+            (
+                !lets_caller_alter_acls(acl),
+                acl.permission == Permission::Allow,
+            )
+        });
+        removed.sort_by_key(|acl| {
+            (
+                lets_caller_alter_acls(acl),
+                acl.permission == Permission::Deny,
+            )
+        });
 
         for acl in added {
             if let Some(reason) = why_ineffective(&acl) {

@@ -49,12 +49,10 @@ pub fn apply_remote_file(
     target: &ApplyTarget,
 ) -> ApplyReport {
     let mut report = ApplyReport::default();
-    let (status, message) = match run(request, options, target, &mut report) {
-        Ok(outcome) => outcome,
-        Err(error) => (status_of(&error), format!("{error:#}")),
-    };
-    report.status = status;
-    report.message = message;
+    let verdict = run(request, options, target, &mut report)
+        .unwrap_or_else(|error| Verdict::new(status_of(&error), format!("{error:#}")));
+    report.status = verdict.status;
+    report.message = verdict.message;
     report
 }
 
@@ -70,13 +68,25 @@ fn status_of(error: &anyhow::Error) -> ApplyStatus {
     }
 }
 
-/// Returns the status and the message, and fills in the rest of `report` as far as it gets.
+/// The status of a report, with its explanation for the user.
+struct Verdict {
+    status: ApplyStatus,
+    message: String,
+}
+
+impl Verdict {
+    fn new(status: ApplyStatus, message: String) -> Self {
+        Self { status, message }
+    }
+}
+
+/// Returns the verdict, and fills in the rest of `report` as far as it gets.
 fn run(
     request: &ApplyRequest,
     options: ApplyOptions,
     target: &ApplyTarget,
     report: &mut ApplyReport,
-) -> anyhow::Result<(ApplyStatus, String)> {
+) -> anyhow::Result<Verdict> {
     let source = Source {
         name: "file".to_owned(),
         text: request.file.clone(),
@@ -101,16 +111,16 @@ fn run(
     // Apply the plan only if it has no problems and the caller asked for more than a diff.
     let count = counted(plan.changes.len(), "change");
     Ok(if plan.is_denied {
-        (ApplyStatus::Denied, source.describe(&plan.problems))
+        Verdict::new(ApplyStatus::Denied, source.describe(&plan.problems))
     } else if !plan.problems.is_empty() {
-        (ApplyStatus::Rejected, source.describe(&plan.problems))
+        Verdict::new(ApplyStatus::Rejected, source.describe(&plan.problems))
     } else if plan.changes.is_empty() {
-        (
+        Verdict::new(
             ApplyStatus::InSync,
             "the cluster matches the file".to_owned(),
         )
     } else if options.diff {
-        (ApplyStatus::Differs, format!("{count} to apply"))
+        Verdict::new(ApplyStatus::Differs, format!("{count} to apply"))
     } else {
         reconciler::execute(&mut client, &plan.changes, |index, outcome| {
             report.changes[index].outcome = outcome
@@ -118,7 +128,7 @@ fn run(
         report
             .warnings
             .extend(reconciler.wait_until_visible(&mut client));
-        (ApplyStatus::Applied, format!("applied {count}"))
+        Verdict::new(ApplyStatus::Applied, format!("applied {count}"))
     })
 }
 

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use anyhow::{Context as _, bail};
 use tailwater_schema::{
     CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource, SchemaType,
 };
@@ -101,7 +102,7 @@ pub(super) fn parse(
             Ok(source) => {
                 waiting.insert(subject, (entry.compatibility, source));
             }
-            Err(message) => problems.push(Problem::new(&["schemas", &subject], message)),
+            Err(error) => problems.push(Problem::new(&["schemas", &subject], format!("{error:#}"))),
         }
     }
 
@@ -131,16 +132,16 @@ pub(super) fn parse(
 }
 
 /// Returns an entry's schema, from its text or from its file.
-fn source(entry: &SchemaEntry, directory: Option<&Path>) -> Result<SchemaSource, String> {
+fn source(entry: &SchemaEntry, directory: Option<&Path>) -> anyhow::Result<SchemaSource> {
     let schema = match (&entry.schema, &entry.file) {
         (Some(text), None) => text.clone(),
         (None, Some(file)) => {
             let directory = directory
-                .ok_or("this file cannot refer to other files: put the text in `schema`")?;
+                .context("this file cannot refer to other files: put the text in `schema`")?;
             std::fs::read_to_string(directory.join(file))
-                .map_err(|error| format!("cannot read {}: {error}", file.display()))?
+                .with_context(|| format!("cannot read {}", file.display()))?
         }
-        _ => return Err("a subject needs either `schema` or `file`".to_owned()),
+        _ => bail!("a subject needs either `schema` or `file`"),
     };
 
     let schema_type: Option<SchemaType> = match &entry.schema_type {
@@ -154,7 +155,7 @@ fn source(entry: &SchemaEntry, directory: Option<&Path>) -> Result<SchemaSource,
         version: reference.version.unwrap_or(LATEST),
     });
     Ok(SchemaSource {
-        schema_type: schema_type.ok_or("name the format with `type`: avro, protobuf or json")?,
+        schema_type: schema_type.context("name the format with `type`: avro, protobuf or json")?,
         schema,
         references: references.collect(),
     })

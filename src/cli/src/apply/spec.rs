@@ -284,7 +284,7 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
         // Parse the limits. A valid limit continues the loop, and any other outcome is a problem.
         let mut limits = Limits::new();
         for (name, Scalar(value)) in &entry.limits {
-            let message = match quotas::quota(&format!("{name}={value}")) {
+            let message = match quotas::parse_quota(&format!("{name}={value}")) {
                 Ok((key, Some(value))) if value > 0.0 => match limits.insert(key, value) {
                     None => continue,
                     Some(_) => format!("quota {name} is also listed under its other name"),

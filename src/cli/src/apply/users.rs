@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, bail};
 use serde::Deserialize;
 use serde_yaml_ng::{Mapping, Value};
 use tailwater_client::security::site::site_of_user;
@@ -80,37 +81,37 @@ pub(super) fn parse(
             Ok(spec) => {
                 specs.insert(name, spec);
             }
-            Err(reason) => problems.push(Problem::new(
+            Err(error) => problems.push(Problem::new(
                 &["users", &name],
-                format!("user {name}: {reason}"),
+                format!("user {name}: {error:#}"),
             )),
         }
     }
     specs
 }
 
-fn parse_entry(name: &str, entry: Value, origin: Origin<'_>) -> Result<Option<UserSpec>, String> {
+fn parse_entry(name: &str, entry: Value, origin: Origin<'_>) -> anyhow::Result<Option<UserSpec>> {
     // Replace the parser's error, which would quote a misplaced password.
     let UserEntry {
         password,
         iterations,
-    } = serde_yaml_ng::from_value(entry).map_err(
-        |_| "expected a mapping with `password`, which is env:NAME or file:PATH, and `iterations`",
+    } = serde_yaml_ng::from_value(entry).ok().context(
+        "expected a mapping with `password`, which is env:NAME or file:PATH, and `iterations`",
     )?;
 
     if iterations.is_some_and(|count| {
         password.is_none() || !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&count)
     }) {
-        return Err(format!(
+        bail!(
             "`iterations` needs a password, and must be from {ITERATIONS_MIN} to {ITERATIONS_MAX}"
-        ));
+        );
     }
 
     let password = password
         .map(|reference| origin.secret(&reference))
         .transpose()?;
     if name.is_empty() || password.as_ref().is_some_and(|secret| secret.0.is_empty()) {
-        return Err("the name and the password must not be empty".to_owned());
+        bail!("the name and the password must not be empty");
     }
     Ok(password.map(|password| UserSpec {
         password,

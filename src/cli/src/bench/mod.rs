@@ -25,7 +25,7 @@ use jiff::SignedDuration;
 use tailwater_client::security::random_bytes;
 use tailwater_client::{Acks, NewTopic, block_on};
 use tailwater_settings::client::Target;
-use tailwater_settings::{number, size, words};
+use tailwater_settings::{ValueError, keyword, number, size};
 use tailwater_terminal::{Progress, Usage, counted, notice};
 
 use super::TOPIC_UNKNOWN;
@@ -99,31 +99,31 @@ pub(crate) struct Bench {
 #[derive(Debug, Clone, Copy)]
 struct Rate(Option<u64>);
 
-fn parse_rate(text: &str) -> Result<Rate, String> {
+fn parse_rate(text: &str) -> anyhow::Result<Rate> {
     match text {
         "max" => Ok(Rate(None)),
         _ => Ok(Rate(Some(
-            number(text, 1, RATE_MAX).map_err(|expected| expected + ", or max")?,
+            number(text, 1, RATE_MAX).map_err(|expected| anyhow::anyhow!("{expected}, or max"))?,
         ))),
     }
 }
 
-fn parse_time(text: &str) -> Result<Duration, String> {
+fn parse_time(text: &str) -> anyhow::Result<Duration> {
     let time = text.parse::<SignedDuration>().ok();
     time.and_then(|time| Duration::try_from(time).ok())
         .filter(|time| *time <= TIME_MAX)
-        .ok_or_else(|| "expected a time such as 500ms, 30s or 5m, at most 24h".to_owned())
+        .context("expected a time such as 500ms, 30s or 5m, at most 24h")
 }
 
-fn parse_size(text: &str) -> Result<usize, String> {
+fn parse_size(text: &str) -> anyhow::Result<usize> {
     match size(text) {
         Ok(bytes @ ..=RECORD_BYTES_MAX) => Ok(bytes as usize),
-        _ => Err("expected a size such as 100 or 4KiB, at most 16MiB".to_owned()),
+        _ => anyhow::bail!("expected a size such as 100 or 4KiB, at most 16MiB"),
     }
 }
 
-fn parse_acks(text: &str) -> Result<Acks, String> {
-    words(
+fn parse_acks(text: &str) -> Result<Acks, ValueError> {
+    keyword(
         text,
         &[
             ("all", Acks::All),

@@ -12,7 +12,7 @@ use tailwater_metadata::balancer::{BalancerState, BalancerStatus};
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
-use crate::output::ClusterArgs;
+use crate::output::{ClusterArgs, Section};
 
 const SUMMARY: [Column; 1] = [Column(
     "state",
@@ -95,14 +95,15 @@ impl Balancer {
         ];
         let sections = sections.map(|(name, columns)| {
             let objects = fields[name].as_array().into_iter().flatten();
-            (
+            let rows = objects.map(|object| row(object, columns)).collect();
+            Section {
                 name,
                 columns,
-                Vec::from_iter(objects.map(|object| row(object, columns))),
-            )
+                rows,
+            }
         });
 
-        output.print_sections((&SUMMARY, vec![row(&fields, &SUMMARY)]), sections, |_| None)?;
+        output.print_sections(&SUMMARY, vec![row(&fields, &SUMMARY)], sections, |_| None)?;
         if status.state == BalancerState::Off {
             notice!("to enable the balancer, run `tailwater configs set balancer.mode=full`");
         }

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{
-    Client, ConfigChange, Partition, Position, Quorum, QuorumMember, Thread, block_on,
+    Client, ConfigChange, Partition, Quorum, QuorumMember, Thread, TopicPartition, block_on,
 };
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_metadata::planner::Goal;
@@ -96,7 +96,7 @@ impl Decommission {
         }
         steps.extend(removal.moves.steps(self.options));
         if voter.is_some() {
-            steps.push(voter_step(&removal.quorum, id, false));
+            steps.push(voter_step(&removal.quorum, id, VoterAction::Remove));
         }
         steps.push(format!("unregister broker {id}"));
         if !self.confirmation.confirm(&steps)? {
@@ -119,11 +119,10 @@ impl Decommission {
         // Check that no replica was placed on the broker in the meantime.
         let cluster = block_on(client.describe(None))?;
         let mut partitions = snapshot::partitions(&cluster);
-        if let Some(((topic, index), _)) =
-            partitions.find(|(_, partition)| partition.replicas.contains(&id))
+        if let Some((name, _)) = partitions.find(|(_, partition)| partition.replicas.contains(&id))
         {
             bail!(
-                "broker {id} got a replica of {topic}-{index} after the plan was made: run the \
+                "broker {id} got a replica of {name} after the plan was made: run the \
                  command again"
             );
         }
@@ -162,7 +161,10 @@ const LEADERSHIPS: [Column; 4] = [
 impl Maintenance {
     /// Returns the partitions whose leader is to change: the partitions that the broker leads, or
     /// with `--end` the partitions that prefer the broker but have another leader.
-    fn affected(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<(Position, Partition)>> {
+    fn affected(
+        &self,
+        client: &mut BlockingClient,
+    ) -> anyhow::Result<Vec<(TopicPartition, Partition)>> {
         let id = self.broker;
         let cluster = block_on(client.describe(None))?;
         let affected = snapshot::partitions(&cluster).filter(|(_, partition)| {
@@ -186,9 +188,9 @@ impl Maintenance {
             "the cluster has no broker {id}"
         );
 
-        let any = running.into_keys().next().unwrap_or(id);
+        let any_broker = running.into_keys().next().unwrap_or(id);
         ensure!(
-            block_on(client.broker_configs(any, &[MAINTENANCE]))?.contains_key(MAINTENANCE),
+            block_on(client.broker_configs(any_broker, &[MAINTENANCE]))?.contains_key(MAINTENANCE),
             "maintenance needs a Tailwater cluster: these brokers do not support {MAINTENANCE}"
         );
         Ok(())
@@ -198,10 +200,10 @@ impl Maintenance {
         let mut names = Vec::new();
         let rows = |client: &mut BlockingClient| {
             self.check(client)?;
-            let row = |((topic, index), partition): &(Position, Partition)| -> Row {
+            let row = |(name, partition): &(TopicPartition, Partition)| -> Row {
                 vec![
-                    json!(&**topic),
-                    json!(index),
+                    json!(&*name.topic),
+                    json!(name.partition),
                     json!(partition.leader),
                     json!(partition.isr),
                 ]
@@ -249,7 +251,7 @@ impl Maintenance {
         let id = self.broker;
         let deadline = Instant::now() + METADATA_DELAY_MAX;
         let mut led = self.affected(client)?;
-        let mut topics = Vec::from_iter(led.iter().map(|((topic, _), _)| &**topic));
+        let mut topics = Vec::from_iter(led.iter().map(|(name, _)| &*name.topic));
         topics.dedup();
         let modes = block_on(client.topic_config_values(&topics, STORAGE_MODE_CONFIG))?;
         let is_diskless = |topic: &str| modes.get(topic).is_some_and(|mode| mode == "diskless");
@@ -257,18 +259,18 @@ impl Maintenance {
         // A leadership can move if the partition has another in-sync replica. It can also move if
         // the partition is *diskless*, because its records are then in object storage, where any
         // broker can read them.
-        let can_move = |((topic, _), partition): &(Position, Partition)| {
-            partition.isr.len() > 1 || is_diskless(topic)
+        let can_move = |(name, partition): &(TopicPartition, Partition)| {
+            partition.isr.len() > 1 || is_diskless(&name.topic)
         };
         while led.iter().any(can_move) && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
             led = self.affected(client)?;
         }
 
-        if let Some(((topic, index), _)) = led.first() {
+        if let Some((name, _)) = led.first() {
             bail!(
                 "broker {id} is in maintenance, but still leads {} that no other broker can take \
-                 over, such as {topic}-{index}",
+                 over, such as {name}",
                 counted(led.len(), "partition")
             );
         }
@@ -327,12 +329,18 @@ fn check_voters_can_change(quorum: &Quorum) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The direction of a change of voters.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum VoterAction {
+    Add,
+    Remove,
+}
+
 /// Describes a change of voters, and how many failures the new quorum survives.
-fn voter_step(quorum: &Quorum, id: i32, is_added: bool) -> String {
-    let (change, voters) = if is_added {
-        ("add", quorum.voter_count() + 1)
-    } else {
-        ("remove", quorum.voter_count().saturating_sub(1))
+fn voter_step(quorum: &Quorum, id: i32, action: VoterAction) -> String {
+    let (change, voters) = match action {
+        VoterAction::Add => ("add", quorum.voter_count() + 1),
+        VoterAction::Remove => ("remove", quorum.voter_count().saturating_sub(1)),
     };
     format!(
         "{change} voter {id}; the quorum will have {}, of which {} may fail",
@@ -342,7 +350,8 @@ fn voter_step(quorum: &Quorum, id: i32, is_added: bool) -> String {
 }
 
 impl VoterChange {
-    pub(super) fn run(&self, is_added: bool) -> anyhow::Result<()> {
+    pub(super) fn run(&self, action: VoterAction) -> anyhow::Result<()> {
+        let is_added = action == VoterAction::Add;
         let id = self.node;
         self.cluster_args.change(&id.to_string(), |target| {
             let mut client = target.connect()?;
@@ -358,7 +367,7 @@ impl VoterChange {
 
             let mut steps = Vec::new();
             if member.is_voter != is_added {
-                steps.push(voter_step(&quorum, id, is_added));
+                steps.push(voter_step(&quorum, id, action));
             }
             if !self.confirmation.confirm(&steps)? {
                 return Ok(false);

@@ -7,7 +7,7 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 
 use super::snapshot::Snapshot;
-use crate::check::{CRITICAL, OK};
+use crate::check::{CRITICAL, Finding, OK};
 
 /// The conditions of `check brokers`.
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ pub(crate) struct ExpectedBrokers {
 
 impl ExpectedBrokers {
     /// Returns the check's exit code and message.
-    pub(crate) fn check(&self, target: &Target) -> anyhow::Result<(u8, String)> {
+    pub(crate) fn check(&self, target: &Target) -> anyhow::Result<Finding> {
         let snapshot = Snapshot::read(&mut target.connect()?)?;
         let mut findings = Vec::new();
         for id in &self.running {
@@ -53,11 +53,11 @@ impl ExpectedBrokers {
         }
 
         if !findings.is_empty() {
-            return Ok((CRITICAL, findings.join("; ")));
+            return Ok(Finding::new(CRITICAL, findings.join("; ")));
         }
         let brokers = counted(snapshot.cluster.brokers.len(), "running broker");
         let partitions = counted(snapshot.partitions().count(), "partition");
-        Ok((
+        Ok(Finding::new(
             OK,
             format!("{brokers}, {partitions} that this user may describe"),
         ))

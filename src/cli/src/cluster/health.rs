@@ -14,7 +14,7 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 
 use super::status::{Problem, Report, State};
-use crate::check::{CRITICAL, OK, UNKNOWN, WARNING};
+use crate::check::{CRITICAL, Finding, OK, UNKNOWN, WARNING};
 
 /// The partition problems, with their severity.
 const PROBLEMS: [(Problem, u8); 4] = [
@@ -48,31 +48,15 @@ const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
 /// The smallest quorum that survives a failure.
 const VOTERS_MIN: usize = 3;
 
-/// One result of the check.
-struct Finding {
-    /// The exit code that the finding calls for. [`OK`] marks a finding that is only informative.
-    code: u8,
-    text: String,
-}
-
-impl Finding {
-    fn new(code: u8, text: impl Into<String>) -> Self {
-        Self {
-            code,
-            text: text.into(),
-        }
-    }
-}
-
 /// Returns the exit code and the description of the cluster's health. It is `OK` only if every
 /// broker has responded.
 ///
 /// # Errors
 /// Fails if the client settings are invalid, or the bootstrap servers reject them.
-pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
+pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
     let report = match Report::read(target) {
         Err(error) if error.downcast_ref().is_some_and(is_outage) => {
-            return Ok((CRITICAL, format!("{error:#}")));
+            return Ok(Finding::new(CRITICAL, format!("{error:#}")));
         }
         report => report?,
     };
@@ -111,7 +95,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
     let counts = report
         .counts()
         .map(|(name, count)| format!("{name}={count}"));
-    Ok((
+    Ok(Finding::new(
         worst.unwrap_or(OK),
         format!("{summary} | {}", counts.join(" ")),
     ))

@@ -57,9 +57,8 @@ impl Cluster {
             Cluster::Balancer(balancer) => balancer.run(),
             Cluster::Decommission(decommission) => decommission.run(),
             Cluster::Maintenance(maintenance) => maintenance.run(),
-            // The argument tells whether the voter is added.
-            Cluster::AddVoter(change) => change.run(true),
-            Cluster::RemoveVoter(change) => change.run(false),
+            Cluster::AddVoter(change) => change.run(brokers::VoterAction::Add),
+            Cluster::RemoveVoter(change) => change.run(brokers::VoterAction::Remove),
             Cluster::Bucket(resolve) => resolve.run(),
         }
     }

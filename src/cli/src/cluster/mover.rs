@@ -19,7 +19,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use tailwater_client::{Partition, Position, block_on};
+use tailwater_client::{Partition, TopicPartition, block_on};
 use tailwater_metadata::planner::{Goal, LoadGoal};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
@@ -77,7 +77,7 @@ impl MoveOptions {
 
 /// The reassignment of one partition.
 pub(super) struct Move {
-    pub(super) partition: Position,
+    pub(super) partition: TopicPartition,
     pub(super) from: Vec<i32>,
     to: Vec<i32>,
     /// The size of one replica.
@@ -101,7 +101,7 @@ pub(super) struct Moves {
     /// Ongoing reassignments come first.
     moves: Vec<Move>,
     /// The partitions that need an election to get their preferred leader.
-    elections: Vec<Position>,
+    elections: Vec<TopicPartition>,
     throttle: Throttle,
 }
 
@@ -134,7 +134,7 @@ impl Moves {
             }
 
             if is_moved {
-                let step = Move {
+                let movement = Move {
                     from: match ongoing {
                         Some(ongoing) => without(&ongoing.replicas, &ongoing.adding),
                         None => partition.replicas.clone(),
@@ -144,13 +144,13 @@ impl Moves {
                     is_ongoing: !changed.contains_key(&name),
                     partition: name,
                 };
-                check_can_be_copied(&step, partition)?;
-                moves.push(step);
+                check_can_be_copied(&movement, partition)?;
+                moves.push(movement);
             }
         }
 
         // Put the partitions that are already being reassigned first (`false` sorts first).
-        moves.sort_by_key(|step| !snapshot.reassignments.contains_key(&step.partition));
+        moves.sort_by_key(|movement| !snapshot.reassignments.contains_key(&movement.partition));
         Ok(Self {
             moves,
             elections,
@@ -160,13 +160,13 @@ impl Moves {
 
     /// Returns one row of [`COLUMNS`] per move.
     pub(super) fn rows(&self) -> Vec<Row> {
-        let row = |step: &Move| {
+        let row = |movement: &Move| {
             vec![
-                json!(&*step.partition.0),
-                json!(step.partition.1),
-                json!(step.from),
-                json!(step.to),
-                json!(step.copy_bytes()),
+                json!(&*movement.partition.topic),
+                json!(movement.partition.partition),
+                json!(movement.from),
+                json!(movement.to),
+                json!(movement.copy_bytes()),
             ]
         };
         self.moves.iter().map(row).collect()
@@ -181,7 +181,7 @@ impl Moves {
     pub(super) fn steps(&self, options: MoveOptions) -> Vec<String> {
         let mut steps = Vec::new();
         if !self.moves.is_empty() {
-            let copies = self.moves.iter().map(|step| step.added().len());
+            let copies = self.moves.iter().map(|movement| movement.added().len());
             let rate = match options.throttle {
                 ByteSize(0) => "without a throttle".to_owned(),
                 rate => format!("at up to {rate}/s per broker"),
@@ -266,18 +266,21 @@ fn start_batch(
     if let ByteSize(rate @ 1..) = options.throttle {
         throttle.set(client, batch, rate)?;
     }
-    block_on(client.reassign(&targets(batch, |step| Some(&step.to))))?;
+    block_on(client.reassign(&targets(batch, |movement| Some(&movement.to))))?;
     Ok(())
 }
 
 /// Rejects a move whose new replicas would have no leader to copy from.
-fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()> {
-    let (topic, index) = &step.partition;
+fn check_can_be_copied(movement: &Move, partition: &Partition) -> anyhow::Result<()> {
+    let TopicPartition {
+        topic,
+        partition: index,
+    } = &movement.partition;
     anyhow::ensure!(
         partition.leader.is_some(),
         "{topic}-{index} is offline and cannot be moved: start one of the brokers {:?}, or delete \
          the topic",
-        step.from
+        movement.from
     );
     Ok(())
 }
@@ -287,15 +290,18 @@ fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()>
 fn targets<'a>(
     batch: &'a [Move],
     target: impl Fn(&'a Move) -> Option<&'a [i32]>,
-) -> Vec<(Position, Option<&'a [i32]>)> {
-    let own = batch.iter().filter(|step| !step.is_ongoing);
-    own.map(|step| (step.partition.clone(), target(step)))
+) -> Vec<(TopicPartition, Option<&'a [i32]>)> {
+    let own = batch.iter().filter(|movement| !movement.is_ongoing);
+    own.map(|movement| (movement.partition.clone(), target(movement)))
         .collect()
 }
 
 /// Elects the preferred leaders of `partitions`, and warns about the preferred leaders that cannot
 /// lead yet.
-pub(super) fn elect(client: &mut BlockingClient, partitions: &[Position]) -> anyhow::Result<()> {
+pub(super) fn elect(
+    client: &mut BlockingClient,
+    partitions: &[TopicPartition],
+) -> anyhow::Result<()> {
     let ineligible = block_on(client.elect_preferred_leaders(partitions))?;
     if ineligible > 0 {
         let partitions = counted(ineligible, "partition");
@@ -318,17 +324,20 @@ fn wait_for(
     loop {
         // A move is done when its reassignment has ended and the metadata shows the new replicas.
         let ongoing = block_on(client.reassignments())?;
-        let topics: BTreeSet<&str> = pending.iter().map(|step| &*step.partition.0).collect();
+        let topics: BTreeSet<&str> = pending
+            .iter()
+            .map(|movement| &*movement.partition.topic)
+            .collect();
         let cluster = block_on(client.describe(Some(&Vec::from_iter(topics))))?;
         let states: BTreeMap<_, _> = snapshot::partitions(&cluster).collect();
-        let is_done = |step: &mut &Move| {
-            let state = states.get(&step.partition);
-            !ongoing.contains_key(&step.partition)
-                && state.is_none_or(|state| state.replicas == step.to)
+        let is_done = |movement: &mut &Move| {
+            let state = states.get(&movement.partition);
+            !ongoing.contains_key(&movement.partition)
+                && state.is_none_or(|state| state.replicas == movement.to)
         };
-        for step in pending.extract_if(.., is_done) {
+        for movement in pending.extract_if(.., is_done) {
             progress.moved += 1;
-            progress.moved_bytes = progress.moved_bytes.saturating_add(step.copy_bytes());
+            progress.moved_bytes = progress.moved_bytes.saturating_add(movement.copy_bytes());
         }
 
         if pending.is_empty() {
@@ -337,12 +346,12 @@ fn wait_for(
 
         // A reassignment that has ended without the planned replicas may only be waiting for the
         // metadata to catch up. If that lasts too long, another client has interfered.
-        let mut names = pending.iter().map(|step| &step.partition);
+        let mut names = pending.iter().map(|movement| &movement.partition);
         match names.find(|name| !ongoing.contains_key(*name)) {
             None => last_consistent = Instant::now(),
-            Some((topic, index)) => anyhow::ensure!(
+            Some(partition) => anyhow::ensure!(
                 last_consistent.elapsed() < METADATA_DELAY_MAX,
-                "the reassignment of {topic}-{index} was cancelled or replaced by another client"
+                "the reassignment of {partition} was cancelled or replaced by another client"
             ),
         }
 
@@ -361,16 +370,24 @@ fn copied_bytes(
 ) -> u64 {
     let mut copied: u64 = 0;
     for &broker in cluster.brokers.keys() {
-        let incoming = || moves.iter().filter(|step| step.added().contains(&broker));
-        let names: Vec<Position> = incoming().map(|step| step.partition.clone()).collect();
+        let incoming = || {
+            moves
+                .iter()
+                .filter(|movement| movement.added().contains(&broker))
+        };
+        let names: Vec<TopicPartition> = incoming()
+            .map(|movement| movement.partition.clone())
+            .collect();
         if names.is_empty() {
             continue;
         }
 
         let sizes = block_on(client.replica_sizes(broker, Some(&names))).unwrap_or_default();
-        for step in incoming() {
-            let size = sizes.get(&step.partition).map_or(0, |size| *size.max(&0));
-            copied = copied.saturating_add(size.unsigned_abs().min(step.size_bytes));
+        for movement in incoming() {
+            let size = sizes
+                .get(&movement.partition)
+                .map_or(0, |size| *size.max(&0));
+            copied = copied.saturating_add(size.unsigned_abs().min(movement.size_bytes));
         }
     }
     copied
@@ -416,6 +433,7 @@ impl Progress {
 struct Signals {
     /// The number of the received signal, or 0.
     received: Arc<AtomicUsize>,
+    /// Whether the next signal terminates the process at once.
     is_fatal: Arc<AtomicBool>,
 }
 
@@ -424,8 +442,9 @@ impl Signals {
         let received = Arc::default();
         let is_fatal = Arc::default();
         for signal in [SIGINT, SIGTERM] {
-            // The handlers run in this order. The first terminates the process only if an earlier
-            // signal has made the second set `is_fatal`.
+            // The handlers run in the order of their registration. At the first signal, `is_fatal`
+            // is tested while it is still false, and then set. A second signal finds it set, and
+            // terminates the process.
             signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_fatal))?;
             signal_hook::flag::register(signal, Arc::clone(&is_fatal))?;
             let number = signal.unsigned_abs() as usize;

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tailwater_client::{BrokerUsage, Position, block_on};
+use tailwater_client::{BrokerUsage, TopicPartition, block_on};
 use tailwater_metadata::config::{LEADER_RACK_CONFIG, STORAGE_MODE_CONFIG};
 use tailwater_metadata::planner::{
     self, Assignment, Goal, PlannedBroker, PlannedDisk, PlannedPartition, Unplaced,
@@ -30,7 +30,7 @@ const DISK_PERCENT_MAX: f64 = 85.0;
 #[derive(Default)]
 pub(super) struct PlannerInput {
     brokers: BTreeMap<i32, PlannedBroker>,
-    pub(super) partitions: BTreeMap<Position, PlannedPartition>,
+    pub(super) partitions: BTreeMap<TopicPartition, PlannedPartition>,
     pub(super) in_maintenance: BTreeSet<i32>,
 }
 
@@ -47,11 +47,13 @@ impl PlannerInput {
         let racks = block_on(client.topic_config_values(&names, LEADER_RACK_CONFIG))?;
         let modes = block_on(client.topic_config_values(&names, STORAGE_MODE_CONFIG))?;
         for (name, replicas) in snapshot.assignment() {
-            let rack = racks.get(&*name.0).filter(|rack| !rack.is_empty());
+            let rack = racks.get(&*name.topic).filter(|rack| !rack.is_empty());
             let partition = PlannedPartition {
                 replicas,
                 leader_rack: rack.map(|rack| Arc::from(&**rack)),
-                has_fixed_factor: modes.get(&*name.0).is_some_and(|mode| mode == "diskless"),
+                has_fixed_factor: modes
+                    .get(&*name.topic)
+                    .is_some_and(|mode| mode == "diskless"),
                 ..PlannedPartition::default()
             };
             input.partitions.insert(name, partition);

@@ -1,12 +1,12 @@
 //! Reads a cluster's brokers, partitions and ongoing reassignments.
 //!
 //! The `cluster` commands read one [`Snapshot`] when they start, and compute their report or their
-//! plan from it. A partition is identified by a [`Position`]: its topic's name and its index.
+//! plan from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_client::{Broker, Cluster, Error, Partition, Position, Reassignment, block_on};
+use tailwater_client::{Broker, Cluster, Error, Partition, Reassignment, TopicPartition, block_on};
 use tailwater_metadata::planner::Assignment;
 use tailwater_settings::client::BlockingClient;
 
@@ -20,14 +20,19 @@ pub(super) struct Snapshot {
     /// The unfenced brokers and all topics.
     pub(super) cluster: Cluster,
     pub(super) fenced: BTreeMap<i32, Broker>,
-    pub(super) reassignments: BTreeMap<Position, Reassignment>,
+    pub(super) reassignments: BTreeMap<TopicPartition, Reassignment>,
 }
 
 /// Returns the partitions of all topics in `cluster`.
-pub(super) fn partitions(cluster: &Cluster) -> impl Iterator<Item = (Position, &Partition)> {
+pub(super) fn partitions(cluster: &Cluster) -> impl Iterator<Item = (TopicPartition, &Partition)> {
     cluster.topics.values().flat_map(|topic| {
         let partitions = topic.partitions.iter();
-        partitions.map(|partition| ((Arc::clone(&topic.name), partition.index), partition))
+        partitions.map(|partition| {
+            (
+                TopicPartition::new(Arc::clone(&topic.name), partition.index),
+                partition,
+            )
+        })
     })
 }
 
@@ -49,7 +54,7 @@ impl Snapshot {
         })
     }
 
-    pub(super) fn partitions(&self) -> impl Iterator<Item = (Position, &Partition)> {
+    pub(super) fn partitions(&self) -> impl Iterator<Item = (TopicPartition, &Partition)> {
         partitions(&self.cluster)
     }
 
@@ -60,7 +65,7 @@ impl Snapshot {
 
     /// Returns the replicas that each partition has once the ongoing reassignments are complete.
     pub(super) fn assignment(&self) -> Assignment {
-        let target = |(name, partition): (Position, &Partition)| {
+        let target = |(name, partition): (TopicPartition, &Partition)| {
             let replicas = match self.reassignments.get(&name) {
                 Some(ongoing) => without(&ongoing.replicas, &ongoing.removing),
                 None => partition.replicas.clone(),

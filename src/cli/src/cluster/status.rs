@@ -16,14 +16,16 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{Client, Config, Error, Partition, Position, Quorum, Thread, block_on};
+use tailwater_client::{
+    Client, Config, Error, Partition, Quorum, Thread, TopicPartition, block_on,
+};
 use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
-use crate::output::Output;
+use crate::output::{Output, Section};
 
 /// The default timeout of each request, which is short because brokers or the controller may be
 /// down.
@@ -176,7 +178,7 @@ impl Problem {
 /// A partition that has a problem.
 pub(super) struct UnhealthyPartition<'a> {
     pub(super) problem: Problem,
-    name: Position,
+    name: TopicPartition,
     partition: &'a Partition,
 }
 
@@ -215,7 +217,7 @@ pub(super) struct Probe {
     /// The values of the keys that were requested.
     configs: BTreeMap<String, String>,
     /// The log end offsets of the probed replicas. The offset is `None` for a damaged replica.
-    end_offsets: BTreeMap<Position, Option<i64>>,
+    end_offsets: BTreeMap<TopicPartition, Option<i64>>,
 }
 
 /// Everything that `status` has found out.
@@ -241,14 +243,26 @@ impl Status {
 
         let rows = |rows: fn(&Report) -> Vec<Row>| report.as_ref().map_or(Vec::new(), rows);
         let summary = rows(|report| vec![report.summary()]);
-        let sections: [(_, &[Column], _); 3] = [
-            ("brokers", &BROKERS, rows(Report::brokers)),
-            ("unhealthy", &UNHEALTHY, rows(Report::unhealthy)),
-            ("reassignments", &REASSIGNMENTS, rows(Report::reassignments)),
+        let sections = [
+            Section {
+                name: "brokers",
+                columns: &BROKERS,
+                rows: rows(Report::brokers),
+            },
+            Section {
+                name: "unhealthy",
+                columns: &UNHEALTHY,
+                rows: rows(Report::unhealthy),
+            },
+            Section {
+                name: "reassignments",
+                columns: &REASSIGNMENTS,
+                rows: rows(Report::reassignments),
+            },
         ];
         let rows_max = |name: &str| (!self.all && name != "brokers").then_some(TABLE_ROWS_MAX);
         self.output
-            .print_sections((&SUMMARY, summary), sections, rows_max)
+            .print_sections(&SUMMARY, summary, sections, rows_max)
     }
 }
 
@@ -274,8 +288,7 @@ fn or_warn<T>(result: Result<T, Error>, what: &str) -> Option<T> {
     result.inspect_err(warn).ok()
 }
 
-/// Returns whether a partition has a replica outside the ISR.
-fn is_incomplete(partition: &Partition) -> bool {
+fn has_replica_outside_isr(partition: &Partition) -> bool {
     partition.isr.len() < partition.replicas.len()
 }
 
@@ -321,15 +334,15 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     // The leaders' offsets reveal damage, and the other replicas' offsets give their lag.
     let hosted = snapshot.partitions().filter(|(_, partition)| {
         partition.leader == Some(id)
-            || (is_incomplete(partition) && partition.replicas.contains(&id))
+            || (has_replica_outside_isr(partition) && partition.replicas.contains(&id))
     });
-    let names: Vec<Position> = hosted.map(|(name, _)| name).collect();
+    let names: Vec<TopicPartition> = hosted.map(|(name, _)| name).collect();
     let end_offsets = or_warn(
         block_on(client.replica_end_offsets(id, &names)),
         &format!("the state of the replicas on broker {id} is unknown"),
     );
 
-    let has_all_leaders = |ends: &BTreeMap<Position, _>| {
+    let has_all_leaders = |ends: &BTreeMap<TopicPartition, _>| {
         snapshot
             .partitions()
             .all(|(name, partition)| partition.leader != Some(id) || ends.contains_key(&name))
@@ -377,7 +390,7 @@ fn read_min_isr(
     snapshot: &Snapshot,
 ) -> Option<BTreeMap<String, String>> {
     let topics = snapshot.cluster.topics.values();
-    let topics = topics.filter(|topic| topic.partitions.iter().any(is_incomplete));
+    let topics = topics.filter(|topic| topic.partitions.iter().any(has_replica_outside_isr));
     let names: Vec<&str> = topics.map(|topic| &*topic.name).collect();
     let values = block_on(client.topic_config_values(&names, "min.insync.replicas"));
     or_warn(values, "min.insync.replicas is unknown")
@@ -417,7 +430,7 @@ impl Report {
         }
         let min_isr = read_min_isr(&mut client, &snapshot);
 
-        let problem = if lacks_controller {
+        let quorum_warning = if lacks_controller {
             "no active controller, so acks=all may block, and LEADER may be a replica that only \
              serves reads; start a majority of the voters, or see `tailwater cluster recover \
              --help`"
@@ -427,7 +440,7 @@ impl Report {
         let report = Self {
             lacks_controller,
             is_complete: quorum.is_ok() && has_reassignments && min_isr.is_some(),
-            quorum: or_warn(quorum, problem),
+            quorum: or_warn(quorum, quorum_warning),
             snapshot,
             probes,
             min_isr: min_isr.unwrap_or_default(),
@@ -474,7 +487,7 @@ impl Report {
     }
 
     /// Returns the worst problem of a partition, or `None` if the partition is healthy.
-    fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
+    fn problem(&self, name: &TopicPartition, partition: &Partition) -> Option<Problem> {
         // Replicas that a reassignment is adding do not count towards the replication factor. The
         // exception is a replica on an unregistered broker, as after `cluster recover`, which
         // counts as missing.
@@ -487,7 +500,7 @@ impl Report {
         let factor = partition.replicas.len().saturating_sub(adding);
         let min_isr: Option<usize> = self
             .min_isr
-            .get(&*name.0)
+            .get(&*name.topic)
             .and_then(|value| value.parse().ok());
 
         // A probe reports a damaged replica with an end offset of `None`.
@@ -496,13 +509,13 @@ impl Report {
                 .get(id)
                 .is_some_and(|probe| probe.end_offsets.get(name) == Some(&None))
         };
-        let is_lost = match &partition.leader {
+        let is_partition_damaged = match &partition.leader {
             Some(leader) => is_damaged(leader),
             None => partition.replicas.iter().any(is_damaged),
         };
 
         let in_sync = partition.isr.len();
-        if is_lost {
+        if is_partition_damaged {
             Some(Problem::Damaged)
         } else if partition.leader.is_none() {
             Some(Problem::Offline)
@@ -532,7 +545,12 @@ impl Report {
     }
 
     /// Returns how far each of `replicas` is behind the leader.
-    fn lags(&self, name: &Position, leader: Option<i32>, replicas: &[i32]) -> Vec<Option<i64>> {
+    fn lags(
+        &self,
+        name: &TopicPartition,
+        leader: Option<i32>,
+        replicas: &[i32],
+    ) -> Vec<Option<i64>> {
         let end = |id| *self.probes.get(&id)?.end_offsets.get(name)?;
         let lag = |id: &i32| Some(end(leader?)?.saturating_sub(end(*id)?).max(0));
         replicas.iter().map(lag).collect()
@@ -636,8 +654,8 @@ impl Report {
                    }: UnhealthyPartition<'_>| {
             let lagging = without(&partition.replicas, &partition.isr);
             vec![
-                json!(&*name.0),
-                json!(name.1),
+                json!(&*name.topic),
+                json!(name.partition),
                 json!(problem.name()),
                 json!(partition.leader),
                 json!(partition.replicas),
@@ -650,11 +668,11 @@ impl Report {
     }
 
     fn reassignments(&self) -> Vec<Row> {
-        let row = |(name, partition): (Position, &Partition)| {
+        let row = |(name, partition): (TopicPartition, &Partition)| {
             let ongoing = self.snapshot.reassignments.get(&name)?;
             Some(vec![
-                json!(&*name.0),
-                json!(name.1),
+                json!(&*name.topic),
+                json!(name.partition),
                 json!(ongoing.replicas),
                 json!(ongoing.adding),
                 json!(ongoing.removing),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tailwater_client::{Cluster, ConfigChange, Error, block_on};
+use tailwater_client::{Cluster, ConfigChange, Error, TopicPartition, block_on};
 use tailwater_settings::client::BlockingClient;
 
 use super::mover::Move;
@@ -63,7 +63,10 @@ impl Throttle {
     ) -> Result<(), Error> {
         let mut lists: BTreeMap<&Arc<str>, ReplicaLists> = BTreeMap::new();
         for step in moves.iter().filter(|step| !step.added().is_empty()) {
-            let (topic, index) = &step.partition;
+            let TopicPartition {
+                topic,
+                partition: index,
+            } = &step.partition;
             let entry = |broker: &i32| format!("{index}:{broker}");
             let ReplicaLists { leaders, followers } = lists.entry(topic).or_default();
             leaders.extend(step.from.iter().map(entry));

@@ -83,7 +83,7 @@ impl Filters {
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
-    Program::new(code, None).map_err(Usage)
+    Program::new(code, None).map_err(|error| Usage(error.to_string()))
 }
 
 impl Filter {
@@ -139,7 +139,7 @@ fn evaluate(
 ) -> anyhow::Result<Vec<u8>> {
     let mut lines = Vec::new();
     for value in program.run(tailwater_jq::from_record(topic, partition, record)) {
-        lines.extend(tailwater_jq::to_json(&value.map_err(anyhow::Error::msg)?));
+        lines.extend(tailwater_jq::to_json(&value?));
         lines.push(b'\n');
     }
     Ok(lines)

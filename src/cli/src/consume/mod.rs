@@ -166,7 +166,7 @@ struct Printer {
     /// With `--sample N`, the records to print at the end.
     reservoir: Option<Reservoir>,
     /// The number of records that `--count` still allows.
-    left: Option<u64>,
+    records_left: Option<u64>,
     printed: u64,
     /// Number of records on which the jq expression failed.
     failed: u64,
@@ -183,7 +183,7 @@ impl Printer {
     /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is
     /// reached, or to stop at a failure.
     fn print(&mut self, topic: &str, partition: i32, record: &Record) -> anyhow::Result<bool> {
-        if self.left == Some(0) {
+        if self.records_left == Some(0) {
             return Ok(false);
         }
 
@@ -214,7 +214,7 @@ impl Printer {
             Some(reservoir) => reservoir.offer(partition, record, jq_output),
             None => self.write(topic, partition, record, jq_output)?,
         }
-        Ok(self.left != Some(0))
+        Ok(self.records_left != Some(0))
     }
 
     /// Writes a record that has passed the filters, or the output of the jq expression for it.
@@ -239,7 +239,7 @@ impl Printer {
         }
 
         self.printed += 1;
-        self.left = self.left.map(|left| left - 1);
+        self.records_left = self.records_left.map(|left| left - 1);
         Ok(())
     }
 
@@ -302,7 +302,7 @@ impl Consume {
             format: self.format,
             stream: JsonStream::new(self.format == Format::Json),
             reservoir: self.reservoir()?,
-            left: self.count,
+            records_left: self.count,
             printed: 0,
             failed: 0,
             stops_at_failure: self.group.is_some() || self.share_group.is_some(),
@@ -332,7 +332,7 @@ impl Consume {
             );
         }
 
-        let is_end = printer.left != Some(0) && !self.follow;
+        let is_end = printer.records_left != Some(0) && !self.follow;
         if is_end && self.filters.sample_count().is_none() {
             notice!(
                 "reached the end after {}; use --follow to wait for more",
@@ -440,8 +440,8 @@ impl Consume {
                 } else {
                     reader.stop_offset(fetched.partition)
                 };
-                let skipped = reader.skip(fetched);
-                if printer.print_all(&skipped, below)?.is_some() {
+                let remaining = reader.skip(fetched);
+                if printer.print_all(&remaining, below)?.is_some() {
                     return Ok(());
                 }
             }
@@ -508,7 +508,13 @@ impl Consume {
         };
 
         // The reader only supplies the end offsets at which to stop. The member does the fetching.
-        let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
+        let follows = true;
+        let reader = RangeReader::begin(
+            self.target.connect()?,
+            &self.topic,
+            RangeReader::ALL_PARTITIONS,
+            follows,
+        )?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
         let mut config = GroupConfig::new(group);
@@ -525,11 +531,11 @@ impl Consume {
         }
 
         let committed = block_on(member.commit());
-        let left = block_on(member.abandon());
+        let abandoned = block_on(member.abandon());
         committed.with_context(|| {
             format!("the final commit failed, so group {group} will consume the last records again")
         })?;
-        left?;
+        abandoned?;
         interrupt.terminate_if_raised();
         Ok(())
     }
@@ -580,7 +586,7 @@ impl Consume {
             // Stop once every assigned partition has reached its end offset.
             let mut positions = member.positions().iter();
             let at_end =
-                positions.all(|((_, index), offset)| *offset >= reader.stop_offset(*index));
+                positions.all(|(name, offset)| *offset >= reader.stop_offset(name.partition));
             if keep_going && at_end && !self.follow {
                 reader.report_open_transactions();
                 break;

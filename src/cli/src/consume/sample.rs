@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use tailwater_client::Record;
 
@@ -19,14 +20,14 @@ pub(super) enum Sample {
 }
 
 impl Sample {
-    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         const EXPECTED: &str = "expected a number of records, or 0% to 100%";
         match text.strip_suffix('%').map(str::parse::<f64>) {
-            None => text.parse().map(Self::Count).map_err(|_| EXPECTED),
+            None => text.parse().map(Self::Count).map_err(|_| anyhow!(EXPECTED)),
             Some(Ok(percent @ 0.0..=100.0)) => {
                 Ok(Self::Fraction((percent / 100.0 * 2_f64.powi(32)) as u64))
             }
-            Some(_) => Err(EXPECTED),
+            Some(_) => Err(anyhow!(EXPECTED)),
         }
     }
 }

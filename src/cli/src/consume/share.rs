@@ -42,7 +42,7 @@ impl Consume {
 
         // If `--count` or a jq failure ended the reading, records are expected to remain.
         // Otherwise, tell the user about any that remain.
-        if printer.left == Some(0) || printer.has_stopped_at_failure() {
+        if printer.records_left == Some(0) || printer.has_stopped_at_failure() {
             Ok(())
         } else {
             self.report_unfinished(group)
@@ -77,7 +77,7 @@ impl Consume {
             .get(RESET_CONFIG)
             .and_then(|config| config.value.as_deref());
         let offsets = block_on(client.share_offsets(group))?;
-        let has_offsets = offsets.keys().any(|(name, _)| **name == **topic);
+        let has_offsets = offsets.keys().any(|partition| *partition.topic == **topic);
         if has_offsets {
             if self.from_beginning {
                 notice!(
@@ -113,7 +113,7 @@ impl Consume {
 
         let offsets = block_on(client.share_offsets(group))?.into_iter();
         let lag: i64 = offsets
-            .filter(|((topic, _), _)| **topic == *self.topic)
+            .filter(|(partition, _)| *partition.topic == *self.topic)
             .map(|(_, offset)| offset.lag.max(0))
             .sum();
         if lag > 0 {
@@ -135,9 +135,11 @@ impl Consume {
     ) -> anyhow::Result<()> {
         let mut held = Vec::new();
         let mut idle_since = None;
-        while printer.left != Some(0) && !printer.has_stopped_at_failure() && !interrupt.is_raised()
+        while printer.records_left != Some(0)
+            && !printer.has_stopped_at_failure()
+            && !interrupt.is_raised()
         {
-            let records_max = printer.left.unwrap_or(RECORDS_MAX).min(RECORDS_MAX) as usize;
+            let records_max = printer.records_left.unwrap_or(RECORDS_MAX).min(RECORDS_MAX) as usize;
             let records = block_on(consumer.poll(records_max, Duration::ZERO))?;
 
             // Waiting for an assignment does not count as being idle.

@@ -207,7 +207,7 @@ impl Create {
             let bounds = block_on(source.bounds(topic))?;
             let lengths = bounds
                 .values()
-                .map(|(start, end)| end.saturating_sub(*start));
+                .map(|offsets| offsets.end.saturating_sub(offsets.start));
             let offsets = (bounds.len() == topic.partitions.len())
                 .then(|| lengths.fold(0, i64::saturating_add));
             let message = if local.topics.contains_key(name) {

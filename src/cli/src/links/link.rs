@@ -16,7 +16,7 @@ use anyhow::{Context as _, ensure};
 use tailwater_client::{ConfigChange, Error, LinkConfigs, block_on, split_config_value};
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
-use tailwater_terminal::Progress;
+use tailwater_terminal::{Progress, counted};
 
 use crate::NoResponse;
 
@@ -36,7 +36,40 @@ pub(super) struct Link<'a> {
 }
 
 /// The outcome of one poll: a result, or the reason why there is no result yet.
-pub(super) type Attempt<T> = Result<T, String>;
+type Attempt<T> = Result<T, Waiting>;
+
+/// The reason why a command is still waiting. The progress line shows it.
+#[derive(Debug, thiserror::Error)]
+enum Waiting {
+    #[error("{0}")]
+    RequestFailed(tailwater_client::Error),
+    #[error("{topic} is not in the link")]
+    NotInLink { topic: String },
+    #[error("{topic} {reason}")]
+    Topic { topic: String, reason: NotReady },
+    /// `problem` is the text that the broker reports for the topic or its link.
+    #[error("{topic} {reason} ({problem})")]
+    TopicWithProblem {
+        topic: String,
+        reason: NotReady,
+        problem: String,
+    },
+}
+
+/// The reason why a topic is not ready for a command's next step. The message follows its name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotReady {
+    #[error("is {}", .0.name())]
+    InState(TopicState),
+    #[error("is not being copied")]
+    NotCopied,
+    #[error("is {} behind", counted(*.offsets, "offset"))]
+    Behind { offsets: i64 },
+    #[error("has not reached the source's end offsets")]
+    BeforeEnd,
+    #[error("has an open transaction, unreplicated records or no leader")]
+    Unsettled,
+}
 
 pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
     block_on(client.links())?.context(
@@ -54,7 +87,7 @@ pub(super) fn names_in(topics: &[TopicStatus], states: &[TopicState]) -> Vec<Str
 /// Repeats `attempt` until it has a result or fails. `attempt` returns `Ok(Ok(result))` when it is
 /// done, `Ok(Err(reason))` to be called again, and `Err` to fail at once. After `deadline`, this
 /// fails with the last reason.
-pub(super) fn wait_until<T>(
+fn wait_until<T>(
     what: &str,
     deadline: Instant,
     mut attempt: impl FnMut() -> anyhow::Result<Attempt<T>>,
@@ -71,7 +104,7 @@ pub(super) fn wait_until<T>(
         }
 
         // Poll quickly at first, and less often the longer the wait lasts.
-        progress.set_status(&reason);
+        progress.set_status(&reason.to_string());
         sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
@@ -142,7 +175,7 @@ impl<'a> Link<'a> {
             Instant::now() + ACTION_TIMEOUT,
             || match self.send(action) {
                 Err(error) if error.is_retriable() || error.is_connection_failure() => {
-                    Ok(Err(error.to_string()))
+                    Ok(Err(Waiting::RequestFailed(error)))
                 }
                 result => Ok(Ok(result?)),
             },
@@ -163,7 +196,7 @@ impl<'a> Link<'a> {
             deadline,
             || match self.send(&LinkAction::Sync) {
                 Err(error) if error.is_unauthorized() => Err(error.into()),
-                result => Ok(result.map_err(|error| error.to_string())),
+                result => Ok(result.map_err(Waiting::RequestFailed)),
             },
         )
     }
@@ -177,7 +210,7 @@ impl<'a> Link<'a> {
         topics: &[String],
         state: Option<TopicState>,
         deadline: Instant,
-        check: impl Fn(&TopicStatus) -> Attempt<T>,
+        check: impl Fn(&TopicStatus) -> Result<T, NotReady>,
     ) -> anyhow::Result<Vec<T>> {
         wait_until(what, deadline, || {
             let status = self.status()?;
@@ -195,13 +228,20 @@ impl<'a> Link<'a> {
 
             // The first topic that is not ready gives the reason for waiting.
             let results = topics.iter().map(|name| {
-                let topic = status
-                    .topic(name)
-                    .ok_or_else(|| format!("{name} is not in the link"))?;
+                let topic = status.topic(name).ok_or_else(|| Waiting::NotInLink {
+                    topic: name.clone(),
+                })?;
                 check(topic).map_err(|reason| {
                     match topic.problem.as_ref().or(status.problem.as_ref()) {
-                        Some(problem) => format!("{name} {reason} ({problem})"),
-                        None => format!("{name} {reason}"),
+                        Some(problem) => Waiting::TopicWithProblem {
+                            topic: name.clone(),
+                            reason,
+                            problem: problem.clone(),
+                        },
+                        None => Waiting::Topic {
+                            topic: name.clone(),
+                            reason,
+                        },
                     }
                 })
             });
@@ -233,22 +273,22 @@ impl<'a> Link<'a> {
     }
 }
 
-fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
+fn require_state(topic: &TopicStatus, state: TopicState) -> Result<(), NotReady> {
     if topic.state == state {
         Ok(())
     } else {
-        Err(format!("is {}", topic.state.name()))
+        Err(NotReady::InState(topic.state))
     }
 }
 
 /// Checks that a mirror has committed exactly the records below the source's `ends`.
-pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
+pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Result<(), NotReady> {
     // Equal offsets mean equal records only once the leaders have checked their logs against the
     // source. A known lag shows that they have.
     let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
     if is_checked && mirror.settled_ends().as_deref() == Some(ends) {
         Ok(())
     } else {
-        Err("has not reached the source's end offsets".to_owned())
+        Err(NotReady::BeforeEnd)
     }
 }

@@ -212,7 +212,7 @@ fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         rows.push(vec![
             json!(name),
             json!(status.source),
-            json!(status.summary()),
+            json!(status.summary().name()),
             json!(status.mirrors().count()),
             json!(status.lag_records()),
             json!(status.first_message()),

@@ -17,7 +17,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use tailwater_client::{Error, OffsetQuery, block_on};
+use tailwater_client::{Error, OffsetLookup, OffsetQuery, block_on};
 use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
@@ -129,17 +129,19 @@ fn end_offsets(
             .with_context(|| format!("the source has no topic {name}"))?;
         Error::check(topic.error, None, || format!("the source's topic {name}"))?;
         requested.extend(
-            topic
-                .partitions
-                .iter()
-                .map(|partition| (Arc::clone(&topic.name), partition.index, query)),
+            topic.partitions.iter().map(|partition| {
+                OffsetLookup::new(Arc::clone(&topic.name), partition.index, query)
+            }),
         );
         ends.insert(name.to_owned(), Vec::new());
     }
 
-    for ((topic, index, _), offset) in requested.iter().zip(block_on(source.offsets(&requested))?) {
+    for (lookup, offset) in requested.iter().zip(block_on(source.offsets(&requested))?) {
+        let OffsetLookup {
+            topic, partition, ..
+        } = lookup;
         let offset = offset
-            .with_context(|| format!("the source reports no end offset of {topic}-{index}"))?;
+            .with_context(|| format!("the source reports no end offset of {topic}-{partition}"))?;
         ends.entry(topic.to_string()).or_default().push(offset);
     }
     Ok(ends)

@@ -42,7 +42,7 @@ use tailwater_metadata::link::{LinkAction, LinkConfig, PromotedTopic, TopicState
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{counted, notice};
 
-use super::link::{Attempt, FOLLOWING, Link, names_in, require_ends};
+use super::link::{FOLLOWING, Link, NotReady, names_in, require_ends};
 use super::report_promotion;
 use crate::NoResponse;
 
@@ -134,7 +134,8 @@ impl<'a> Reversal<'a> {
             .destination
             .wait_until_promoted(&names)
             .context(INCOMPLETE)?;
-        report_promotion(topics, false);
+        let is_dry_run = false;
+        report_promotion(topics, is_dry_run);
         notice!("restart the applications with this cluster's address");
 
         // Turn the source's frozen topics into mirrors of the promoted topics.
@@ -241,7 +242,8 @@ impl<'a> Reversal<'a> {
 
         // If the reverse link does not work and this command created it, delete it again.
         if let Err(error) = self.check_reverse_link(cluster, mirrors) {
-            let advice = if is_new && self.source.delete(false).is_ok() {
+            let only_validate = false;
+            let advice = if is_new && self.source.delete(only_validate).is_ok() {
                 "see --reverse-from and --reverse-secret"
             } else {
                 "alter or resume it there, or name another with --reverse-link"
@@ -293,7 +295,8 @@ impl<'a> Reversal<'a> {
         if let Some(secret) = &self.args.reverse_secret {
             configs.insert("secret".to_owned(), secret.clone());
         }
-        Ok(self.source.set(configs, false)?)
+        let only_validate = false;
+        Ok(self.source.set(configs, only_validate)?)
     }
 
     /// Checks that the reverse link is running, selects the mirrors, and reaches the destination.
@@ -356,25 +359,21 @@ impl<'a> Reversal<'a> {
             topics,
             Some(TopicState::Frozen),
             deadline,
-            |topic| {
-                topic.settled_ends().ok_or_else(|| {
-                    "has an open transaction, unreplicated records or no leader".to_owned()
-                })
-            },
+            |topic| topic.settled_ends().ok_or(NotReady::Unsettled),
         )
     }
 }
 
 /// Checks that a mirror is close enough to its source for the source to be frozen.
-fn require_small_lag(mirror: &TopicStatus) -> Attempt<()> {
+fn require_small_lag(mirror: &TopicStatus) -> Result<(), NotReady> {
     if mirror.problem.is_some() {
-        return Err("is not being copied".to_owned());
+        return Err(NotReady::NotCopied);
     }
 
     match (mirror.lag_records(), mirror.lag_ms()) {
         (Some(..=FREEZE_LAG_MAX_OFFSETS), _) | (_, Some(..=FREEZE_LAG_MAX_MS)) => Ok(()),
-        (Some(lag), _) => Err(format!("is {} behind", counted(lag, "offset"))),
-        (None, _) => Err("is not being copied".to_owned()),
+        (Some(offsets), _) => Err(NotReady::Behind { offsets }),
+        (None, _) => Err(NotReady::NotCopied),
     }
 }
 

@@ -173,7 +173,7 @@ fn warn_of_consumers(source: &mut BlockingClient, topics: &[TopicStatus]) -> Res
     {
         let group = block_on(source.describe_group(&listed.group))?;
         let mut assigned = group.members.iter().flat_map(|member| &member.assigned);
-        if assigned.any(|(name, _)| topics.iter().any(|topic| *topic.topic == **name)) {
+        if assigned.any(|partition| topics.iter().any(|topic| *topic.topic == *partition.topic)) {
             notice!(
                 "warning: group {} still has members on the source; whatever they consume from \
                  now on may be consumed again on this cluster",

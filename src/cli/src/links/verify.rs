@@ -19,7 +19,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
+use tailwater_client::{
+    Client, Config, Consumer, OffsetLookup, OffsetQuery, Record, Thread, block_on,
+};
 use tailwater_metadata::link::{LinkAction, SOURCE_CONFIG, TopicState, TopicStatus};
 use tailwater_record::{BatchHeader, batches, computed_crc};
 use tailwater_settings::client::{BlockingClient, Target};
@@ -86,6 +88,37 @@ struct BatchSummary {
     crc: Option<u32>,
 }
 
+/// The properties of a topic that decide what counts as a difference.
+#[derive(Clone, Copy)]
+struct ComparisonRules {
+    is_compacted: bool,
+    /// Whether the source's records after the handover count as missing from the mirror. They do if
+    /// the mirror is promoted and the source is still an ordinary topic. After a switchover that
+    /// reversed the link, the source mirrors this cluster, so its later records are copies from
+    /// here.
+    source_tail_counts_as_missing: bool,
+}
+
+/// The result of comparing one partition.
+struct PartitionComparison {
+    compared: Range<i64>,
+    /// The number of leading batches that are equal.
+    equal_batches: u64,
+    /// The number of offsets at the source beyond `compared`.
+    lag: i64,
+    outcome: Outcome,
+}
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    Equal,
+    /// The batches differ, but each key has the same last record.
+    EqualByKey,
+    DiffersAt(i64),
+    /// The source has records from this offset on that will never be mirrored.
+    MissingFrom(i64),
+}
+
 impl Verify {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut failed = Vec::new();
@@ -135,139 +168,208 @@ fn compare_topic(
             .topic_config_value(&topic.topic, "cleanup.policy"),
     )?;
     let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
-    let at_source = block_on(source_side.client.topic(&topic.topic))?
+    let source_partitions = block_on(source_side.client.topic(&topic.topic))?
         .partitions
         .len() as i32;
-    let copied = match topic.state {
+    let mirror_partitions = match topic.state {
         TopicState::Promoted => topic.handovers.len() as i32,
         _ => topic.partitions.len() as i32,
     };
-    // Decide whether the source's records after the handover count as missing. They do if the
-    // source is still an ordinary topic. After a switchover that reversed the link, the source
-    // mirrors this cluster, so its later records are copies from here.
-    let is_disconnected = topic.state == TopicState::Promoted && !source_side.is_mirror()?;
+    let rules = ComparisonRules {
+        is_compacted,
+        source_tail_counts_as_missing: topic.state == TopicState::Promoted
+            && !source_side.is_mirror()?,
+    };
 
     let progress = Progress::steps(
         "comparing",
-        (f64::from(copied) * STEPS_PER_PARTITION) as u64,
+        (f64::from(mirror_partitions) * STEPS_PER_PARTITION) as u64,
     );
-    let mut differing = 0;
-    for index in 0..copied.min(at_source) {
-        // Compare the offsets that both sides have, up to the promotion if there was one.
-        let mirror = mirror_side.offsets(index)?;
-        let source = source_side.offsets(index)?;
-        let promoted_at = topic
-            .handovers
-            .get(index as usize)
-            .map(|handover| handover.offset);
-        let mut end = promoted_at.unwrap_or(mirror.end);
-        let both = mirror.start.max(source.start).min(end)..end;
-        progress.set_status(&format!("{}-{index}", topic.topic));
-        let on_offset = |offset: i64| {
-            let share = offset.abs_diff(both.start) as f64 / both.end.abs_diff(both.start) as f64;
-            progress.set_position(((f64::from(index) + share) * STEPS_PER_PARTITION) as u64);
-        };
-
-        // Compare the batches. Compaction rewrites batches, so a compacted topic gets a second
-        // chance by key.
-        let (equal, mut difference) =
-            compare_batches(mirror_side, source_side, index, both.clone(), on_offset)?;
-        let by_key = difference.is_some() && is_compacted && end <= source.end;
-        if by_key {
-            (end, difference) = compare_keys(mirror_side, source_side, index, both.clone())?;
+    let mut differing_partitions = 0;
+    for index in 0..mirror_partitions.min(source_partitions) {
+        let comparison =
+            compare_partition(topic, index, rules, mirror_side, source_side, &progress)?;
+        if !matches!(comparison.outcome, Outcome::Equal | Outcome::EqualByKey) {
+            differing_partitions += 1;
         }
 
-        // An active mirror must not start after its source, or end before the source starts.
-        if promoted_at.is_none() && (mirror.start > source.start || mirror.end < source.start) {
-            difference = Some(source.start.min(mirror.start));
-        }
-
-        let is_incomplete = is_disconnected && source.end > both.end;
-        if difference.is_some() || is_incomplete {
-            differing += 1;
-        }
-
-        let outcome = match difference {
-            Some(offset) => format!("differs at offset {offset}"),
-            None if is_incomplete => format!("lacks the source's offsets from {}", both.end),
-            None if by_key => "equal by key".to_owned(),
-            None => "equal".to_owned(),
+        let status = match comparison.outcome {
+            Outcome::Equal => "equal".to_owned(),
+            Outcome::EqualByKey => "equal by key".to_owned(),
+            Outcome::DiffersAt(offset) => format!("differs at offset {offset}"),
+            Outcome::MissingFrom(offset) => format!("lacks the source's offsets from {offset}"),
         };
         rows.push(vec![
             json!(topic.topic),
             json!(index),
-            json!(both.start),
-            json!(end),
-            json!(equal),
-            json!((source.end - end).max(0)),
-            json!(outcome),
+            json!(comparison.compared.start),
+            json!(comparison.compared.end),
+            json!(comparison.equal_batches),
+            json!(comparison.lag),
+            json!(status),
         ]);
     }
 
     ensure!(
-        copied == at_source,
-        "the source has {}, but the mirror has {copied}",
-        counted(at_source, "partition")
+        mirror_partitions == source_partitions,
+        "the source has {}, but the mirror has {mirror_partitions}",
+        counted(source_partitions, "partition")
     );
     ensure!(
-        differing == 0,
+        differing_partitions == 0,
         "it differs in {}",
-        counted(differing, "partition")
+        counted(differing_partitions, "partition")
     );
     Ok(())
 }
 
-/// Returns the number of leading batches that are equal, and the offset of the first batch that
-/// differs. Calls `on_offset` before each batch.
+/// Compares one partition of a mirror with the same partition of its source.
+fn compare_partition(
+    topic: &TopicStatus,
+    index: i32,
+    rules: ComparisonRules,
+    mirror_side: &mut Side,
+    source_side: &mut Side,
+    progress: &Progress,
+) -> anyhow::Result<PartitionComparison> {
+    // Find the mirrored offsets that neither side has deleted. After a promotion, the mirrored
+    // offsets end at the handover.
+    let mirror_log = mirror_side.offsets(index)?;
+    let source_log = source_side.offsets(index)?;
+    let handover_offset = topic
+        .handovers
+        .get(index as usize)
+        .map(|handover| handover.offset);
+    let mirrored_end = handover_offset.unwrap_or(mirror_log.end);
+    let mirrored = mirror_log.start.max(source_log.start).min(mirrored_end)..mirrored_end;
+
+    progress.set_status(&format!("{}-{index}", topic.topic));
+    let on_offset = |offset: i64| {
+        let fraction =
+            offset.abs_diff(mirrored.start) as f64 / mirrored.end.abs_diff(mirrored.start) as f64;
+        progress.set_position(((f64::from(index) + fraction) * STEPS_PER_PARTITION) as u64);
+    };
+    let BatchComparison {
+        equal_batches,
+        mut first_difference,
+    } = compare_batches(mirror_side, source_side, index, mirrored.clone(), on_offset)?;
+
+    // Compaction rewrites batches, so compare a compacted topic again by key. Compaction does not
+    // lower a log's end offset, so it cannot explain a mirror that extends past its source.
+    let extends_past_source = mirrored.end > source_log.end;
+    let compares_keys = first_difference.is_some() && rules.is_compacted && !extends_past_source;
+    let mut compared_end = mirrored.end;
+    if compares_keys {
+        KeyComparison {
+            compared_end,
+            first_difference,
+        } = compare_keys(mirror_side, source_side, index, mirrored.clone())?;
+    }
+
+    // A mirror that is not promoted must not start after its source, or end before the source
+    // starts.
+    if handover_offset.is_none()
+        && (mirror_log.start > source_log.start || mirror_log.end < source_log.start)
+    {
+        first_difference = Some(source_log.start.min(mirror_log.start));
+    }
+
+    let lacks_source_tail = rules.source_tail_counts_as_missing && source_log.end > mirrored.end;
+    let outcome = match first_difference {
+        Some(offset) => Outcome::DiffersAt(offset),
+        None if lacks_source_tail => Outcome::MissingFrom(mirrored.end),
+        None if compares_keys => Outcome::EqualByKey,
+        None => Outcome::Equal,
+    };
+    Ok(PartitionComparison {
+        compared: mirrored.start..compared_end,
+        equal_batches,
+        lag: (source_log.end - compared_end).max(0),
+        outcome,
+    })
+}
+
+/// The result of comparing a partition batch by batch.
+struct BatchComparison {
+    /// The number of leading batches that are equal.
+    equal_batches: u64,
+    /// The offset of the first batch that differs.
+    first_difference: Option<i64>,
+}
+
+/// Compares the batches in `remaining`, up to the first difference. Calls `on_offset` before each
+/// batch.
 fn compare_batches(
     mirror_side: &mut Side,
     source_side: &mut Side,
     index: i32,
-    mut left: Range<i64>,
+    mut remaining: Range<i64>,
     on_offset: impl Fn(i64),
-) -> anyhow::Result<(u64, Option<i64>)> {
-    let mut mirror_data = VecDeque::new();
-    let mut source_data = VecDeque::new();
-    let mut equal = 0;
-    while !left.is_empty() {
-        on_offset(left.start);
-        if mirror_data.is_empty() {
-            mirror_data = mirror_side.batches(index, left.start)?;
+) -> anyhow::Result<BatchComparison> {
+    let mut mirror_batches = VecDeque::new();
+    let mut source_batches = VecDeque::new();
+    let mut equal_batches = 0;
+    while !remaining.is_empty() {
+        on_offset(remaining.start);
+        if mirror_batches.is_empty() {
+            mirror_batches = mirror_side.batches(index, remaining.start)?;
         }
-        if source_data.is_empty() {
-            source_data = source_side.batches(index, left.start)?;
+        if source_batches.is_empty() {
+            source_batches = source_side.batches(index, remaining.start)?;
         }
 
-        match (mirror_data.pop_front(), source_data.pop_front()) {
-            (Some(copied), Some(other)) if copied == other => {
-                left.start = copied.header.next_offset()
+        match (mirror_batches.pop_front(), source_batches.pop_front()) {
+            (Some(copy), Some(original)) if copy == original => {
+                remaining.start = copy.header.next_offset()
             }
-            _ => return Ok((equal, Some(left.start))),
+            _ => {
+                return Ok(BatchComparison {
+                    equal_batches,
+                    first_difference: Some(remaining.start),
+                });
+            }
         }
-        equal += 1;
+        equal_batches += 1;
     }
-    Ok((equal, None))
+    Ok(BatchComparison {
+        equal_batches,
+        first_difference: None,
+    })
 }
 
-/// Compares the last committed record of each key. Returns the offset up to which records were
-/// compared, and the lowest offset at which the sides differ.
+/// The result of comparing a partition key by key.
+struct KeyComparison {
+    /// The offset up to which records were compared.
+    compared_end: i64,
+    /// The lowest offset at which the sides differ.
+    first_difference: Option<i64>,
+}
+
+/// The committed contents of a compacted partition.
+struct KeySnapshot {
+    keys: Keys,
+    /// The last stable offset.
+    lso: i64,
+}
+
+/// Compares the last committed record of each key.
 fn compare_keys(
     mirror_side: &Side,
     source_side: &Side,
     index: i32,
-    both: Range<i64>,
-) -> anyhow::Result<(i64, Option<i64>)> {
-    let (mirror_data, mirror_end) = mirror_side.keys(index, both.start)?;
-    let (source_data, source_end) = source_side.keys(index, both.start)?;
-    let end = both.end.min(mirror_end).min(source_end);
+    mirrored: Range<i64>,
+) -> anyhow::Result<KeyComparison> {
+    let mirror = mirror_side.keys(index, mirrored.start)?;
+    let source = source_side.keys(index, mirrored.start)?;
+    let compared_end = mirrored.end.min(mirror.lso).min(source.lso);
 
     let differs_at = |key: &Vec<u8>| {
-        let in_mirror = mirror_data.get(key);
-        let in_source = source_data.get(key);
+        let in_mirror = mirror.keys.get(key);
+        let in_source = source.keys.get(key);
 
         // Skip a key whose last record is beyond the compared range, because that record may have
         // superseded the record that was copied.
-        let is_newer = |last: &LastRecord| last.offset >= end;
+        let is_newer = |last: &LastRecord| last.offset >= compared_end;
         if in_mirror.is_some_and(is_newer) || in_source.is_some_and(is_newer) {
             return None;
         }
@@ -283,13 +385,16 @@ fn compare_keys(
     };
 
     // Detect a transaction that has ended in the source cluster but is still open in the mirror.
-    // The mirror's last stable offset then stays below the source's, although the mirror has all
-    // records up to the source's.
-    let hangs_at = (mirror_end < source_end && source_end <= both.end).then_some(mirror_end);
+    // The mirror's last stable offset (LSO) then stays below the source's LSO, although the mirror
+    // has all records up to the source's LSO.
+    let hangs_at = (mirror.lso < source.lso && source.lso <= mirrored.end).then_some(mirror.lso);
 
-    let keys = mirror_data.keys().chain(source_data.keys());
+    let keys = mirror.keys.keys().chain(source.keys.keys());
     let first_difference = keys.filter_map(differs_at).chain(hangs_at).min();
-    Ok((end, first_difference))
+    Ok(KeyComparison {
+        compared_end,
+        first_difference,
+    })
 }
 
 impl Side {
@@ -313,10 +418,11 @@ impl Side {
 
     fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
         let mut at = |when| {
-            block_on(
-                self.client
-                    .offsets_or_end(&[(Arc::clone(&self.topic), index, when)]),
-            )
+            block_on(self.client.offsets_or_end(&[OffsetLookup::new(
+                Arc::clone(&self.topic),
+                index,
+                when,
+            )]))
         };
         Ok(at(OffsetQuery::Earliest)?[0]..at(OffsetQuery::Latest)?[0])
     }
@@ -337,13 +443,13 @@ impl Side {
 
     /// Reads the committed records starting at `from`. Returns the last record of each key, and the
     /// last stable offset.
-    fn keys(&self, index: i32, from: i64) -> anyhow::Result<(Keys, i64)> {
+    fn keys(&self, index: i32, from: i64) -> anyhow::Result<KeySnapshot> {
         let config = Config {
             reads_uncommitted: false,
             ..self.config.clone()
         };
         let mut consumer = Consumer::new(block_on(Client::connect(Thread::default(), config))?);
-        let end = block_on(consumer.client().offsets_or_end(&[(
+        let end = block_on(consumer.client().offsets_or_end(&[OffsetLookup::new(
             Arc::clone(&self.topic),
             index,
             OffsetQuery::Latest,
@@ -364,7 +470,7 @@ impl Side {
                 }
             }
         }
-        Ok((keys, end))
+        Ok(KeySnapshot { keys, lso: end })
     }
 }
 

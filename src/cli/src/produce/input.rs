@@ -17,6 +17,7 @@ use tailwater_terminal::{Progress, Usage};
 use super::InputFormat;
 use crate::escapes::unescape;
 use crate::json;
+use crate::json::InputRecord;
 use crate::tool_properties::ToolProperties;
 use tailwater_analytics_api::ValueTemplate;
 
@@ -24,11 +25,11 @@ use tailwater_analytics_api::ValueTemplate;
 /// `socket.request.max.bytes`.
 const LINE_BYTES_MAX: usize = 128 << 20;
 
-/// A record to send.
-pub(super) struct InputRecord {
-    /// The partition, if the input specifies one.
-    pub(super) partition: Option<i32>,
-    pub(super) record: Record,
+/// The parts of a line.
+#[derive(Debug, PartialEq, Eq)]
+struct KeyValue {
+    key: Option<Bytes>,
+    value: Bytes,
 }
 
 /// A source of records.
@@ -247,15 +248,20 @@ impl Lines {
 
         if self.input_format == InputFormat::Jsonl {
             let line = String::from_utf8(line).with_context(|| format!("line {number}"))?;
-            let (partition, mut record) =
-                json::to_record(&line).with_context(|| format!("line {number}"))?;
+            let InputRecord {
+                partition,
+                mut record,
+            } = json::to_record(&line).with_context(|| format!("line {number}"))?;
             record.key = record.key.or_else(|| common.key.clone());
             record.headers.extend(common.headers.iter().cloned());
             return Ok(Some(InputRecord { partition, record }));
         }
 
-        let (key, value) = match &self.format {
-            None => (None, Bytes::from(line)),
+        let KeyValue { key, value } = match &self.format {
+            None => KeyValue {
+                key: None,
+                value: Bytes::from(line),
+            },
             Some(format) => format.split(&line).with_context(|| {
                 format!("line {number} does not match the -f format or key.separator")
             })?,
@@ -327,10 +333,13 @@ impl LineFormat {
     }
 
     /// Splits a line into its key and value. Returns `None` if the line does not match the format.
-    fn split(&self, line: &[u8]) -> Option<(Option<Bytes>, Bytes)> {
+    fn split(&self, line: &[u8]) -> Option<KeyValue> {
         let rest = line.strip_prefix(self.before.as_slice())?;
         let Some(between) = &self.between else {
-            return Some((None, Bytes::copy_from_slice(rest)));
+            return Some(KeyValue {
+                key: None,
+                value: Bytes::copy_from_slice(rest),
+            });
         };
 
         let at = rest
@@ -338,10 +347,10 @@ impl LineFormat {
             .position(|window| window == between)?;
         let key = rest.get(..at)?;
         let value = rest.get(at + between.len()..)?;
-        Some((
-            Some(Bytes::copy_from_slice(key)),
-            Bytes::copy_from_slice(value),
-        ))
+        Some(KeyValue {
+            key: Some(Bytes::copy_from_slice(key)),
+            value: Bytes::copy_from_slice(value),
+        })
     }
 }
 
@@ -354,7 +363,10 @@ mod tests {
         let parse =
             |arguments: [&str; 2]| LineFormat::from_properties(&arguments.map(String::from));
         let format = parse(["parse.key=true", "key.separator=%"]).unwrap();
-        let expected = (Some(Bytes::from("a")), Bytes::from("b%c"));
+        let expected = KeyValue {
+            key: Some(Bytes::from("a")),
+            value: Bytes::from("b%c"),
+        };
         assert_eq!(format.unwrap().split(b"a%b%c"), Some(expected));
         assert!(matches!(
             parse(["parse.key=false", "key.separator=:"]),
@@ -366,7 +378,8 @@ mod tests {
     #[test]
     fn format_splits_lines_into_key_and_value() {
         let of = |format: &str, line: &str| {
-            let (key, value) = LineFormat::parse(format).unwrap().split(line.as_bytes())?;
+            let KeyValue { key, value } =
+                LineFormat::parse(format).unwrap().split(line.as_bytes())?;
             let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             Some((key.map(text), text(value)))
         };

@@ -24,8 +24,9 @@ use super::latency::print_waterfall;
 use super::nodes::{NodeArgs, Nodes};
 use super::output::Output;
 use super::registry::{EncodeArgs, RecordEncoder};
+use crate::json::InputRecord;
 use crate::unoptimized;
-use input::{Input, InputRecord, LineFormat, Lines};
+use input::{Input, LineFormat, Lines};
 
 use tailwater_analytics_api::ValueTemplate;
 
@@ -138,7 +139,7 @@ struct RateLimiter {
 
 impl RateLimiter {
     /// Returns how long to wait before sending the next record.
-    fn left(&self) -> Duration {
+    fn next_wait(&self) -> Duration {
         let due = self.rate.map_or(0.0, |rate| self.sent as f64 / rate);
         let due = Duration::try_from_secs_f64(due).unwrap_or(Duration::MAX);
         due.saturating_sub(self.began.elapsed())
@@ -185,7 +186,7 @@ impl Produce {
 
     /// Returns a record with the default key and headers from the command line. Its timestamp is a
     /// placeholder, because each record gets its own.
-    fn common(&self) -> anyhow::Result<Record> {
+    fn record_defaults(&self) -> anyhow::Result<Record> {
         let headers = self.header.iter().map(|header| {
             let divided = header.split_once('=');
             let (key, value) = divided
@@ -205,20 +206,21 @@ impl Produce {
 
     /// Returns the source of records that the arguments select.
     fn input(&self) -> anyhow::Result<Input> {
-        let once = |value| Input::Same {
+        let repeated = |value| Input::Same {
             value,
             left: self.count.unwrap_or(1),
         };
 
         if self.null {
-            return Ok(once(None));
+            return Ok(repeated(None));
         }
         if let Some(value) = self.value.as_ref().or(self.flag_value.as_ref()) {
-            return Ok(once(Some(Bytes::from(value.clone()))));
+            return Ok(repeated(Some(Bytes::from(value.clone()))));
         }
         if let Some(template) = &self.template {
             return Ok(Input::ValueTemplate {
-                template: ValueTemplate::parse(template).map_err(Usage)?,
+                template: ValueTemplate::parse(template)
+                    .map_err(|error| Usage(error.to_string()))?,
                 made: 0,
                 left: self.count.unwrap_or(1),
             });
@@ -261,7 +263,7 @@ impl Produce {
         }
 
         let config = self.config()?;
-        let common = self.common()?;
+        let defaults = self.record_defaults()?;
         let input = self.input()?;
         let encoder = self.encoding.encoder(&self.topic, &self.target)?;
 
@@ -276,10 +278,10 @@ impl Produce {
         let client = block_on(Client::connect(Thread::default(), client_config))?;
         let mut producer = Producer::new(client, config);
 
-        let summary = self.send_all(&mut producer, input, &common, &encoder)?;
+        let summary = self.send_all(&mut producer, input, &defaults, &encoder)?;
         summary.print(&self.topic);
         if self.explain {
-            self.explained(&client_id, summary.last.as_ref())
+            self.print_explanation(&client_id, summary.last.as_ref())
         } else if self.prints_summary() {
             self.output.print(&COLUMNS, vec![summary.row(&self.topic)])
         } else {
@@ -292,7 +294,7 @@ impl Produce {
         &self,
         producer: &mut Producer<Thread>,
         mut input: Input,
-        common: &Record,
+        defaults: &Record,
         encoder: &RecordEncoder,
     ) -> anyhow::Result<DeliverySummary> {
         let topic: Arc<str> = Arc::from(self.topic.as_str());
@@ -306,7 +308,7 @@ impl Produce {
 
         loop {
             // Flush before waiting, so that earlier records are not held back.
-            let wait = limiter.left();
+            let wait = limiter.next_wait();
             if !wait.is_zero() || input.may_block()? {
                 summary.add(block_on(producer.flush())?);
                 std::thread::sleep(wait);
@@ -314,15 +316,15 @@ impl Produce {
 
             // After invalid input, deliver the earlier records, so that the reported count is
             // exact.
-            let InputRecord { partition, record } = match next_encoded(&mut input, common, encoder)
-            {
-                Ok(Some(next)) => next,
-                Ok(None) => break,
-                Err(error) => {
-                    summary.add(block_on(producer.flush())?);
-                    return Err(error.context(summary.error_context()));
-                }
-            };
+            let InputRecord { partition, record } =
+                match next_encoded(&mut input, defaults, encoder) {
+                    Ok(Some(next)) => next,
+                    Ok(None) => break,
+                    Err(error) => {
+                        summary.add(block_on(producer.flush())?);
+                        return Err(error.context(summary.error_context()));
+                    }
+                };
 
             // Looking the topic up may create it, so wait until there is a record to send.
             if limiter.sent == 0 {
@@ -341,7 +343,7 @@ impl Produce {
     /// Implements `--explain`: fetches the stage times of the last produce request with the client
     /// ID `client` from the broker's admin API, and prints them as a chart. `last` is the batch
     /// that the request delivered.
-    fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
+    fn print_explanation(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
         // Ask the leader of the last record's partition, or else the first node.
         let leader = last.and_then(|last| self.leader(last.partition));
         let nodes = match self.node_args.named(&self.target) {
@@ -389,10 +391,10 @@ impl Produce {
 /// Reads the next record, and encodes it with the selected schemas.
 fn next_encoded(
     input: &mut Input,
-    common: &Record,
+    defaults: &Record,
     encoder: &RecordEncoder,
 ) -> anyhow::Result<Option<InputRecord>> {
-    let Some(InputRecord { partition, record }) = input.next(common)? else {
+    let Some(InputRecord { partition, record }) = input.next(defaults)? else {
         return Ok(None);
     };
     let record = encoder.encode(record)?;

@@ -36,11 +36,11 @@ pub(super) const HISTORY: Duration = Duration::from_secs(120);
 /// The time without a response after which data is reported as stale.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(4);
 
-/// The result of a query. An error is a message for the user.
+/// The result of a query.
 #[derive(Debug)]
 pub(super) enum Update {
-    Sample(Result<Sample, String>),
-    Rows(View, Result<Partial<Row>, String>),
+    Sample(anyhow::Result<Sample>),
+    Rows(View, anyhow::Result<Partial<Row>>),
 }
 
 /// The outcome of the latest query of one kind.
@@ -55,9 +55,9 @@ struct QueryStatus {
 
 impl QueryStatus {
     /// Notes the outcome of a query, and returns its value if it succeeded.
-    fn note<T>(&mut self, result: Result<T, String>, now: Duration) -> Option<T> {
+    fn note<T>(&mut self, result: anyhow::Result<T>, now: Duration) -> Option<T> {
         self.since = now;
-        self.error = result.as_ref().err().cloned();
+        self.error = result.as_ref().err().map(|error| format!("{error:#}"));
         result.ok()
     }
 

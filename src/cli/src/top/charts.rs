@@ -21,8 +21,14 @@ use super::views::{Totals, WINDOW_SECONDS};
 /// The width below which only the throughput chart is drawn.
 const TWO_CHARTS_WIDTH_MIN: u16 = 70;
 
-/// One line of a chart: its name, its colour and its value at one time.
-type Series = (&'static str, Color, fn(&Totals) -> Option<u64>);
+/// One line of a chart.
+#[derive(Clone, Copy)]
+struct Series {
+    name: &'static str,
+    color: Color,
+    /// Returns the line's value at one time.
+    value: fn(&Totals) -> Option<u64>,
+}
 
 /// The contents of a chart.
 struct TimeChart {
@@ -38,8 +44,16 @@ pub(super) fn render(frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration
     let throughput = TimeChart {
         title: "Throughput".to_owned(),
         series: [
-            ("out", Color::Magenta, |totals| Some(totals.bytes_out_per_s)),
-            ("in", Color::Cyan, |totals| Some(totals.bytes_in_per_s)),
+            Series {
+                name: "out",
+                color: Color::Magenta,
+                value: |totals| Some(totals.bytes_out_per_s),
+            },
+            Series {
+                name: "in",
+                color: Color::Cyan,
+                value: |totals| Some(totals.bytes_in_per_s),
+            },
         ],
         format: |bytes| format!("{}/s", ByteSize(bytes)),
         unit_ratio: 1024,
@@ -51,8 +65,16 @@ pub(super) fn render(frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration
     let latency = TimeChart {
         title: format!("{} latency ({WINDOW_SECONDS} s)", one_line(&app.api)),
         series: [
-            ("p50", Color::Green, |totals| totals.p50_us),
-            ("p99", Color::Yellow, |totals| totals.p99_us),
+            Series {
+                name: "p50",
+                color: Color::Green,
+                value: |totals| totals.p50_us,
+            },
+            Series {
+                name: "p99",
+                color: Color::Yellow,
+                value: |totals| totals.p99_us,
+            },
         ],
         format: latency,
         unit_ratio: 1000,
@@ -68,7 +90,7 @@ impl TimeChart {
         // Compute the lines, and scale the vertical axis to the highest point.
         let lines = self
             .series
-            .map(|(_, color, value)| (color, segments(app, now, value)));
+            .map(|series| (series.color, segments(app, now, series.value)));
         let points = lines.iter().flat_map(|(_, segments)| segments).flatten();
         let highest = points.map(|(_, value)| *value as u64).max().unwrap_or(0);
         let top = axis_top(highest, self.unit_ratio);
@@ -97,7 +119,7 @@ impl TimeChart {
 
         let legend = self
             .series
-            .map(|(name, color, _)| format!(" ━ {name} ").fg(color));
+            .map(|series| format!(" ━ {} ", series.name).fg(series.color));
         let block = panel(format!(" {} ", self.title))
             .title_bottom(Line::from(legend.to_vec()).right_aligned());
         let chart = Chart::new(datasets.collect()).x_axis(times).y_axis(values);

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_client::{Committed, Position};
+use tailwater_client::{Committed, TopicPartition};
 
 use crate::groups::age_seconds;
 
@@ -29,7 +29,7 @@ struct Lookup {
 
 /// The timestamps at one group's committed offsets.
 #[derive(Debug, Default)]
-pub(super) struct RecordAges(BTreeMap<Position, Lookup>);
+pub(super) struct RecordAges(BTreeMap<TopicPartition, Lookup>);
 
 impl RecordAges {
     /// Returns the highest age in seconds among the `lagging` partitions. Calls `fetch` for the
@@ -38,7 +38,7 @@ impl RecordAges {
         &mut self,
         lagging: &Committed,
         now_ms: i64,
-        fetch: impl FnOnce(&Committed) -> anyhow::Result<BTreeMap<Position, i64>>,
+        fetch: impl FnOnce(&Committed) -> anyhow::Result<BTreeMap<TopicPartition, i64>>,
     ) -> anyhow::Result<Option<f64>> {
         // Evict the timestamps that are due to be fetched again.
         self.0.retain(|partition, known| {
@@ -88,7 +88,7 @@ mod tests {
         let mut fetches = 0;
         // Each record's timestamp equals its offset.
         let mut at = |offset, now_ms| {
-            let lagging = Committed::from([(("t".into(), 0), offset)]);
+            let lagging = Committed::from([(TopicPartition::new("t", 0), offset)]);
             let age = ages.oldest(&lagging, now_ms, |due| {
                 fetches += 1;
                 Ok(due.clone())

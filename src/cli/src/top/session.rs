@@ -153,9 +153,7 @@ fn spawn_threads(
 
     let sampled = source.clone();
     spawn_poller(events.clone(), move || {
-        Some(Update::Sample(
-            sampled.sample().map_err(|error| format!("{error:#}")),
-        ))
+        Some(Update::Sample(sampled.sample()))
     })?;
 
     // The topics and partitions are part of each sample. Query the other views only while they are
@@ -169,10 +167,7 @@ fn spawn_threads(
                 return None;
             }
             let rows = source.rows(view);
-            Some(Update::Rows(
-                view,
-                rows.map_err(|error| format!("{error:#}")),
-            ))
+            Some(Update::Rows(view, rows))
         })?;
     }
     Ok(())

@@ -236,15 +236,22 @@ fn cell(name: &str, value: &Value) -> String {
 /// Orders missing values before numbers, and numbers before names. `orders-2` comes before
 /// `orders-10`.
 fn compare(a: &Value, b: &Value) -> Ordering {
-    /// Returns the sort key of a name: its text without trailing digits, then its length, then the
-    /// whole name.
-    fn name(value: &Value) -> Option<(&str, usize, &str)> {
+    /// The sort key of a name.
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    struct NameKey<'a> {
+        /// The name without its trailing digits.
+        stem: &'a str,
+        length: usize,
+        name: &'a str,
+    }
+
+    fn name(value: &Value) -> Option<NameKey<'_>> {
         let name = value.as_str()?;
-        Some((
-            name.trim_end_matches(|c: char| c.is_ascii_digit()),
-            name.len(),
+        Some(NameKey {
+            stem: name.trim_end_matches(|c: char| c.is_ascii_digit()),
+            length: name.len(),
             name,
-        ))
+        })
     }
     let number = |value: &Value| value.as_f64().unwrap_or(f64::NEG_INFINITY);
     name(a).cmp(&name(b)).then(number(a).total_cmp(&number(b)))

@@ -191,7 +191,10 @@ fn lost_broker_is_reported_until_it_responds_again() {
         &screen(&mut app, (80, 24), later),
         &["no response for 9 s", "orders-0"],
     );
-    app.handle_update(Update::Sample(Err("connection refused".to_owned())), later);
+    app.handle_update(
+        Update::Sample(Err(anyhow::anyhow!("connection refused"))),
+        later,
+    );
     let lost = screen(&mut app, (80, 24), later);
     assert_shows(&lost, &["Retrying: connection refused", "orders-0"]);
     assert!(
@@ -214,7 +217,10 @@ fn untrusted_names_and_errors_are_escaped() {
         json!([hostile]),
     ];
     app.handle_update(Update::Rows(View::Group, Ok(complete(vec![row]))), NOW);
-    app.handle_update(Update::Rows(View::Group, Err(hostile)), NOW);
+    app.handle_update(
+        Update::Rows(View::Group, Err(anyhow::anyhow!(hostile))),
+        NOW,
+    );
     let screen = screen(&mut app, (100, 24), NOW);
     assert_eq!(
         screen.matches(r"a\u001b[2J\u009b\u202ex").count(),

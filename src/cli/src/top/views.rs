@@ -225,7 +225,7 @@ impl Source {
 
     /// Returns the addresses from which the nodes are found.
     pub(super) fn address(&self) -> anyhow::Result<String> {
-        let (bootstrap, _) = self.target.resolved()?;
+        let bootstrap = self.target.resolved()?.bootstrap;
         Ok(self.node_args.named(&self.target).unwrap_or(bootstrap))
     }
 
@@ -354,7 +354,7 @@ impl Source {
 
     /// Returns one row of [`SHARDS`] for each shard of a node.
     fn shards(&self, node: &Node) -> anyhow::Result<Rows> {
-        let (_, metrics) = node.api.get("/metrics")?;
+        let metrics = node.api.get("/metrics")?.body;
         let busy = shard_values(&metrics, "tailwater_shard_utilization_ratio");
         let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
         let budget = node.api.json("/v1/shards")?["error_budget_remaining"].as_f64();
@@ -364,7 +364,7 @@ impl Source {
             let latency = self.latency(node, Some(shard))?;
             let rate = latency.requests_per_s;
             let at = latency.percentiles;
-            let below = |index: usize| {
+            let upper_bound_us = |index: usize| {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))
             };
@@ -374,9 +374,9 @@ impl Source {
                 json!(shard),
                 json!((busy * 100.0).round() as u64),
                 json!(rate),
-                below(P50),
-                below(P99),
-                below(P999),
+                upper_bound_us(P50),
+                upper_bound_us(P99),
+                upper_bound_us(P999),
                 json!(tail.map(|(stage, _)| stage)),
                 json!(stalls as u64),
                 json!(budget),
@@ -392,11 +392,17 @@ impl Source {
             .iter()
             .map(|stage| stage.name());
         let rows = stages.map(|stage| {
-            let of = |index: usize| {
+            let stage_us = |index: usize| {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["stages"][stage]))
             };
-            vec![json!(stage), json!(node.id()), of(P50), of(P99), of(P999)]
+            vec![
+                json!(stage),
+                json!(node.id()),
+                stage_us(P50),
+                stage_us(P99),
+                stage_us(P999),
+            ]
         });
 
         // Drop the stages without any time. The first two cells are the stage and the broker.
@@ -420,14 +426,14 @@ impl Source {
             let lag = block_on(client.lag(&group.group))?;
             let ages = ages_by_group.entry(group.group.clone()).or_default();
             let now_ms = now_ms();
-            let longest = ages.oldest(&groups::lagging(&lag), now_ms, |due| {
+            let oldest_age_s = ages.oldest(&groups::lagging(&lag), now_ms, |due| {
                 groups::timestamps_at(self.target.connect()?, due)
             })?;
             rows.push(vec![
                 json!(group.group),
                 json!(group.state),
                 json!(lag.values().map(|lag| lag.offsets()).sum::<i64>()),
-                json!(longest),
+                json!(oldest_age_s),
                 json!(lag.len()),
             ]);
         }
@@ -496,6 +502,7 @@ fn client_rows(nodes: &[ClientActivity]) -> Rows {
                 json!(sum(rates.into_iter())),
             ]
         });
+    // Sort by `max_us`.
     let mut rows: Rows = rows.collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
     rows
@@ -597,6 +604,7 @@ pub(super) fn topic_rows(partitions: &[Value]) -> Rows {
             json!(total("slow_requests")),
         ]
     });
+    // Sort by `records_per_s`.
     let mut rows: Rows = rows.collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
     rows

@@ -24,11 +24,11 @@ use tailwater_record::Workspace;
 use super::queue::{Batch, Encoder, NextBatch, PartitionQueue};
 use super::request::Batches;
 use super::{ProducerConfig, ProducerId};
-use crate::{Error, Position, Record, partition_of_key};
+use crate::{Error, Record, TopicPartition, partition_of_key};
 
 /// The outcome of a batch: its base offset, which is -1 if unknown, or an error.
 pub(super) struct Completion<W> {
-    pub(super) partition: Position,
+    pub(super) partition: TopicPartition,
     pub(super) waiters: Vec<W>,
     pub(super) result: Result<i64, Error>,
 }
@@ -50,7 +50,7 @@ impl TopicState {
 
 /// A batch that may be sent now.
 struct Sendable<'a> {
-    partition: &'a Position,
+    partition: &'a TopicPartition,
     /// The batch's position in the order of creation, across all partitions. See [`Batch::number`].
     number: u64,
     /// When the batch's linger time ends, or zero if it does not linger.
@@ -64,7 +64,7 @@ pub(super) struct Accumulator<W> {
     is_idempotent: bool,
     encoder: Encoder,
     topics: BTreeMap<Arc<str>, TopicState>,
-    queues: BTreeMap<Position, PartitionQueue<W>>,
+    queues: BTreeMap<TopicPartition, PartitionQueue<W>>,
     batches_created: u64,
     /// Batches with a lower number do not linger.
     flushed_below: u64,
@@ -117,7 +117,7 @@ impl<W> Accumulator<W> {
         topic: &Arc<str>,
         requested: Option<i32>,
         record: &Record,
-    ) -> Result<Position, Error> {
+    ) -> Result<TopicPartition, Error> {
         let TopicState { partitions, sticky } = self.topics[topic];
         let index = match (requested, &record.key) {
             (Some(index), _) if (0..partitions).contains(&index) => index,
@@ -129,18 +129,20 @@ impl<W> Accumulator<W> {
             }
             (None, Some(key)) => partition_of_key(key, partitions),
             // The sticky partition's batch is full, so move on to the next partition.
-            (None, None) if self.is_full(&(Arc::clone(topic), sticky), record) => {
+            (None, None)
+                if self.is_full(&TopicPartition::new(Arc::clone(topic), sticky), record) =>
+            {
                 let state = self.topics.get_mut(topic).expect("the topic is known");
                 state.advance();
                 state.sticky
             }
             (None, None) => sticky,
         };
-        Ok((Arc::clone(topic), index))
+        Ok(TopicPartition::new(Arc::clone(topic), index))
     }
 
     /// Returns whether the partition has an open batch without room for `record`.
-    pub(super) fn is_full(&self, partition: &Position, record: &Record) -> bool {
+    pub(super) fn is_full(&self, partition: &TopicPartition, record: &Record) -> bool {
         let open = self
             .queues
             .get(partition)
@@ -152,7 +154,7 @@ impl<W> Accumulator<W> {
     /// to be sent.
     pub(super) fn append(
         &mut self,
-        partition: Position,
+        partition: TopicPartition,
         record: &Record,
         waiter: W,
         now: Duration,
@@ -193,8 +195,8 @@ impl<W> Accumulator<W> {
         self.queues.values().any(PartitionQueue::awaits_response)
     }
 
-    /// Returns whether there is no usable producer ID, at first or because a failed batch left a
-    /// gap in a sequence.
+    /// Returns whether an idempotent producer has no usable producer ID. Either it has not received
+    /// one yet, or a failed batch has left a gap in a sequence.
     pub(super) fn lacks_producer_id(&self) -> bool {
         self.is_idempotent && self.encoder.producer_id.is_none()
     }
@@ -223,24 +225,24 @@ impl<W> Accumulator<W> {
     }
 
     /// Returns the partitions that have batches and satisfy `filter`, in order.
-    fn waiting(&self, filter: impl Fn(&PartitionQueue<W>) -> bool) -> Vec<Position> {
+    fn waiting(&self, filter: impl Fn(&PartitionQueue<W>) -> bool) -> Vec<TopicPartition> {
         let queues = self.queues.iter();
         let waiting = queues.filter(|(_, queue)| !queue.batches.is_empty() && filter(queue));
         waiting.map(|(partition, _)| partition.clone()).collect()
     }
 
     /// Returns the partitions that have batches and no known leader, in order.
-    pub(super) fn without_leader(&self) -> Vec<Position> {
+    pub(super) fn without_leader(&self) -> Vec<TopicPartition> {
         self.waiting(|queue| queue.leader.is_none())
     }
 
     /// Returns the partitions that have batches and have yet to be added to the transaction, in
     /// order.
-    pub(super) fn outside_transaction(&self) -> Vec<Position> {
+    pub(super) fn outside_transaction(&self) -> Vec<TopicPartition> {
         self.waiting(|queue| self.encoder.is_transactional && !queue.is_in_transaction)
     }
 
-    pub(super) fn add_to_transaction(&mut self, partitions: &[Position]) {
+    pub(super) fn add_to_transaction(&mut self, partitions: &[TopicPartition]) {
         for partition in partitions {
             self.queue(partition).is_in_transaction = true;
         }
@@ -252,13 +254,13 @@ impl<W> Accumulator<W> {
         }
     }
 
-    fn queue(&mut self, partition: &Position) -> &mut PartitionQueue<W> {
+    fn queue(&mut self, partition: &TopicPartition) -> &mut PartitionQueue<W> {
         let queue = self.queues.get_mut(partition);
         queue.expect("queues are never removed")
     }
 
     /// Sets the leader of a partition from [`Accumulator::without_leader`].
-    pub(super) fn set_leader(&mut self, partition: &Position, leader: i32) {
+    pub(super) fn set_leader(&mut self, partition: &TopicPartition, leader: i32) {
         self.queue(partition).leader = Some(leader);
     }
 
@@ -323,7 +325,10 @@ impl<W> Accumulator<W> {
             let batch = queue.send_next(&mut self.encoder);
 
             // If this was the sticky partition's last open batch, move on to the next partition.
-            let (topic, index) = &partition;
+            let TopicPartition {
+                topic,
+                partition: index,
+            } = &partition;
             if let Some(topic) = self.topics.get_mut(topic)
                 && topic.sticky == *index
                 && queue.open_bytes().is_none()
@@ -338,7 +343,11 @@ impl<W> Accumulator<W> {
     }
 
     /// Handles the outcome of a partition's oldest request in flight.
-    pub(super) fn handle_response(&mut self, partition: &Position, result: Result<i64, Error>) {
+    pub(super) fn handle_response(
+        &mut self,
+        partition: &TopicPartition,
+        result: Result<i64, Error>,
+    ) {
         let queue = self.queue(partition);
 
         // Ignore the response to a batch that was in flight behind a failed batch.
@@ -356,7 +365,7 @@ impl<W> Accumulator<W> {
     }
 
     /// Retries a partition's batches, or fails the oldest if `error` is permanent.
-    pub(super) fn handle_error(&mut self, partition: &Position, error: &Error) {
+    pub(super) fn handle_error(&mut self, partition: &TopicPartition, error: &Error) {
         if error.is_permanent() {
             return self.fail_oldest(partition, error);
         }
@@ -399,11 +408,10 @@ impl<W> Accumulator<W> {
         };
 
         for partition in self.waiting(is_expired) {
-            let (topic, index) = &partition;
             while is_expired(self.queue(&partition)) {
                 let error = Error::DeliveryTimedOut {
-                    topic: topic.to_string(),
-                    partition: *index,
+                    topic: partition.topic.to_string(),
+                    partition: partition.partition,
                     after: timeout,
                     cause: self.queue(&partition).last_error.clone().map(Box::new),
                 };
@@ -414,7 +422,7 @@ impl<W> Accumulator<W> {
 
     /// Fails a partition's oldest batch, and the sealed batches whose sequence numbers follow it.
     /// In a transaction, fails all batches of all partitions.
-    fn fail_oldest(&mut self, partition: &Position, error: &Error) {
+    fn fail_oldest(&mut self, partition: &TopicPartition, error: &Error) {
         if self.encoder.is_transactional {
             return self.fail_all(error);
         }
@@ -434,7 +442,7 @@ impl<W> Accumulator<W> {
     }
 
     /// Fails the `count` oldest batches of a partition, which include all its sealed ones.
-    fn fail(&mut self, partition: &Position, count: usize, error: &Error) {
+    fn fail(&mut self, partition: &TopicPartition, count: usize, error: &Error) {
         let queue = self.queue(partition);
         queue.rewind();
         let failed: Vec<_> = queue.batches.drain(..count).collect();
@@ -455,7 +463,12 @@ impl<W> Accumulator<W> {
         }
     }
 
-    fn complete(&mut self, partition: &Position, batch: Batch<W>, result: Result<i64, Error>) {
+    fn complete(
+        &mut self,
+        partition: &TopicPartition,
+        batch: Batch<W>,
+        result: Result<i64, Error>,
+    ) {
         self.completions.push(Completion {
             partition: partition.clone(),
             waiters: batch.waiters,

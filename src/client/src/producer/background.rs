@@ -21,7 +21,7 @@ use super::shared::{FailedBatches, Shared, State, Waiter, retry_shared};
 use super::tasks::Control;
 use super::{Acks, ProducerConfig};
 use crate::on_tokio::now_ms;
-use crate::{Client, Error, Position, Record, Runtime, Tokio};
+use crate::{Client, Error, Record, Runtime, Tokio, TopicPartition};
 
 /// The approximate memory for the delivery of one record, which counts against the buffer.
 const DELIVERY_BYTES: usize = 256;
@@ -251,7 +251,7 @@ impl BackgroundProducer {
     /// Fails if the records together exceed the buffer, and has then buffered none.
     pub async fn send_batch(
         &self,
-        partition: &Position,
+        partition: &TopicPartition,
         records: Vec<Record>,
     ) -> Result<Vec<Delivery>, Error> {
         let bytes = |record: &Record| record.bytes() + DELIVERY_BYTES;

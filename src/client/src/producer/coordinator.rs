@@ -22,7 +22,7 @@ use super::ProducerId;
 use crate::client::{CoordinatorKind, millis, text};
 use crate::replicas::{by_topic, indexes_by_topic};
 use crate::retry::retry;
-use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Position, Runtime};
+use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Runtime, TopicPartition};
 
 /// Gets a producer ID for idempotence without transactions.
 pub(super) async fn new_producer_id<R: Runtime>(
@@ -55,7 +55,7 @@ impl<R: Runtime> Client<R> {
     pub async fn probe_partition(
         &mut self,
         transactional_id: &str,
-        partition: &Position,
+        partition: &TopicPartition,
     ) -> Result<(), Error> {
         // A producer ID of -1 takes over the transactional ID from whoever owns it.
         let unowned = TransactionSession {
@@ -136,7 +136,7 @@ impl TransactionSession {
     pub(super) async fn add_partitions<R: Runtime>(
         &self,
         client: &mut Client<R>,
-        partitions: &[Position],
+        partitions: &[TopicPartition],
     ) -> Result<(), Error> {
         let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
             let topic = AddPartitionsToTxnTopic::default().with_name(name);
@@ -190,11 +190,11 @@ impl TransactionSession {
         member: &GroupMetadata,
         offsets: &Committed,
     ) -> Result<(), Error> {
-        let partitions = offsets.iter().map(|((topic, index), offset)| {
+        let partitions = offsets.iter().map(|(name, offset)| {
             let partition = TxnOffsetCommitRequestPartition::default()
-                .with_partition_index(*index)
+                .with_partition_index(name.partition)
                 .with_committed_offset(*offset);
-            (topic, partition)
+            (&name.topic, partition)
         });
         let topics = by_topic(partitions).map(|(name, partitions)| {
             let topic = TxnOffsetCommitRequestTopic::default().with_name(name);

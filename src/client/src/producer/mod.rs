@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tailwater_record::{Codec, Compression};
 
 use crate::retry::retry;
-use crate::{Client, Error, Record, Runtime};
+use crate::{Client, Error, Record, Runtime, TopicPartition};
 use accumulator::Accumulator;
 use request::ProduceParams;
 
@@ -178,7 +178,7 @@ impl<R: Runtime> Producer<R> {
         written?;
 
         let delivered = completions.into_iter().map(|completion| {
-            let (topic, partition) = completion.partition;
+            let TopicPartition { topic, partition } = completion.partition;
             Ok(Delivered {
                 topic,
                 partition,
@@ -206,8 +206,7 @@ async fn write<R: Runtime>(
     // Find the missing leaders.
     let mut errors = Vec::new();
     for partition in accumulator.without_leader() {
-        let (topic, index) = &partition;
-        match client.leader(topic, *index).await {
+        match client.leader(&partition.topic, partition.partition).await {
             Ok(leader) => accumulator.set_leader(&partition, leader),
             // A partition without a leader must not block the others.
             Err(error @ Error::Broker(_)) => errors.push(error),
@@ -218,14 +217,16 @@ async fn write<R: Runtime>(
     // Send all requests before reading any response, so that the brokers work in parallel.
     let mut requests = Vec::new();
     for leader in accumulator.leaders() {
-        let connection = client.node(leader).await?;
+        let connection = client.connection_to(leader).await?;
         let batches = accumulator.take_request(leader, usize::MAX);
         params.send(connection, &batches).await?;
         requests.push((leader, batches));
     }
 
     for (leader, batches) in requests {
-        let results = params.receive(client.awaited(leader)?, &batches).await?;
+        let results = params
+            .receive(client.awaited_connection(leader)?, &batches)
+            .await?;
         for (partition, result) in batches.keys().zip(results) {
             errors.extend(result.as_ref().err().cloned());
             accumulator.handle_response(partition, result);

@@ -15,10 +15,10 @@ use tailwater_security::Operation;
 use super::Acks;
 use crate::client::{millis, text};
 use crate::replicas::by_topic;
-use crate::{Connection, Error, ErrorCode, Position, Stream};
+use crate::{Connection, Error, ErrorCode, Stream, TopicPartition};
 
 /// The encoded batches of one request.
-pub(super) type Batches = BTreeMap<Position, Bytes>;
+pub(super) type Batches = BTreeMap<TopicPartition, Bytes>;
 
 /// The fields that are the same in all Produce requests of a producer.
 pub(super) struct ProduceParams {
@@ -46,9 +46,9 @@ impl ProduceParams {
     }
 
     fn request(&self, batches: &Batches) -> ProduceRequest {
-        let partitions = batches.iter().map(|((topic, index), batch)| {
-            let data = PartitionProduceData::default().with_index(*index);
-            (topic, data.with_records(Some(batch.clone())))
+        let partitions = batches.iter().map(|(name, batch)| {
+            let data = PartitionProduceData::default().with_index(name.partition);
+            (&name.topic, data.with_records(Some(batch.clone())))
         });
         let topics = by_topic(partitions).map(|(name, partitions)| {
             let topic = TopicProduceData::default().with_name(name);
@@ -86,18 +86,18 @@ impl ProduceParams {
                 .extend(partitions.map(|partition| ((&*topic.name.0, partition.index), partition)));
         }
 
-        let outcome = |(topic, index): &Position| {
-            let found = found.get(&(&**topic, *index));
+        let outcome = |name: &TopicPartition| {
+            let found = found.get(&(&*name.topic, name.partition));
             let found = found.ok_or_else(|| Error::Malformed {
                 addr: connection.addr().clone(),
-                reason: format!("missing {topic}-{index}"),
+                reason: format!("missing {name}"),
             })?;
             // A duplicate batch was written by an earlier attempt, so it counts as a success.
             if found.error_code != ErrorCode::DuplicateSequenceNumber.code() {
                 Error::check(found.error_code, found.error_message.as_deref(), || {
-                    format!("writing to {topic}-{index}")
+                    format!("writing to {name}")
                 })
-                .map_err(|error| error.on_topic(Operation::Write, topic))?;
+                .map_err(|error| error.on_topic(Operation::Write, &name.topic))?;
             }
             Ok(found.base_offset)
         };

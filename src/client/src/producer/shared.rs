@@ -136,7 +136,7 @@ impl State {
                 self.failed_batches.last_error = Some(error.clone());
             }
 
-            let (_, partition) = completion.partition;
+            let partition = completion.partition.partition;
             for (index, waiter) in (0..).zip(completion.waiters) {
                 let result = completion.result.clone().map(|base_offset| RecordMetadata {
                     partition,

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::request::Batches;
 use super::shared::{Shared, State};
 use super::{Acks, coordinator};
-use crate::{Address, Client, Connection, Error, Position, Runtime, Tokio};
+use crate::{Address, Client, Connection, Error, Runtime, Tokio, TopicPartition};
 
 /// The size at which a request takes no more batches. This limits the time for which the state is
 /// locked while they are compressed.
@@ -210,17 +210,17 @@ impl Control {
                 self.backoff.reset();
                 shared.update(|state| state.accumulator.add_to_transaction(&partitions));
             }
-            Err(error) => report(shared, &partitions, &error),
+            Err(error) => fail_or_retry(shared, &partitions, &error),
         }
     }
 }
 
-fn have_same_topic((topic, _): &Position, (other_topic, _): &Position) -> bool {
-    topic == other_topic
+fn have_same_topic(partition: &TopicPartition, other: &TopicPartition) -> bool {
+    partition.topic == other.topic
 }
 
 /// Passes `error` to each of `partitions`, which retries or fails its batches.
-fn report(shared: &Shared, partitions: &[Position], error: &Error) {
+fn fail_or_retry(shared: &Shared, partitions: &[TopicPartition], error: &Error) {
     shared.update(|state| {
         for partition in partitions {
             state.accumulator.handle_error(partition, error);
@@ -229,15 +229,18 @@ fn report(shared: &Shared, partitions: &[Position], error: &Error) {
 }
 
 /// Looks up the leaders of some partitions of one topic.
-async fn find_leaders(shared: &Shared, client: &mut Client<Tokio>, partitions: &[Position]) {
-    let (name, _) = &partitions[0];
+async fn find_leaders(shared: &Shared, client: &mut Client<Tokio>, partitions: &[TopicPartition]) {
+    let name = &partitions[0].topic;
     let topic = match client.topic(name).await {
         Ok(topic) => topic,
-        Err(error) => return report(shared, partitions, &error),
+        Err(error) => return fail_or_retry(shared, partitions, &error),
     };
 
     for partition in partitions {
-        let (name, index) = partition;
+        let TopicPartition {
+            topic: name,
+            partition: index,
+        } = partition;
         let leader = client.leader(name, *index).await;
         shared.update(|state| match leader {
             Ok(leader) => state.accumulator.set_leader(partition, leader),

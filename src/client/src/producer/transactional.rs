@@ -13,7 +13,7 @@ use super::background::{BackgroundProducer, Delivery, PipelineConfig};
 use super::coordinator::TransactionSession;
 use super::shared::{Shared, retry_shared};
 use super::{ProducerConfig, ProducerId};
-use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Position, Record, Tokio};
+use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Record, Tokio, TopicPartition};
 
 /// The settings of a [`TransactionalProducer`].
 #[derive(Debug, Clone)]
@@ -188,7 +188,7 @@ impl TransactionalProducer {
     /// Fails like that method, or if the transaction has already failed.
     pub async fn send_batch(
         &mut self,
-        partition: &Position,
+        partition: &TopicPartition,
         records: Vec<Record>,
     ) -> Result<Vec<Delivery>, Error> {
         self.require("send_batch", &[Phase::Open])?;

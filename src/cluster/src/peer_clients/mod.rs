@@ -17,14 +17,16 @@ use futures_util::future::LocalBoxFuture;
 use tailwater_broker::link::{LinkPeers, LinkQuery, LinkReport};
 use tailwater_broker::metrics::{LagQuery, PartitionLag};
 use tailwater_broker::share::{ShareChannel, ShareLane};
-use tailwater_broker::{Broker, SchemaLogChunk, SchemaLogClient, SchemaLogRead, WeakBroker};
+use tailwater_broker::{
+    Broker, PeerCallError, SchemaLogChunk, SchemaLogClient, SchemaLogRead, WeakBroker,
+};
 use tailwater_client::Runtime;
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::balancer::LoadReport;
 use tailwater_shards::ShardId;
 
 use crate::consumer_lag::{LagRequest, decode_lag};
-use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
+use crate::rpc::{self, Message, PeerRequest, PeerResponse, RequestBody};
 use crate::{PeerConnection, PeerConnector, PeerError};
 
 /// A kind of call. Each kind has its own connection to a node, so that it never waits for another.
@@ -55,10 +57,10 @@ impl Lane {
 pub(crate) const LOAD_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection that no call is using.
-struct IdleConnection {
-    connection: PeerConnection,
+pub(crate) struct IdleConnection {
+    pub(crate) connection: PeerConnection,
     /// The broker epoch that the node had when the connection was opened.
-    broker_epoch: i64,
+    pub(crate) broker_epoch: i64,
 }
 
 /// A shard's clients of the other nodes. Clones share their connections, which are opened on
@@ -101,23 +103,23 @@ impl PeerClients {
         read_time_max: Duration,
     ) -> Result<Vec<Option<PartitionLag>>, PeerError> {
         let request = RequestBody::ConsumerLag(LagRequest::new(queries, read_time_max));
-        let (response, _) = self.send(node_id, Lane::ConsumerLag, request, &[]).await?;
-        match response {
+        let response = self.send(node_id, Lane::ConsumerLag, request, &[]).await?;
+        match response.header {
             PeerResponse::ConsumerLag(lags) if lags.len() == queries.len() => {
                 Ok(lags.into_iter().map(decode_lag).collect())
             }
-            _ => Err(rpc::unexpected_response()),
+            _ => Err(PeerError::UnexpectedResponse),
         }
     }
 
     /// Calls [`Broker::load_report`] on node `node_id`.
     pub(crate) async fn load_report(&self, node_id: i32) -> Result<LoadReport, PeerError> {
-        let (response, _) = self
+        let response = self
             .send(node_id, Lane::Load, RequestBody::Load, &[])
             .await?;
-        match response {
+        match response.header {
             PeerResponse::Load(report) => Ok(report),
-            _ => Err(rpc::unexpected_response()),
+            _ => Err(PeerError::UnexpectedResponse),
         }
     }
 
@@ -134,18 +136,18 @@ impl PeerClients {
         lane: Lane,
         body: RequestBody,
         attachment: &[u8],
-    ) -> Result<(PeerResponse, Bytes), PeerError> {
+    ) -> Result<Message<PeerResponse>, PeerError> {
         let idle = self.idle.borrow_mut().remove(&(node_id, lane));
 
         // Find the node's registration. Release the broker before the first await.
         let Some(broker) = self.broker.upgrade() else {
-            return Err(PeerError::Rejected("this node is stopping".into()));
+            return Err(PeerError::Stopping);
         };
         let image = broker.image();
         let cluster_id = broker.quorum_id();
         drop(broker);
         let Some(node) = image.cluster().and_then(|cluster| cluster.broker(node_id)) else {
-            return Err(PeerError::Rejected("the node is not registered".into()));
+            return Err(PeerError::NotRegistered);
         };
 
         // A connection from another broker epoch leads to a process that has since been replaced.
@@ -176,18 +178,25 @@ impl PeerClients {
     }
 }
 
+impl From<PeerError> for PeerCallError {
+    fn from(error: PeerError) -> Self {
+        Self::new(error)
+    }
+}
+
 impl ShareChannel for PeerClients {
     fn call(
         &self,
         node_id: i32,
         lane: ShareLane,
         request: Bytes,
-    ) -> LocalBoxFuture<'_, Result<Bytes, String>> {
+    ) -> LocalBoxFuture<'_, Result<Bytes, PeerCallError>> {
         Box::pin(async move {
             let sent = self.send(node_id, Lane::Share(lane), RequestBody::Share, &request);
-            match sent.await.map_err(|error| error.to_string())? {
-                (PeerResponse::Share, attachment) => Ok(attachment),
-                _ => Err(rpc::unexpected_response().to_string()),
+            let response = sent.await?;
+            match response.header {
+                PeerResponse::Share => Ok(response.attachment),
+                _ => Err(PeerError::UnexpectedResponse.into()),
             }
         })
     }
@@ -198,13 +207,12 @@ impl LinkPeers for PeerClients {
         &self,
         node_id: i32,
         query: LinkQuery,
-    ) -> LocalBoxFuture<'_, Result<LinkReport, String>> {
+    ) -> LocalBoxFuture<'_, Result<LinkReport, PeerCallError>> {
         Box::pin(async move {
             let sent = self.send(node_id, Lane::Link, RequestBody::Link(query), &[]);
-            let (response, _) = sent.await.map_err(|error| error.to_string())?;
-            match response {
+            match sent.await?.header {
                 PeerResponse::Link(report) => Ok(*report),
-                _ => Err(rpc::unexpected_response().to_string()),
+                _ => Err(PeerError::UnexpectedResponse.into()),
             }
         })
     }
@@ -215,7 +223,7 @@ impl SchemaLogClient for PeerClients {
         &self,
         broker_id: i32,
         request: SchemaLogRead,
-    ) -> LocalBoxFuture<'_, Result<Option<SchemaLogChunk>, String>> {
+    ) -> LocalBoxFuture<'_, Result<Option<SchemaLogChunk>, PeerCallError>> {
         Box::pin(async move {
             // Only the current leader of `_schemas` is read, so close a connection to a former one.
             self.idle
@@ -224,11 +232,10 @@ impl SchemaLogClient for PeerClients {
 
             let body = RequestBody::SchemaLog(request);
             let sent = self.send(broker_id, Lane::SchemaLog, body, &[]);
-            let (response, _) = sent.await.map_err(|error| error.to_string())?;
-            match response {
+            match sent.await?.header {
                 PeerResponse::SchemaLog(None) => Ok(None),
                 PeerResponse::SchemaLog(Some(chunk)) if chunk.is_within_limits() => Ok(Some(chunk)),
-                _ => Err(rpc::unexpected_response().to_string()),
+                _ => Err(PeerError::UnexpectedResponse.into()),
             }
         })
     }

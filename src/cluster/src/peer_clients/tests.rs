@@ -64,7 +64,7 @@ impl Peer {
             let Ok(Request::ClusterRpc(payload)) = Request::decode(&frame.header, body) else {
                 panic!("not a ClusterRpc request");
             };
-            let (request, _) = rpc::decode::<PeerRequest>(payload).await.unwrap();
+            let request = rpc::decode::<PeerRequest>(payload).await.unwrap().header;
             let response = match (request.body, self.behavior.get()) {
                 (RequestBody::Identify, _) => PeerResponse::Identity(self.identity()),
                 (body, Behavior::Responds) => response_to(&body),

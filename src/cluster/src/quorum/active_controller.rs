@@ -20,13 +20,14 @@ use tailwater_metadata::{
     BrokerRegistration, Controller, ControllerConfig, ControllerRequest, ControllerResponse,
     MetadataImage, MetadataRecord, MetadataState,
 };
-use tailwater_raft::{RaftError, RaftNode};
+use tailwater_raft::{LeaderContact, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Instant, now, random_u64, spawn_blocking, timeout};
 
 use super::metadata_log::{CommittedMetadata, records_entry};
 use super::transport::RefusedConnections;
+use crate::controller_client::Versioned;
 use crate::rpc::{ControllerOutcome, cluster_address};
 
 /// The interval of the controller's periodic work, such as expiring sessions.
@@ -68,22 +69,25 @@ pub(super) struct ActiveController {
 }
 
 impl ActiveController {
-    /// Starts from the committed `state`. `previous` is the previous controller's node ID and when
-    /// it was last heard.
+    /// Starts from the committed `state`. `previous` is the last contact with the previous
+    /// controller.
     pub(super) fn new(
         state: MetadataState,
         config: ControllerConfig,
         voters: usize,
-        previous: Option<(i32, Instant)>,
+        previous: Option<LeaderContact>,
     ) -> Self {
         let committed_version = Cell::new(state.image().version());
         let mut controller = Controller::activate(state, config, since_origin(now()));
-        if let Some((node_id, last_contact)) = previous {
+        if let Some(contact) = previous {
             // Count the previous controller's session from its last contact, so that a dead one is
             // fenced sooner. Leave it a quarter of a session, because after a long election it may
             // be alive and need time to send a heartbeat.
             let earliest = since_origin(now()).saturating_sub(config.session_timeout * 3 / 4);
-            controller.backdate_session(node_id, since_origin(last_contact).max(earliest));
+            controller.backdate_session(
+                contact.leader.node_id,
+                since_origin(contact.at).max(earliest),
+            );
         }
 
         // Some defaults depend on the number of voters, so setting it can produce records.
@@ -111,7 +115,10 @@ impl ActiveController {
 
     /// Decides a request, and waits until every record that the response depends on is committed.
     pub(super) async fn handle(&self, request: ControllerRequest) -> ControllerOutcome {
-        let (response, version) = self.decide(request).await;
+        let Versioned {
+            response,
+            metadata_version: version,
+        } = self.decide(request).await;
 
         // Respond to a heartbeat without waiting for the commit. A broker sends one heartbeat at a
         // time, so a slow commit would make its session expire.
@@ -136,7 +143,7 @@ impl ActiveController {
 
     /// Decides a request and queues its records. Returns the response, and the metadata version
     /// that the response depends on.
-    async fn decide(&self, request: ControllerRequest) -> (ControllerResponse, u64) {
+    async fn decide(&self, request: ControllerRequest) -> Versioned<ControllerResponse> {
         let is_large =
             request.has_more_items_than(INLINE_ITEMS_MAX, self.controller.borrow().state().image());
         let _large_permit = if is_large {
@@ -168,10 +175,10 @@ impl ActiveController {
         };
         log_broker_changes(&decision.records, reason);
         self.enqueue(&decision.records);
-        (
-            decision.response,
-            self.controller.borrow().state().image().version(),
-        )
+        Versioned {
+            response: decision.response,
+            metadata_version: self.controller.borrow().state().image().version(),
+        }
     }
 
     /// Returns the metadata, including uncommitted changes.

@@ -135,7 +135,8 @@ pub(super) async fn run(
 }
 
 fn log_change(change: &Change) {
-    let (topic, partition) = &change.partition;
+    let topic = &change.partition.topic;
+    let partition = change.partition.partition;
     let reason = change.reason;
     match &change.action {
         Action::Reassign(replicas) => {

@@ -25,7 +25,19 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A configured voter's identity, or the reason why it is unknown.
-type Probe = Result<PeerIdentity, String>;
+type Probe = Result<PeerIdentity, ProbeError>;
+
+/// The reason why a voter's identity is unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error(
+        "not a cluster listener; --voters needs the cluster port, not the client port, and all \
+         nodes must agree on TLS"
+    )]
+    NotClusterListener,
+    #[error(transparent)]
+    Peer(PeerError),
+}
 
 /// Probes the configured voters at least once, and then until `is_registered` returns true.
 pub(crate) async fn discover(
@@ -96,12 +108,8 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     let identify =
         async { rpc::identify(&mut peers.connect(&voter.address, ShardId(0)).await?).await };
     Box::pin(identify).await.map_err(|error| match error {
-        PeerError::Connection(ClientError::NotKafka { .. }) => {
-            "not a cluster listener; --voters needs the cluster port, not the client port, and all \
-             nodes must agree on TLS"
-                .to_owned()
-        }
-        error => error.to_string(),
+        PeerError::Connection(ClientError::NotKafka { .. }) => ProbeError::NotClusterListener,
+        error => ProbeError::Peer(error),
     })
 }
 
@@ -187,7 +195,7 @@ fn warn_about(voters: &[Voter], probes: &[Probe]) {
     for (voter, probe) in voters.iter().zip(probes) {
         let reason = match probe {
             Ok(peer) => mismatch(voters, voter, peer),
-            Err(error) => Some(error.clone()),
+            Err(error) => Some(error.to_string()),
         };
         if let Some(reason) = reason {
             tracing::warn!(
@@ -235,7 +243,7 @@ mod tests {
         };
         let forms = |second: Probe| founding_members(&voters, &[Ok(empty(1)), second]).is_some();
         assert!(forms(Ok(empty(2))));
-        assert!(!forms(Err("unreachable".to_owned())));
+        assert!(!forms(Err(ProbeError::NotClusterListener)));
         assert!(!forms(Ok(empty(3))));
         assert!(!forms(Ok(PeerIdentity {
             is_empty: false,

@@ -18,7 +18,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{MetadataError, MetadataImage, MetadataRecord, MetadataState};
-use tailwater_raft::StateMachine;
+use tailwater_raft::{BoxError, StateMachine};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::spawn_blocking;
 use tailwater_shards::sync::{Notified, Notify};
@@ -52,6 +52,14 @@ pub(super) fn records_entry(id: u64, base_version: u64, records: &[Bytes]) -> By
         out.bytes(record);
     }
     out.into_vec().into()
+}
+
+/// The committed metadata that is to be published.
+pub(crate) struct UnpublishedMetadata {
+    /// The current image.
+    pub(crate) image: MetadataImage,
+    /// The records since the previous update, or `None` if they are unknown.
+    pub(crate) changes: Option<Vec<MetadataRecord>>,
 }
 
 /// This node's copy of the committed metadata.
@@ -108,10 +116,13 @@ impl CommittedMetadata {
     }
 
     /// Returns the current image, and the records since the previous call if they are known.
-    pub(crate) fn take_update(&self) -> Option<(MetadataImage, Option<Vec<MetadataRecord>>)> {
+    pub(crate) fn take_update(&self) -> Option<UnpublishedMetadata> {
         let image = self.state.borrow().as_ref()?.image().clone();
         self.unpublished_bytes.set(0);
-        Some((image, self.unpublished.replace(Some(Vec::new()))))
+        Some(UnpublishedMetadata {
+            image,
+            changes: self.unpublished.replace(Some(Vec::new())),
+        })
     }
 
     fn replace(&self, state: Option<MetadataState>) {
@@ -192,14 +203,14 @@ impl StateMachine for CommittedMetadata {
             .boxed_local()
     }
 
-    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), String>> {
+    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), BoxError>> {
         let settings = Arc::clone(&self.settings);
 
         // An empty snapshot stands for the time before the cluster's first state.
         let decode = move || (!snapshot.is_empty()).then(|| decode_snapshot(settings, &snapshot));
         Box::pin(async move {
             let state = spawn_blocking(decode).await.transpose();
-            self.replace(state.map_err(|error| error.to_string())?);
+            self.replace(state?);
             Ok(())
         })
     }
@@ -310,12 +321,12 @@ mod tests {
     #[test]
     fn unpublished_records_are_limited() {
         let metadata = formed();
-        assert_eq!(metadata.take_update().unwrap().1, None);
+        assert_eq!(metadata.take_update().unwrap().changes, None);
         metadata.apply(records_entry(1, metadata.version(), &[set_feature(1)]));
-        assert_eq!(metadata.take_update().unwrap().1.unwrap().len(), 1);
+        assert_eq!(metadata.take_update().unwrap().changes.unwrap().len(), 1);
         let name = "x".repeat(UNPUBLISHED_BYTES_MAX);
         let large = MetadataRecord::SetFeatureLevel { name, level: 1 }.encode();
         metadata.apply(records_entry(2, metadata.version(), &[large]));
-        assert_eq!(metadata.take_update().unwrap().1, None);
+        assert_eq!(metadata.take_update().unwrap().changes, None);
     }
 }

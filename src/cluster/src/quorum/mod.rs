@@ -30,7 +30,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, join4, select};
-use tailwater_broker::Broker;
+use tailwater_broker::share::ShareMessageError;
+use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
@@ -45,13 +46,17 @@ use uuid::Uuid;
 
 use crate::cluster_id::{StoredClusterId, kafka_format};
 use crate::error::Failure;
-use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
+use crate::rpc::{
+    self, ControllerOutcome, Message, MessageError, PeerIdentity, PeerRequest, PeerResponse,
+    RequestBody,
+};
 use crate::{
     ClusterConfig, ClusterError, PeerConnector, PeerError, StorageSettings, Voter, consumer_lag,
 };
 use active_controller::ActiveController;
 use balancing::LoadClient;
 use membership::MembershipChange;
+pub(crate) use metadata_log::UnpublishedMetadata;
 use metadata_log::{CommittedMetadata, initial_entry};
 use transport::{PeerTransport, RefusedConnections, moved_voters};
 
@@ -77,6 +82,26 @@ const MISMATCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const SESSION_ROUND_TRIPS: u32 = 16;
 /// The longest session timeout that a slow network can cause.
 const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
+
+/// The reason why another node's request is rejected. The message is sent to that node.
+#[derive(Debug, thiserror::Error)]
+enum Rejection {
+    #[error(transparent)]
+    Malformed(#[from] MessageError),
+    /// The request is not for this node's cluster, which has the given ID.
+    #[error("the node belongs to another cluster, {}", kafka_format(*.0))]
+    OtherCluster(Uuid),
+    #[error("the restored node is still starting")]
+    RestoredNodeStarting,
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+    #[error(transparent)]
+    ConsumerLag(#[from] consumer_lag::TooManyQueries),
+    #[error(transparent)]
+    Share(#[from] ShareMessageError),
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+}
 
 /// This node's part in the metadata quorum.
 pub(crate) struct Quorum {
@@ -261,7 +286,7 @@ impl Quorum {
             _ => false,
         };
         if peer.member.node_id != node_id || is_other_cluster {
-            return Err(rpc::unexpected_response());
+            return Err(PeerError::UnexpectedResponse);
         }
 
         let theirs = &peer.storage;
@@ -293,7 +318,7 @@ impl Quorum {
         if status.leader == Some(self.raft.id()) {
             return None;
         }
-        status.last_leader_contact.map(|(_, at)| at)
+        status.last_leader_contact.map(|contact| contact.at)
     }
 
     fn is_voter(&self, node_id: i32) -> bool {
@@ -315,9 +340,10 @@ impl Quorum {
     /// Handles an encoded [`PeerRequest`].
     pub(crate) async fn handle_peer_request(&self, broker: &Broker, payload: Bytes) -> Bytes {
         let handled = self.try_handle_peer_request(broker, payload).await;
-        let (response, attachment) =
-            handled.unwrap_or_else(|reason| (PeerResponse::Rejected(reason), Bytes::new()));
-        rpc::encode(&response, &attachment)
+        let response = handled.unwrap_or_else(|rejection| {
+            Message::without_attachment(PeerResponse::Rejected(rejection.to_string()))
+        });
+        rpc::encode(&response.header, &response.attachment)
     }
 
     /// Returns the response and its attachment, or the reason for rejecting the request.
@@ -325,8 +351,11 @@ impl Quorum {
         &self,
         broker: &Broker,
         payload: Bytes,
-    ) -> Result<(PeerResponse, Bytes), String> {
-        let (request, attachment): (PeerRequest, _) = rpc::decode(payload).await?;
+    ) -> Result<Message<PeerResponse>, Rejection> {
+        let Message {
+            header: request,
+            attachment,
+        } = rpc::decode::<PeerRequest>(payload).await?;
 
         // Reject a request from another cluster.
         if let (Some(theirs), Some(ours)) = (request.cluster_id, self.known_cluster_id())
@@ -341,52 +370,46 @@ impl Quorum {
                     "a node of another cluster expects a member at this address; check --voters"
                 );
             }
-            return Err(format!(
-                "the node belongs to another cluster, {}",
-                kafka_format(ours)
-            ));
+            return Err(Rejection::OtherCluster(ours));
         }
 
-        Ok(match request.body {
-            RequestBody::Identify => (PeerResponse::Identity(self.identity()), Bytes::new()),
+        let response = match request.body {
+            RequestBody::Identify => PeerResponse::Identity(self.identity()),
             RequestBody::Raft => {
-                let response = self.raft.handle(attachment).await;
-                (
-                    PeerResponse::Raft,
-                    response.map_err(|error| error.to_string())?,
-                )
+                return Ok(Message {
+                    header: PeerResponse::Raft,
+                    attachment: self.raft.handle(attachment).await?,
+                });
             }
             RequestBody::Controller(_) if self.is_restored_node_starting() => {
-                return Err("the restored node is still starting".to_owned());
+                return Err(Rejection::RestoredNodeStarting);
             }
             RequestBody::Controller(request) => {
                 self.has_peer_request.set(true);
                 let outcome = Box::pin(self.handle_controller_request(request)).await;
-                (PeerResponse::Controller(outcome), Bytes::new())
+                PeerResponse::Controller(outcome)
             }
             RequestBody::ConsumerLag(request) => {
                 let lags = Box::pin(consumer_lag::handle(broker, request)).await?;
-                (PeerResponse::ConsumerLag(lags), Bytes::new())
+                PeerResponse::ConsumerLag(lags)
             }
-            RequestBody::Load => {
-                let report = Box::pin(broker.load_report()).await;
-                let report = report.map_err(|error| error.to_string())?;
-                (PeerResponse::Load(report), Bytes::new())
-            }
+            RequestBody::Load => PeerResponse::Load(Box::pin(broker.load_report()).await?),
             RequestBody::Link(query) => {
                 let report = Box::pin(broker.handle_link_query(query)).await;
-                (PeerResponse::Link(Box::new(report)), Bytes::new())
+                PeerResponse::Link(Box::new(report))
             }
-            RequestBody::Share => (
-                PeerResponse::Share,
-                Box::pin(broker.handle_share_calls(attachment)).await?,
-            ),
+            RequestBody::Share => {
+                return Ok(Message {
+                    header: PeerResponse::Share,
+                    attachment: Box::pin(broker.handle_share_calls(attachment)).await?,
+                });
+            }
             RequestBody::SchemaLog(request) => {
-                let chunk = Box::pin(broker.read_schema_log(request)).await;
-                let chunk = chunk.map_err(|error| error.to_string())?;
-                (PeerResponse::SchemaLog(chunk), Bytes::new())
+                let chunk = Box::pin(broker.read_schema_log(request)).await?;
+                PeerResponse::SchemaLog(chunk)
             }
-        })
+        };
+        Ok(Message::without_attachment(response))
     }
 
     /// Returns the cluster ID, even if it has not been stored apart from the metadata log yet.
@@ -484,22 +507,20 @@ impl Quorum {
         // The previous leader's last contact lets the new controller fence that node sooner if it
         // has died.
         let status = self.raft.status();
-        let previous = status
-            .last_leader_contact
-            .map(|(member, at)| (member.node_id, at));
-        let voters = membership::voters(&status).len();
+        let previous_leader_contact = status.last_leader_contact;
+        let voter_count = membership::voters(&status).len();
         let active = Rc::new(ActiveController::new(
             state,
             ControllerConfig {
                 session_timeout: self.session_timeout(),
             },
-            voters,
-            previous,
+            voter_count,
+            previous_leader_contact,
         ));
         self.active.replace(Some(Rc::clone(&active)));
         tracing::info!(term, "this node is now the active controller");
 
-        // Only the commits can end. The other tasks run until then.
+        // The background tasks never return. They are dropped when a commit fails.
         let commits = async {
             let error = active.commit_decisions(&self.raft, &self.metadata).await;
             tracing::debug!(%error, "metadata commit failed");
@@ -507,7 +528,7 @@ impl Quorum {
         let background = join4(
             active.watch_brokers(&self.refused, || self.session_timeout()),
             self.resign_if_unreachable(),
-            self.maintain_membership(&active, voters),
+            self.maintain_membership(&active, voter_count),
             balancing::run(&active, &self.metadata, loads).boxed_local(),
         );
         select(pin!(commits), pin!(background)).await;
@@ -546,8 +567,9 @@ impl Quorum {
         let cluster_id = Uuid::from_bytes(random_uuid());
         let empty = self.metadata.empty_state();
 
-        // The metadata is converted like that of a standalone broker on its first startup
-        // (generation 1). That fails only for the metadata of a read-only broker, or of a cluster.
+        // Reuse the conversion of a standalone broker, as if this were its first startup
+        // (generation 1). A conversion fails only for the metadata of a read-only broker or of a
+        // cluster.
         let state = empty.into_cluster(cluster_id, self.raft.id().node_id, 1);
         let state = state.expect("empty metadata has no views of a bucket");
         if let Err(error) = self.raft.propose(initial_entry(&state)).await {

@@ -12,7 +12,7 @@ use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::MetadataImage;
 use tailwater_raft::StoppedMember;
 use tailwater_shards::{dir, random_uuid};
-use tailwater_storage::{CLUSTER_DIR_NAME, StorageConfig, open_stopped_node};
+use tailwater_storage::{CLUSTER_DIR_NAME, StoppedNode, StorageConfig, open_stopped_node};
 use uuid::Uuid;
 
 use super::LOG_DIR_NAME;
@@ -42,7 +42,8 @@ pub fn recover_quorum(
 ) -> LocalBoxFuture<'static, Result<Survivor, ClusterError>> {
     Box::pin(async move {
         let opened = open_stopped_node(&config).await;
-        let (node_id, lock) = opened.map_err(|error| ClusterError::Recovery(error.to_string()))?;
+        let StoppedNode { node_id, lock } =
+            opened.map_err(|error| ClusterError::Recovery(error.to_string()))?;
 
         let cluster_dir = config.data_dir.join(CLUSTER_DIR_NAME);
         let log_dir = cluster_dir.join(LOG_DIR_NAME);

@@ -17,11 +17,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_client::{Address, Error as ClientError};
-use tailwater_raft::{Link, Member, MemberId, MemberStatus, Transport};
+use tailwater_raft::{BoxError, Link, Member, MemberId, MemberStatus, Transport};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, timeout};
 
 use crate::cluster_id::StoredClusterId;
+use crate::peer::AddressChange;
 use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
 use crate::{ClusterConfig, PeerConnection, PeerConnector, PeerError, Voter};
 
@@ -91,7 +92,7 @@ impl Link for PeerLink {
         &mut self,
         request: Bytes,
         limit: Duration,
-    ) -> LocalBoxFuture<'_, Result<Bytes, String>> {
+    ) -> LocalBoxFuture<'_, Result<Bytes, BoxError>> {
         let header = PeerRequest {
             cluster_id: self.transport.cluster_id.get(),
             body: RequestBody::Raft,
@@ -99,8 +100,8 @@ impl Link for PeerLink {
         let request = rpc::encode(&header, &request);
         Box::pin(async move {
             match timeout(limit, Box::pin(self.send(request, limit))).await {
-                Ok(result) => result.map_err(|error| error.to_string()),
-                Err(_) => Err(format!("no response within {limit:?}")),
+                Ok(result) => Ok(result?),
+                Err(_) => Err(PeerError::TimedOut(limit).into()),
             }
         })
     }
@@ -147,8 +148,7 @@ impl PeerLink {
         } else {
             self.recorded.clone()
         };
-        let address =
-            address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;
+        let address = address.ok_or(PeerError::InvalidMemberAddress)?;
 
         // Tell the active controller about a refusal, so that it can fence the broker at once.
         let connected = self.transport.peers.connect(&address, ShardId(0)).await;
@@ -169,12 +169,12 @@ impl PeerLink {
         request: Bytes,
         limit: Duration,
     ) -> Result<Bytes, PeerError> {
-        let (PeerResponse::Raft, response) = rpc::call(&mut connection, request, limit).await?
-        else {
-            return Err(rpc::unexpected_response());
-        };
+        let response = rpc::call(&mut connection, request, limit).await?;
+        if !matches!(response.header, PeerResponse::Raft) {
+            return Err(PeerError::UnexpectedResponse);
+        }
         self.connection = Some(connection);
-        Ok(response)
+        Ok(response.attachment)
     }
 }
 
@@ -187,7 +187,7 @@ pub(super) fn moved_voters(
     config: &ClusterConfig,
     node_id: i32,
     members: &[MemberStatus],
-) -> Vec<(Address, Address)> {
+) -> Vec<AddressChange> {
     // Returns a node's recorded address if no configured node has that address any more.
     let retired_address = |node_id| {
         let known = members
@@ -207,7 +207,10 @@ pub(super) fn moved_voters(
         let Some(recorded) = retired_address(voter.node_id) else {
             return Vec::new();
         };
-        moves.push((recorded, voter.address.clone()));
+        moves.push(AddressChange {
+            old: recorded,
+            new: voter.address.clone(),
+        });
     }
     moves
 }

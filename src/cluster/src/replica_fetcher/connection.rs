@@ -42,6 +42,16 @@ pub(super) struct ResponseLimits {
     pub(super) is_in_sync: bool,
 }
 
+/// A fetch that the leader has responded to.
+pub(super) struct CompletedFetch {
+    /// The request as it was sent.
+    pub(super) request: FetchRequest,
+    /// The leader's response.
+    pub(super) response: FetchResponse,
+    /// The memory for the part of the response that exceeds the fetcher's own share.
+    pub(super) permit: Option<Permit>,
+}
+
 /// A connection to one incarnation of a leader. After an error or a cancelled call, it must not be
 /// used again.
 pub(super) struct LeaderConnection {
@@ -123,7 +133,7 @@ impl LeaderConnection {
     pub(super) async fn receive(
         &mut self,
         memory: &FetcherMemory,
-    ) -> Result<(FetchRequest, FetchResponse, Option<Permit>), FetchError> {
+    ) -> Result<CompletedFetch, FetchError> {
         let connection = &mut *self.connection;
         let (request, limits) = self.sent.pop_front().expect("a fetch is in flight");
 
@@ -149,7 +159,11 @@ impl LeaderConnection {
             self.is_interrupted = false;
             connection.receive::<ApiVersionsRequest>().await?;
         }
-        Ok((request, response, permit))
+        Ok(CompletedFetch {
+            request,
+            response,
+            permit,
+        })
     }
 }
 

@@ -24,7 +24,6 @@ use tailwater_metadata::config::BrokerSettings;
 
 use futures_util::future::{Either, FutureExt, select};
 use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
-use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_partition::Truncation;
 use tailwater_record::batches;
 use tailwater_shards::sync::Permit;
@@ -33,12 +32,12 @@ use tailwater_wire::fetch::RECORD_BYTES_MAX;
 
 use super::Shared;
 use super::assignment::Assignment;
-use super::connection::{LeaderConnection, ResponseLimits};
+use super::connection::{CompletedFetch, LeaderConnection, ResponseLimits};
 use super::error::{FETCH_BACKOFF, FetchError};
 use super::pipeline::{self, Pipeline, Positions};
 use super::replica::{Replica, ReplicaState};
 use super::response::{Action, action_for, pipelined_action_for};
-use super::session::{FetchSession, Position, RequestParams, is_pipelined};
+use super::session::{FetchSession, Fetched, RequestParams, is_pipelined};
 
 /// The limit on each of connecting, sending a fetch and receiving a response that has begun to
 /// arrive.
@@ -57,9 +56,6 @@ const PARTITION_OVERHEAD_BYTES: usize = 256;
 /// leader may have more memory. It covers every batch that the default `socket.request.max.bytes`
 /// allows, also after recompression.
 const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
-
-/// The response for one partition, with the position at which it was requested.
-type Fetched = (Rc<Replica>, Position, PartitionData);
 
 /// The events that a fetcher waits for during a round.
 enum RoundEvent {
@@ -165,16 +161,16 @@ impl Fetcher {
 
         // A log start offset can move only once the records below it are stored, and the move must
         // be stored too. Those replicas therefore need a second pass.
-        let moved = self.store(replicas).await;
-        for replica in self.store(moved).await {
-            self.put(&replica, now());
+        let log_start_moved = self.update_when_stored(replicas).await;
+        for replica in self.update_when_stored(log_start_moved).await {
+            self.put_position(&replica, now());
         }
     }
 
     /// Waits until the replicas' logs are stored, adopts the leader's high watermark and log start
     /// offset, and updates the replicas' positions. A replica whose log start offset has moved is
     /// returned instead, because that move must be stored first.
-    async fn store(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
+    async fn update_when_stored(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
         // Begin all waits before awaiting the first, so that they share one fsync.
         let begin = |replica: &Rc<Replica>| {
             replica
@@ -190,20 +186,20 @@ impl Fetcher {
             });
         }
 
-        let mut moved = Vec::new();
+        let mut log_start_moved = Vec::new();
         let at = now();
         for (replica, stored) in replicas.into_iter().zip(results) {
             match stored.and_then(|()| replica.follow_offsets()) {
-                Ok(true) => moved.push(replica),
-                Ok(false) => self.put(&replica, at),
+                Ok(true) => log_start_moved.push(replica),
+                Ok(false) => self.put_position(&replica, at),
                 Err(error) => self.fail(&replica, &error, at),
             }
         }
-        moved
+        log_start_moved
     }
 
     /// Lists the replica's current position in the next request.
-    fn put(&mut self, replica: &Rc<Replica>, at: Instant) {
+    fn put_position(&mut self, replica: &Rc<Replica>, at: Instant) {
         match replica.position() {
             Ok(position) => self
                 .session
@@ -257,12 +253,12 @@ impl Fetcher {
             None => {
                 self.session.reset();
                 let opening = LeaderConnection::open(&self.shared, self.assignment.id);
-                self.exchange(epoch, opening).await?
+                self.run_network_step(epoch, opening).await?
             }
         };
 
         let request = self.session.request(params);
-        self.exchange(epoch, connection.send(request, limits))
+        self.run_network_step(epoch, connection.send(request, limits))
             .await?;
 
         // Continue while a fetch is in flight, or while several responses wait for the disk. A
@@ -294,7 +290,7 @@ impl Fetcher {
                 };
                 match self.session.pipelined_request(pipelined) {
                     Some(request) => {
-                        self.exchange(epoch, connection.send(request, limits))
+                        self.run_network_step(epoch, connection.send(request, limits))
                             .await?
                     }
                     None => pipeline.is_draining = true,
@@ -303,7 +299,7 @@ impl Fetcher {
 
             // End the fetches in flight early, so that the next round can begin.
             if pipeline.is_draining {
-                self.exchange(epoch, connection.interrupt()).await?;
+                self.run_network_step(epoch, connection.interrupt()).await?;
             }
         }
 
@@ -353,8 +349,12 @@ impl Fetcher {
         }
         self.response_memory = None;
 
-        let (request, response, permit) = self
-            .exchange(
+        let CompletedFetch {
+            request,
+            response,
+            permit,
+        } = self
+            .run_network_step(
                 connection.broker_epoch,
                 connection.receive(&self.shared.memory),
             )
@@ -366,11 +366,11 @@ impl Fetcher {
         let records = || {
             fetched
                 .iter()
-                .filter_map(|(.., data)| data.records.as_deref())
+                .filter_map(|partition| partition.data.records.as_deref())
         };
-        // Pipeline only under load. A single batch suggests a producer that waits for its
-        // acknowledgement, which another fetch would only delay.
-        let is_loaded = records().flat_map(batches).nth(1).is_some();
+        // Pipeline only under load, which several batches indicate. A single batch suggests a
+        // producer that waits for its acknowledgement, which another fetch would only delay.
+        let has_several_batches = records().flat_map(batches).nth(1).is_some();
         pipeline.is_draining |= !self.may_pipeline(records().map(<[u8]>::len).sum());
 
         // A replica that leaves the session during the append needs an ordinary fetch.
@@ -380,10 +380,14 @@ impl Fetcher {
 
         // Track the wait for the disk. After a single batch in an ordinary response, the next round
         // does that instead.
-        if is_loaded || is_pipelined(&request) {
+        if has_several_batches || is_pipelined(&request) {
             pipeline.push(changed);
         }
-        Ok(is_loaded && connection.is_idle() && pipeline.unstored() < pipeline::DEPTH_MAX)
+        Ok(
+            has_several_batches
+                && connection.is_idle()
+                && pipeline.unstored() < pipeline::DEPTH_MAX,
+        )
     }
 
     /// Returns whether pipelined fetches may follow a response with `record_bytes`. Only in-sync
@@ -419,7 +423,7 @@ impl Fetcher {
     }
 
     /// Runs a step of network I/O like [`Self::unless_obsolete`], for at most [`EXCHANGE_TIMEOUT`].
-    async fn exchange<T>(
+    async fn run_network_step<T>(
         &self,
         broker_epoch: i64,
         step: impl Future<Output = Result<T, FetchError>>,
@@ -461,13 +465,13 @@ impl Fetcher {
             shared.memory.share_bytes()
         };
         let config = &settings.replica_fetch;
-        let share = share.min(
+        let allowed_bytes = share.min(
             self.throttled_response_bytes_max(settings)
                 .unwrap_or(u64::MAX),
         );
         let response_bytes_max = config
             .response_bytes_max
-            .min(i32::try_from(share).unwrap_or(i32::MAX));
+            .min(i32::try_from(allowed_bytes).unwrap_or(i32::MAX));
 
         let params = RequestParams {
             replica: ReplicaId {
@@ -524,12 +528,21 @@ impl Fetcher {
 
     /// Appends the records of a response, and starts the truncations that it calls for. Returns the
     /// replicas whose position has changed.
-    async fn apply(&mut self, fetched: Vec<Fetched>, is_pipelined: bool) -> Vec<Rc<Replica>> {
+    async fn apply(
+        &mut self,
+        fetched: Vec<Fetched<Rc<Replica>>>,
+        is_pipelined: bool,
+    ) -> Vec<Rc<Replica>> {
         let mut changed = Vec::new();
         let at = now();
         let mut spent_bytes = 0;
         let mut throttled_bytes = 0;
-        for (replica, position, data) in fetched {
+        for Fetched {
+            replica,
+            position,
+            data,
+        } in fetched
+        {
             if self.is_throttled(&replica) {
                 throttled_bytes += data.records.as_ref().map_or(0, bytes::Bytes::len);
             }
@@ -585,9 +598,9 @@ impl Fetcher {
                 replica.backoff.borrow_mut().reset();
                 return Ok(());
             }
-            // `false` means that the leader's log is not treated as compacted.
             Action::Diverged { epoch, end_offset } => {
-                partition.truncation_for(epoch, end_offset, false)
+                let leader_compacts = false;
+                partition.truncation_for(epoch, end_offset, leader_compacts)
             }
             Action::Restart { offset } => Truncation::RestartAt(offset),
             // The leader has moved the next records to tiered storage. *Attach* the replica:

@@ -47,6 +47,17 @@ pub(super) fn is_pipelined(request: &FetchRequest) -> bool {
         .contains_key(&WireRequest::PIPELINED_TAG.into())
 }
 
+/// The response for one partition.
+#[derive(Debug)]
+pub(super) struct Fetched<T> {
+    /// The value that the session keeps for the partition.
+    pub(super) replica: T,
+    /// The position at which the partition was requested.
+    pub(super) position: Position,
+    /// The leader's records or error.
+    pub(super) data: PartitionData,
+}
+
 /// A fetch session, with a value of type `T` for each partition.
 pub(super) struct FetchSession<T> {
     /// The session ID for the next request, or 0 if that must be a full one. Building a request
@@ -187,7 +198,7 @@ impl<T: Clone> FetchSession<T> {
         &mut self,
         request: &FetchRequest,
         response: FetchResponse,
-    ) -> Result<Vec<(T, Position, PartitionData)>, FetchError> {
+    ) -> Result<Vec<Fetched<T>>, FetchError> {
         let invalid = |what: &str| FetchError::InvalidResponse(what.to_owned());
         let is_incremental = request.session_epoch > 0;
 
@@ -224,7 +235,11 @@ impl<T: Clone> FetchSession<T> {
                     Some(requested) if is_first_mention => requested,
                     _ => return Err(invalid("a partition is repeated or was not requested")),
                 };
-                matched.push((value.clone(), *position, data));
+                matched.push(Fetched {
+                    replica: value.clone(),
+                    position: *position,
+                    data,
+                });
             }
         }
         if !is_incremental && matched.len() < self.partitions.len() {
@@ -234,7 +249,7 @@ impl<T: Clone> FetchSession<T> {
         let records = || {
             matched
                 .iter()
-                .filter_map(|(.., data)| data.records.as_deref())
+                .filter_map(|fetched| fetched.data.records.as_deref())
         };
         let bytes: usize = records().map(<[u8]>::len).sum();
         // Only a single batch may exceed the limit (KIP-74).

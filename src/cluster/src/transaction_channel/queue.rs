@@ -19,7 +19,8 @@ use tailwater_client_shards::OnShard;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{shard, spawn, timeout};
 
-use crate::{PeerConnection, PeerConnector, PeerError};
+use crate::peer_clients::IdleConnection;
+use crate::{PeerConnector, PeerError};
 
 /// The most calls in one queue. Further calls fail at once.
 const QUEUED_MAX: usize = 4096;
@@ -228,27 +229,24 @@ impl<C: Call> CallQueues<C> {
         }
     }
 
-    /// Sends one request. `kept` is the connection to reuse, with the broker epoch that it was
-    /// opened for; it is `None` after a failure.
+    /// Sends one request. `kept` is the connection to reuse; it is `None` after a failure.
     async fn send(
         &self,
         broker_id: i32,
-        kept: &mut Option<(PeerConnection, i64)>,
+        kept: &mut Option<IdleConnection>,
         calls: &[C],
     ) -> Result<Vec<C::Output>, PeerError> {
-        let rejected = |reason: &str| PeerError::Rejected(reason.to_owned());
         let previous = kept.take();
 
         let found = self.broker.upgrade().and_then(|broker| {
             let registration = broker.image().cluster()?.broker(broker_id)?.clone();
             Some((broker.quorum_id(), registration))
         });
-        let (cluster_id, registration) =
-            found.ok_or_else(|| rejected("the broker is not registered"))?;
+        let (cluster_id, registration) = found.ok_or(PeerError::BrokerNotRegistered)?;
 
         // Reuse the connection unless the broker has restarted since it was opened.
         let mut connection = match previous {
-            Some((connection, epoch)) if epoch == registration.epoch => connection,
+            Some(idle) if idle.broker_epoch == registration.epoch => idle.connection,
             _ => {
                 let connect = Box::pin(self.peers.connect_to_broker(
                     cluster_id,
@@ -256,7 +254,7 @@ impl<C: Call> CallQueues<C> {
                     shard(),
                 ));
                 let connected = timeout(CONNECT_TIMEOUT, connect).await;
-                connected.map_err(|_| rejected("connecting timed out"))??
+                connected.map_err(|_| PeerError::ConnectTimedOut)??
             }
         };
 
@@ -265,11 +263,14 @@ impl<C: Call> CallQueues<C> {
             connection.call(C::VERSION, &C::request(calls)).await
         });
         let response = timeout(RESPONSE_TIMEOUT, exchange).await;
-        let response = response.map_err(|_| rejected("the request timed out"))??;
+        let response = response.map_err(|_| PeerError::RequestTimedOut)??;
 
         let outputs = C::outputs(calls, response);
-        let outputs = outputs.ok_or_else(|| rejected("the response does not match the request"))?;
-        *kept = Some((connection, registration.epoch));
+        let outputs = outputs.ok_or(PeerError::MismatchedResponse)?;
+        *kept = Some(IdleConnection {
+            connection,
+            broker_epoch: registration.epoch,
+        });
         Ok(outputs)
     }
 }

@@ -150,7 +150,11 @@ impl ClassicGroup {
             .iter()
             .map(|(id, member)| member.bytes(id))
             .sum();
-        assert_eq!(self.bytes, bytes, "{}: memory accounting is wrong", self.id);
+        assert_eq!(
+            self.member_data_bytes, bytes,
+            "{}: memory accounting is wrong",
+            self.id
+        );
 
         for (name, count) in &self.supported {
             let supports =
@@ -192,7 +196,7 @@ impl ClassicGroup {
                 assert!(!self.members.is_empty() && self.joining == 0);
                 assert!(self.sync_timer.is_some() || self.unsynced.is_empty());
             }
-            State::Stable => assert!(!self.members.is_empty() && self.durable.is_some()),
+            State::Stable => assert!(!self.members.is_empty() && self.last_record.is_some()),
         }
 
         let timers = self.members.values().filter_map(super::Member::timer);

@@ -19,7 +19,7 @@ use super::member::{copy_protocols, joining_bytes};
 use super::{ClassicGroup, Member, State, subscription};
 use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
-use crate::reply::Reply;
+use crate::reply::{JoinRejection, Reply};
 use crate::request::JoinGroup;
 use crate::state_log;
 use crate::step::Step;
@@ -40,7 +40,13 @@ pub(crate) fn generate_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> 
 
 /// Rejects a JoinGroup request immediately.
 pub(crate) fn reject(step: &mut Step<'_>, to: ReplyTo, error: GroupError, member: &Arc<str>) {
-    step.reply(to, Reply::Joined(Err((error, member.clone()))));
+    step.reply(
+        to,
+        Reply::Joined(Err(JoinRejection {
+            error,
+            member: member.clone(),
+        })),
+    );
 }
 
 impl ClassicGroup {
@@ -236,8 +242,8 @@ impl ClassicGroup {
         };
 
         // Take the member's old protocols out of the group's counts, and put its new ones in.
-        self.unsupport(&member);
-        self.bytes -= member.bytes(id);
+        self.uncount_protocols(&member);
+        self.member_data_bytes -= member.bytes(id);
 
         let names = subscription::bytes_max(&member.protocols);
         member.protocols = copy_protocols(&join.protocols);
@@ -250,7 +256,7 @@ impl ClassicGroup {
         for (name, _) in &member.protocols {
             *self.supported.entry(name.clone()).or_default() += 1;
         }
-        self.bytes += member.bytes(id);
+        self.member_data_bytes += member.bytes(id);
 
         // The new request supersedes an earlier one that is still waiting.
         if member.join.is_some() {

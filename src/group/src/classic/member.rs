@@ -15,7 +15,7 @@ use tailwater_coordinator::{ReplyTo, TimerId};
 use crate::consumer::ClassicStateMember;
 use crate::error::GroupError;
 use crate::records::MemberValue;
-use crate::reply::Reply;
+use crate::reply::{JoinRejection, Reply};
 use crate::request::JoinGroup;
 use crate::step::Step;
 use crate::timers::Timer;
@@ -259,7 +259,13 @@ impl Member {
     /// Fails the member's waiting JoinGroup request, if any.
     pub(super) fn reject_join(&mut self, step: &mut Step<'_>, error: GroupError, id: &Arc<str>) {
         if let Some(to) = self.join.take() {
-            step.complete_parked(to, Reply::Joined(Err((error, id.clone()))));
+            step.complete_parked(
+                to,
+                Reply::Joined(Err(JoinRejection {
+                    error,
+                    member: id.clone(),
+                })),
+            );
         }
     }
 

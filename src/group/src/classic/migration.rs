@@ -25,7 +25,7 @@ impl ClassicGroup {
 
     /// Returns whether the group has a record in the log.
     pub(crate) fn is_recorded(&self) -> bool {
-        self.durable.is_some()
+        self.last_record.is_some()
     }
 
     /// Returns the state that an upgrade preserves.

@@ -117,9 +117,9 @@ pub(crate) struct ClassicGroup {
     sync_timer: Option<TimerId>,
     /// The encoded value of the last group record written, which snapshots copy. `None` if the
     /// group has no record.
-    durable: Option<Bytes>,
+    last_record: Option<Bytes>,
     /// The estimated size of the members' data.
-    bytes: u64,
+    member_data_bytes: u64,
     /// The memory that the members and the group's record used when the last generation was
     /// persisted. It stays reserved until the next generation is persisted, so that other groups
     /// cannot take the memory that this group needs to rebalance.
@@ -138,7 +138,7 @@ impl ClassicGroup {
     /// Writes the record of a newly created group, so that it survives a restart before its first
     /// generation.
     pub(crate) fn record_created(&mut self, step: &mut Step<'_>) {
-        if self.durable.is_some() {
+        if self.last_record.is_some() {
             return;
         }
 
@@ -152,7 +152,7 @@ impl ClassicGroup {
             members: Vec::new(),
         };
         let value = value.encode();
-        self.durable = Some(value.clone());
+        self.last_record = Some(value.clone());
         step.record(self.key().record(value));
     }
 
@@ -178,7 +178,7 @@ impl ClassicGroup {
             group.state = State::Stable;
         }
         group.update_subscribed_topics();
-        group.durable = Some(Bytes::copy_from_slice(bytes));
+        group.last_record = Some(Bytes::copy_from_slice(bytes));
 
         // The record stores only the selected protocol, so reserve memory for one more protocol per
         // member, which members may send when they rejoin.
@@ -208,11 +208,13 @@ impl ClassicGroup {
     fn members_bytes(&self) -> u64 {
         let members = self.members.len() as u64 * MEMBER_BYTES;
         let subscribed = self.subscribed_bytes + self.unparsed_topic_bytes;
-        members + self.bytes + self.durable_bytes() + subscribed
+        members + self.member_data_bytes + self.last_record_bytes() + subscribed
     }
 
-    fn durable_bytes(&self) -> u64 {
-        self.durable.as_ref().map_or(0, |value| value.len() as u64)
+    fn last_record_bytes(&self) -> u64 {
+        self.last_record
+            .as_ref()
+            .map_or(0, |value| value.len() as u64)
     }
 
     /// Reserves memory for the growth of existing members. Only the part that does not fit in
@@ -228,13 +230,13 @@ impl ClassicGroup {
     pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         let static_member_id = instance.and_then(|instance| self.static_members.get(instance));
         let id = static_member_id.map_or(member, |id| id);
-        self.bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
+        self.member_data_bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
     }
 
     /// Returns whether the group can be dropped without a tombstone: it was never persisted and has
     /// no members.
     pub(crate) fn is_disposable(&self) -> bool {
-        self.durable.is_none() && self.members.is_empty() && self.pending.is_empty()
+        self.last_record.is_none() && self.members.is_empty() && self.pending.is_empty()
     }
 
     /// Returns whether the group has no members and no pending member IDs.
@@ -284,7 +286,7 @@ impl ClassicGroup {
             *self.supported.entry(name.clone()).or_default() += 1;
         }
         self.joining += usize::from(member.join.is_some());
-        self.bytes += member.bytes(&id);
+        self.member_data_bytes += member.bytes(&id);
         self.unparsed_topic_bytes += subscription::bytes_max(&member.protocols);
 
         let old = self.members.insert(id, member);
@@ -294,9 +296,9 @@ impl ClassicGroup {
     /// Removes a member from all indexes and returns it. Its waiting requests are not completed.
     fn take(&mut self, id: &str) -> Option<Member> {
         let member = self.members.remove(id)?;
-        self.unsupport(&member);
+        self.uncount_protocols(&member);
         self.joining -= usize::from(member.join.is_some());
-        self.bytes -= member.bytes(id);
+        self.member_data_bytes -= member.bytes(id);
         if let Some(instance) = &member.instance {
             self.static_members.remove(instance);
         }
@@ -305,7 +307,7 @@ impl ClassicGroup {
     }
 
     /// Removes a member's protocols from the counts in `supported`.
-    fn unsupport(&mut self, member: &Member) {
+    fn uncount_protocols(&mut self, member: &Member) {
         for (name, _) in &member.protocols {
             if let Some(count) = self.supported.get_mut(name) {
                 *count -= 1;
@@ -379,7 +381,7 @@ impl ClassicGroup {
                 .collect(),
         };
         let value = value.encode();
-        self.durable = Some(value.clone());
+        self.last_record = Some(value.clone());
         self.reserved_bytes = self.members_bytes();
         step.record(self.key().record(value));
     }
@@ -403,7 +405,7 @@ impl ClassicGroup {
         if !after.is_before(SnapshotSection::Classic) {
             return None;
         }
-        let record = self.key().record(self.durable.clone()?);
+        let record = self.key().record(self.last_record.clone()?);
         Some((SnapshotPosition::of(SnapshotSection::Classic), record))
     }
 

@@ -62,7 +62,7 @@ impl ClassicGroup {
         let was_empty = self.state == State::Empty;
         self.transition(step, State::PreparingRebalance);
         if was_empty {
-            self.wait_for_more(step);
+            self.start_initial_delay(step);
         } else if self.have_all_joined() {
             self.complete_join(step);
         } else {
@@ -72,7 +72,7 @@ impl ClassicGroup {
 
     /// Starts the initial rebalance delay, so that members which start together share one
     /// rebalance.
-    fn wait_for_more(&mut self, step: &mut Step<'_>) {
+    fn start_initial_delay(&mut self, step: &mut Step<'_>) {
         let delay_ms = step.config.initial_rebalance_delay_ms;
         let remaining_ms = self.rebalance_timeout_ms().saturating_sub(delay_ms).max(0);
         self.initial = Some(InitialDelay {
@@ -262,8 +262,8 @@ impl ClassicGroup {
         if self.static_members.is_empty() {
             return;
         }
-        let durable = self.durable.as_ref();
-        let Some(mut value) = durable.and_then(|value| GroupValue::decode(value).ok()) else {
+        let last_record = self.last_record.as_ref();
+        let Some(mut value) = last_record.and_then(|value| GroupValue::decode(value).ok()) else {
             return;
         };
 
@@ -284,7 +284,7 @@ impl ClassicGroup {
 
         if changed {
             let value = value.encode();
-            self.durable = Some(value.clone());
+            self.last_record = Some(value.clone());
             step.record(self.key().record(value));
         }
     }
@@ -352,7 +352,7 @@ impl ClassicGroup {
     /// Clears all assignments and fails waiting SyncGroup requests with `REBALANCE_IN_PROGRESS`.
     fn clear_assignments(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
-            self.bytes -= member.assignment.len() as u64;
+            self.member_data_bytes -= member.assignment.len() as u64;
             member.assignment = bytes::Bytes::new();
             if member.sync.is_some() {
                 member.reject_sync(step, GroupError::RebalanceInProgress);

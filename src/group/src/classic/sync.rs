@@ -108,7 +108,7 @@ impl ClassicGroup {
             .sum();
         let record = record + texts as u64 + RECORD_BYTES + assigned;
 
-        assigned.saturating_sub(before) + record.saturating_sub(self.durable_bytes())
+        assigned.saturating_sub(before) + record.saturating_sub(self.last_record_bytes())
     }
 
     /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that
@@ -123,9 +123,9 @@ impl ClassicGroup {
             let assignment = by_member
                 .get(id)
                 .map(|assignment| Bytes::copy_from_slice(assignment));
-            self.bytes -= member.assignment.len() as u64;
+            self.member_data_bytes -= member.assignment.len() as u64;
             member.assignment = assignment.unwrap_or_default();
-            self.bytes += member.assignment.len() as u64;
+            self.member_data_bytes += member.assignment.len() as u64;
         }
 
         self.record(step);

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_coordinator::{CoordinatorShard, ReplyTo};
 
+use crate::reply::JoinRejection;
 use crate::testing::{Harness, heartbeat, join, leave, old_join, static_join, subscription, sync};
 use crate::{GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};
 
@@ -50,7 +51,7 @@ fn pending_member_id_expires_after_session_timeout() {
     harness.advance(9_999);
     let other = harness.member_id("g");
     harness.advance(1);
-    let (error, _) = harness.rejected_join(join("g", &id));
+    let error = harness.rejected_join(join("g", &id)).error;
     assert_eq!(error, GroupError::UnknownMemberId);
     let to = harness.send(Request::Join(join("g", &other)));
     harness.advance(0);
@@ -262,7 +263,9 @@ fn static_member_rejoins_without_rebalance() {
     };
     let reply = harness.call(Request::Heartbeat(fenced));
     assert_eq!(reply, Reply::Heartbeat(Err(GroupError::FencedInstanceId)));
-    let (error, _) = harness.rejected_join(static_join("g", &joined[old].member, at));
+    let error = harness
+        .rejected_join(static_join("g", &joined[old].member, at))
+        .error;
     assert_eq!(error, GroupError::FencedInstanceId);
     // A client that cannot skip the assignment is told that its previous member ID is the leader.
     let plain = JoinGroup {
@@ -283,7 +286,10 @@ fn duplicate_static_join_fences_earlier_join() {
     let rejected = harness.replies.remove(&first);
     assert!(matches!(
         rejected,
-        Some(Reply::Joined(Err((GroupError::FencedInstanceId, _))))
+        Some(Reply::Joined(Err(JoinRejection {
+            error: GroupError::FencedInstanceId,
+            ..
+        })))
     ));
     harness.advance(0);
     assert_eq!(harness.joined(second).members.len(), 1);
@@ -345,7 +351,7 @@ fn selects_common_protocol_with_most_votes() {
     };
     let all = [&["b", "a", "c"][..], &["a", "b"], &["c", "b", "a"]];
     let requested = all.map(|names| harness.send(Request::Join(named(names))));
-    let (error, _) = harness.rejected_join(named(&["c"]));
+    let error = harness.rejected_join(named(&["c"])).error;
     assert_eq!(error, GroupError::InconsistentGroupProtocol);
     harness.advance(0);
     for to in requested {
@@ -359,7 +365,7 @@ fn selects_common_protocol_with_most_votes() {
 #[test]
 fn invalid_requests_fail_like_kafka_without_side_effects() {
     let mut harness = Harness::without_initial_delay();
-    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).0;
+    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).error;
     assert_eq!(
         rejected(&mut harness, join("", "")),
         GroupError::InvalidGroupId
@@ -414,7 +420,7 @@ fn invalid_requests_fail_like_kafka_without_side_effects() {
 #[test]
 fn invalid_requests_leave_stable_group_unchanged() {
     let mut harness = Harness::without_initial_delay();
-    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).0;
+    let rejected = |harness: &mut Harness, join: JoinGroup| harness.rejected_join(join).error;
     let (ids, generation) = harness.stable("g", 2);
     let log = harness.log.len();
     let other_type = JoinGroup {

@@ -25,7 +25,7 @@ use super::member::{Member, MemberState, named};
 use super::timers::DeadlineKind;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
-use crate::reply::{Joined, MemberResult, Synced};
+use crate::reply::{JoinRejection, Joined, MemberResult, Synced};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
 use crate::state_log;
 
@@ -40,7 +40,7 @@ impl ConsumerGroup {
         context: &Context<'_>,
         request: &JoinGroup,
         out: &mut Vec<Record>,
-    ) -> Result<(Joined, ProtocolChange), (GroupError, Arc<str>)> {
+    ) -> Result<(Joined, ProtocolChange), JoinRejection> {
         let is_new = request.member.is_empty();
         let id = if is_new {
             Arc::from(context.inputs.new_id.to_string())
@@ -49,10 +49,16 @@ impl ConsumerGroup {
         };
 
         // Validate everything before the group is changed.
-        let rejection = |error| (error, request.member.clone());
+        let rejection = |error| JoinRejection {
+            error,
+            member: request.member.clone(),
+        };
         self.check_join(context, request, &id).map_err(rejection)?;
         if request.requires_known_member_id && is_new && request.instance.is_none() {
-            return Err((GroupError::MemberIdRequired, id));
+            return Err(JoinRejection {
+                error: GroupError::MemberIdRequired,
+                member: id,
+            });
         }
 
         // Read the subscription from the preferred protocol. `check_join` has ensured that there is
@@ -71,8 +77,8 @@ impl ConsumerGroup {
 
         // Update the member and the group epoch.
         self.replace_static_member(&found, out);
-        let changed = self.subscribe(context, found.member, meta, None, out);
-        self.refresh(context, changed, out);
+        let subscription_changed = self.subscribe(context, found.member, meta, None, out);
+        self.refresh(context, subscription_changed, out);
 
         // Move the member towards its target. A group that is about to be downgraded needs no new
         // target.
@@ -80,16 +86,21 @@ impl ConsumerGroup {
         if !downgrades {
             self.update_target_assignment(context, out);
         }
-        let member = if downgrades && changed {
+        let member = if downgrades && subscription_changed {
             self.members[&id].clone()
         } else {
-            self.reconcile(context, &id, changed, Some(&reported_owned), out)
+            self.reconcile(
+                context,
+                &id,
+                subscription_changed,
+                Some(&reported_owned),
+                out,
+            )
         };
 
         // The member has joined, and must now send SyncGroup within its rebalance timeout.
-        // Cancelling `Rebalance(0)` cancels the revocation deadline of any epoch.
         self.timers.cancel(&id, DeadlineKind::Join);
-        self.timers.cancel(&id, DeadlineKind::Rebalance(0));
+        self.timers.cancel(&id, DeadlineKind::ANY_REBALANCE);
         let session = after(context.inputs, request.session_timeout_ms);
         self.timers.set(&id, DeadlineKind::Session, session);
         let sync = after(context.inputs, request.rebalance_timeout_ms);
@@ -98,7 +109,7 @@ impl ConsumerGroup {
         let protocol_change = if downgrades {
             ProtocolChange::Downgrade {
                 leaving: BTreeSet::new(),
-                rebalance: changed,
+                rebalance: subscription_changed,
             }
         } else {
             ProtocolChange::Unchanged
@@ -298,7 +309,7 @@ impl ConsumerGroup {
         let mut leaving = BTreeSet::new();
         let mut results = Vec::with_capacity(request.members.len());
         for requested in &request.members {
-            let found = self.leaving(&requested.member, requested.instance.as_ref());
+            let found = self.find_leaving_member(&requested.member, requested.instance.as_ref());
             if let Ok(id) = &found {
                 leaving.insert(id.clone());
             }
@@ -313,7 +324,11 @@ impl ConsumerGroup {
     }
 
     /// Returns the ID of the classic-protocol member that a LeaveGroup entry names.
-    fn leaving(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<Arc<str>, GroupError> {
+    fn find_leaving_member(
+        &self,
+        id: &Arc<str>,
+        instance: Option<&Arc<str>>,
+    ) -> Result<Arc<str>, GroupError> {
         let id = match instance {
             None => id,
             Some(instance) => {

@@ -20,6 +20,7 @@ use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::heartbeat::sorted;
 use super::member::{Member, Owned, Target};
+use crate::TopicIdPartition;
 use crate::assignor::Partitions;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
@@ -159,7 +160,7 @@ fn upgrade_member(
     context: &Context<'_>,
     state: &ClassicState,
     classic: &ClassicStateMember,
-    already_assigned: &mut BTreeSet<(uuid::Uuid, i32)>,
+    already_assigned: &mut BTreeSet<TopicIdPartition>,
     budget: &mut ElementBudget,
 ) -> Result<Member, GroupError> {
     let malformed = |_| upgrade_error(&state.group, "the embedded consumer protocol is malformed");
@@ -193,7 +194,7 @@ fn upgrade_member(
         // The leader may have assigned partitions that do not exist.
         let partitions = partitions.iter().copied();
         for partition in partitions.filter(|partition| (0..topic.partitions).contains(partition)) {
-            if already_assigned.insert((topic.id, partition)) {
+            if already_assigned.insert(TopicIdPartition::new(topic.id, partition)) {
                 let topic_partitions = assigned.entry(topic.id).or_default();
                 topic_partitions.insert(partition, state.generation);
             }

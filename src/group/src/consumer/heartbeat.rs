@@ -142,7 +142,7 @@ impl ConsumerGroup {
             _ => request.member.clone(),
         };
         self.check_group_size(&id, context.config)?;
-        let found = self.find(&id, request)?;
+        let found = self.resolve_member(&id, request)?;
         let meta = merged_metadata(request, &found.member.meta);
         let session_deadline = self.session_deadline(context);
 
@@ -161,7 +161,7 @@ impl ConsumerGroup {
 
         // Apply the subscription, bump the group epoch if necessary, and move the member towards
         // its target.
-        let before = found.member.assigned.clone();
+        let assigned_before = found.member.assigned.clone();
         self.replace_static_member(&found, out);
         let changed = self.subscribe(context, found.member, meta, matches, out);
         self.refresh(context, changed, out);
@@ -180,7 +180,7 @@ impl ConsumerGroup {
             && (request.topic_names.is_some() || request.topic_regex.is_some())
             && request.owned.is_some();
         let sends_assignment =
-            request.member_epoch == 0 || is_full_request || member.assigned != before;
+            request.member_epoch == 0 || is_full_request || member.assigned != assigned_before;
         let reply = ConsumerHeartbeatReply {
             member: id,
             member_epoch: member.epoch,
@@ -202,7 +202,7 @@ impl ConsumerGroup {
             return Err(GroupError::CoordinatorNotAvailable);
         }
 
-        let ResolvedMember { member, .. } = self.find(&request.member, request)?;
+        let ResolvedMember { member, .. } = self.resolve_member(&request.member, request)?;
         let session = self.session_deadline(context);
         self.timers.set(&member.id, DeadlineKind::Session, session);
 
@@ -252,7 +252,7 @@ impl ConsumerGroup {
     }
 
     /// Finds or creates the member that a heartbeat is for, and checks its instance ID and epoch.
-    fn find(
+    fn resolve_member(
         &self,
         id: &Arc<str>,
         request: &ConsumerHeartbeat,
@@ -425,8 +425,8 @@ impl ConsumerGroup {
             departed.epoch = STATIC_LEAVE_EPOCH;
             departed.to_revoke = Owned::new();
 
-            // This cancels the revocation deadline of any epoch.
-            self.timers.cancel(&departed.id, DeadlineKind::Rebalance(0));
+            self.timers
+                .cancel(&departed.id, DeadlineKind::ANY_REBALANCE);
             self.set_current(departed, out);
             return Ok((reply, ProtocolChange::Unchanged));
         }
@@ -477,10 +477,10 @@ impl ConsumerGroup {
             .values()
             .filter(|member| !leaving.contains(&member.id))
             .peekable();
-        let left = self.members.len() - leaving.len();
+        let remaining_count = self.members.len() - leaving.len();
         remaining.peek().is_some()
             && remaining.all(Member::is_classic)
-            && left <= config.classic_members_max
+            && remaining_count <= config.classic_members_max
             && config.consumer_migration.allows_downgrade()
     }
 

@@ -371,7 +371,7 @@ impl Model {
                     assert_eq!(protocol_change, ProtocolChange::Unchanged);
                     Ok((joined.generation, joined.member))
                 }
-                Err((error, _)) => Err(error),
+                Err(rejection) => Err(rejection.error),
             })
         });
     }

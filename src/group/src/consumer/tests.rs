@@ -7,6 +7,7 @@ use tailwater_codec::consumer_protocol::{
 use tailwater_coordinator::{CoordinatorShard, ReplyTo, TopicInfo, Topics};
 use uuid::Uuid;
 
+use crate::reply::JoinRejection;
 use crate::testing::{Harness, join, leave, simple_commit, sync, to_commit};
 use crate::{
     CommitOffsets, ConsumerDescription, ConsumerHeartbeat, ConsumerHeartbeatReply, FetchOffsets,
@@ -144,7 +145,7 @@ impl Harness {
 
     /// Creates a stable classic group whose only member owns all four partitions of `alpha`.
     fn classic_group(&mut self) -> (Arc<str>, i32) {
-        let (_, id) = self.rejected_join(classic_join("", &[]));
+        let id = self.rejected_join(classic_join("", &[])).member;
         let joined = self.join_classic(&id, &[]);
         let all: NamedPartitions = vec![("alpha".into(), vec![0, 1, 2, 3])];
         let mut request = sync("g", joined.generation, &id, &[]);
@@ -533,18 +534,21 @@ fn upgrade_and_downgrade_preserve_members_and_offsets() {
 fn upgrade_during_rebalance_makes_waiting_members_rejoin() {
     let mut harness = Harness::without_initial_delay();
     let (old, generation) = harness.classic_group();
-    let (_, second) = harness.rejected_join(classic_join("", &[]));
+    let second = harness.rejected_join(classic_join("", &[])).member;
     let waiting_join = harness.send(Request::Join(classic_join(&second, &[])));
     assert_eq!(harness.state("g"), "PreparingRebalance");
     harness.heartbeat(joining("n", &["alpha"])).unwrap();
-    let rejected = Reply::Joined(Err((GroupError::RebalanceInProgress, second.clone())));
+    let rejected = Reply::Joined(Err(JoinRejection {
+        error: GroupError::RebalanceInProgress,
+        member: second.clone(),
+    }));
     assert_eq!(harness.replies.remove(&waiting_join), Some(rejected));
     harness.join_classic(&old, &[0, 1, 2, 3]);
     assert_eq!(harness.sync_classic(&old, generation).len(), 2);
     let joined = harness.join_classic(&second, &[]);
     assert_eq!(harness.sync_classic(&second, joined.generation), [0; 0]);
     // A fenced classic member must give up its partitions before it can rejoin.
-    let (error, _) = harness.rejected_join(classic_join("gone", &[0]));
+    let error = harness.rejected_join(classic_join("gone", &[0])).error;
     assert_eq!(error, GroupError::UnknownMemberId);
     let left = harness.call(Request::Leave(leave("g", &second, None)));
     assert!(matches!(left, Reply::Left(Ok(results)) if results[0].result == Ok(())));
@@ -579,7 +583,7 @@ fn migration_respects_policy() {
         protocol_type: "connect".into(),
         ..join("g", "")
     };
-    let (_, id) = others.rejected_join(connect.clone());
+    let id = others.rejected_join(connect.clone()).member;
     others.send(Request::Join(JoinGroup {
         member: id,
         ..connect
@@ -625,7 +629,7 @@ fn rejected_classic_join_keeps_the_offsets_of_an_empty_group() {
         protocols: Vec::new(),
         ..classic_join("", &[])
     };
-    let (error, _) = harness.rejected_join(without_protocols);
+    let error = harness.rejected_join(without_protocols).error;
     assert_eq!(error, GroupError::InconsistentGroupProtocol);
 
     // Snapshots and expiry find offsets through their group, so the group must still exist.

@@ -24,6 +24,9 @@ pub(super) enum DeadlineKind {
 }
 
 impl DeadlineKind {
+    /// The value with which to cancel a `Rebalance` deadline. Cancellation ignores the epoch.
+    pub(super) const ANY_REBALANCE: Self = Self::Rebalance(0);
+
     /// Returns a key for the variant alone, so that a `Rebalance` deadline replaces or cancels that
     /// of any epoch.
     const fn kind(self) -> u8 {
@@ -74,7 +77,7 @@ impl Timers {
     pub(super) fn cancel_all(&mut self, member: &Arc<str>) {
         for due in [
             DeadlineKind::Session,
-            DeadlineKind::Rebalance(0),
+            DeadlineKind::ANY_REBALANCE,
             DeadlineKind::Join,
             DeadlineKind::Sync,
         ] {

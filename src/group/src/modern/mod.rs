@@ -48,6 +48,15 @@ tailwater_codec::flexible_structs! {
     }
 }
 
+/// The epochs that a member's heartbeat may carry.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemberEpochs {
+    /// The member's epoch.
+    pub(crate) current: i32,
+    /// The epoch before it, or `current` again if only that is accepted.
+    pub(crate) previous: i32,
+}
+
 /// The state that does not depend on the kind of group.
 #[derive(Debug, Default)]
 pub(crate) struct Membership {
@@ -181,9 +190,9 @@ impl Membership {
         &self,
         step: &Step<'_>,
         received: i32,
-        known: Option<(i32, i32)>,
+        known: Option<MemberEpochs>,
     ) -> Result<(), GroupError> {
-        let Some((current, previous)) = known else {
+        let Some(MemberEpochs { current, previous }) = known else {
             if received != 0 {
                 return Err(GroupError::UnknownMemberId);
             }
@@ -285,7 +294,7 @@ impl Groups {
             G::NAME == StreamsGroup::NAME && matches!(old, Group::Classic(_)) && old.is_idle()
         };
         if may_create && self.find(id).is_none_or(is_replaceable) {
-            self.may_create(step, id)?;
+            self.check_can_create(step, id)?;
             let mut group = G::new(id);
             let result = change(&mut group, step);
             if !group.base().store.is_empty() {
@@ -366,7 +375,7 @@ impl Groups {
             Ok(group.base().store.is_empty())
         });
         if is_deleted.transpose()? == Some(true) {
-            self.drop_replayed(&id);
+            self.replay_group_tombstone(&id);
         }
         Ok(())
     }

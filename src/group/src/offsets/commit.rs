@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use tailwater_coordinator::Topics;
+use tailwater_coordinator::{ProducerIdAndEpoch, Topics};
 use uuid::Uuid;
 
 use super::{OffsetKey, key};
@@ -85,7 +85,7 @@ impl Groups {
             // A client that is not a member sends a negative generation. Its commit creates a group
             // that only stores offsets.
             None if commit.generation_or_epoch < 0 => self
-                .may_create(step, &commit.group)
+                .check_can_create(step, &commit.group)
                 .map_err(GroupError::for_commit),
             None if commit.transaction.is_some() => Err(GroupError::IllegalGeneration),
             None => Err(not_found(&commit.group)),
@@ -123,7 +123,7 @@ impl Groups {
 
         self.reserve_memory(step, &commit.group, topic, offset.partition, &value)?;
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
-        self.ensure(&commit.group);
+        self.create_if_missing(&commit.group);
 
         // A transactional offset takes effect only when its transaction commits. An ordinary offset
         // takes effect now, and overrides the partition's pending offsets, because it is later in
@@ -132,7 +132,8 @@ impl Groups {
         let partition = offset.partition;
         if let Some(transaction) = commit.transaction {
             let producer_id = transaction.producer_id;
-            step.outcome.transaction = Some((producer_id, transaction.epoch));
+            step.outcome.transaction =
+                Some(ProducerIdAndEpoch::new(producer_id, transaction.epoch));
             let offset_key = OffsetKey {
                 group: group.clone(),
                 topic: topic.clone(),

@@ -168,12 +168,12 @@ impl Groups {
 
         // Resume the scan in progress, or else start at the first group.
         let mut next = self
-            .expiring
+            .expiry_scan
             .take()
             .or_else(|| self.next_scan_position(None));
         while let Some(mut scan) = next.take() {
             if budget.is_exhausted() {
-                self.expiring = Some(scan);
+                self.expiry_scan = Some(scan);
                 return self.set_retention_timer(step, 0);
             }
 
@@ -232,28 +232,31 @@ impl Groups {
 
     /// Restarts the scan for offsets of deleted topics.
     pub(crate) fn topics_deleted(&mut self, step: &mut Step<'_>) {
-        self.removing = None;
+        self.deleted_topics_scan = None;
         self.remove_deleted_topics(step);
     }
 
     /// Runs one step of removing the offsets of topics that were deleted or re-created.
     pub(crate) fn remove_deleted_topics(&mut self, step: &mut Step<'_>) {
-        if let Some(timer) = self.deleted_timer.take() {
+        if let Some(timer) = self.deleted_topics_timer.take() {
             step.timers.cancel(timer);
         }
         if step.inputs.is_disk_full {
             let at = step.after_ms(DISK_FULL_RETRY_MS);
-            self.deleted_timer = Some(step.timers.set(at, Timer::DeletedTopics));
+            self.deleted_topics_timer = Some(step.timers.set(at, Timer::DeletedTopics));
             return;
         }
 
         let mut budget = ScanBudget::all();
-        let mut next = self.removing.take().or(Some(DeletionScan::Pending(None)));
+        let mut next = self
+            .deleted_topics_scan
+            .take()
+            .or(Some(DeletionScan::Pending(None)));
         while let Some(position) = next.take() {
             if budget.is_exhausted() {
-                self.removing = Some(position);
+                self.deleted_topics_scan = Some(position);
                 let timer = step.timers.set(step.inputs.now, Timer::DeletedTopics);
-                self.deleted_timer = Some(timer);
+                self.deleted_topics_timer = Some(timer);
                 return;
             }
             budget.visits -= 1;

@@ -24,7 +24,7 @@ use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, OFFSET_BYTES, TOPIC_BYTES};
 use crate::records::{Key, OffsetValue};
 use crate::snapshot::{SnapshotPosition, SnapshotSection};
 
-pub use scan::TopicOffsets;
+pub use scan::{OffsetsCursor, TopicOffsets};
 
 /// Offsets of a topic, by partition.
 pub(crate) type ByPartition = BTreeMap<i32, OffsetValue>;

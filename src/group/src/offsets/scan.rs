@@ -16,6 +16,15 @@ use super::Offsets;
 use super::expire::is_of_deleted_topic;
 use crate::records::OffsetValue;
 
+/// The position of a scan of committed offsets: the group and topic that it returned last.
+#[derive(Debug, Clone)]
+pub struct OffsetsCursor {
+    /// The group ID.
+    pub group: Arc<str>,
+    /// The topic name.
+    pub topic: Arc<str>,
+}
+
 /// The committed offsets of one group in one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicOffsets {
@@ -56,14 +65,14 @@ impl Offsets {
     /// and topic of the previous result. Returns `None` after the last.
     pub(crate) fn next_topic(
         &self,
-        after: Option<(&str, &str)>,
+        after: Option<&OffsetsCursor>,
         topics: &dyn Topics,
     ) -> Option<TopicOffsets> {
-        let first_group = after.map_or(Unbounded, |(group, _)| Included(group));
+        let first_group = after.map_or(Unbounded, |last| Included(&*last.group));
         let mut groups = self.by_group.range::<str, _>((first_group, Unbounded));
         groups.find_map(|(group, by_topic)| {
             let first_topic = match after {
-                Some((last_group, topic)) if last_group == &**group => Excluded(topic),
+                Some(last) if last.group == *group => Excluded(&*last.topic),
                 _ => Unbounded,
             };
             let (topic, partitions) = by_topic.range::<str, _>((first_topic, Unbounded)).next()?;

@@ -10,6 +10,7 @@
 //! and a match can be suspended anywhere. The unit of work is one cached transition, or one NFA
 //! state that a cache miss may visit.
 
+mod error;
 #[cfg(test)]
 mod tests;
 mod translate;
@@ -26,6 +27,7 @@ use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Hir, Look};
 
 use crate::error::GroupError;
+use error::PatternError;
 use translate::Translator;
 
 /// The maximum length of a regular expression, in bytes.
@@ -185,18 +187,13 @@ fn too_expensive() -> GroupError {
     GroupError::InvalidRegularExpression(reason.to_owned())
 }
 
-/// Compiles an RE2 expression to a lazy DFA that must match up to the end of its input. An error is
-/// the reason for the client.
-fn build(expression: &str) -> Result<DFA, String> {
+/// Compiles an RE2 expression to a lazy DFA that must match up to the end of its input.
+fn build(expression: &str) -> Result<DFA, PatternError> {
     let translated = Translator::translate(expression)?;
     let mut parser = ParserBuilder::new().nest_limit(NEST_MAX).build();
-    let parsed = parser.parse(&translated).map_err(|error| {
-        // The parser's message quotes the translated expression, which the client did not write.
-        // Keep only its last line, which has the reason.
-        let text = error.to_string();
-        let last = text.lines().last().unwrap_or_default();
-        last.trim_start_matches("error: ").to_owned()
-    })?;
+    let parsed = parser
+        .parse(&translated)
+        .map_err(|error| PatternError::Syntax(Box::new(error)))?;
 
     let nfa_config = thompson::Config::new()
         .which_captures(WhichCaptures::None)
@@ -204,7 +201,7 @@ fn build(expression: &str) -> Result<DFA, String> {
     let nfa = thompson::Compiler::new()
         .configure(nfa_config)
         .build_from_hir(&Hir::concat(vec![parsed, Hir::look(Look::End)]))
-        .map_err(|_| "expression is too large")?;
+        .map_err(|_| PatternError::ProgramTooLarge)?;
 
     // If the expression is too large for `CACHE_BYTES`, the DFA uses the smallest cache that it can
     // work with.
@@ -213,5 +210,5 @@ fn build(expression: &str) -> Result<DFA, String> {
         .cache_capacity(CACHE_BYTES)
         .skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(dfa_config).build_from_nfa(nfa);
-    dfa.map_err(|error| error.to_string())
+    dfa.map_err(|error| PatternError::Dfa(Box::new(error)))
 }

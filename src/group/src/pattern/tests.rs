@@ -181,7 +181,8 @@ fn classes_that_are_costly_to_fold_are_rejected_before_parsing() {
         for flags in ["(?i)", "(?si)", "(?i:a)"] {
             let translate = |count| Translator::translate(&[flags, &class.repeat(count)].concat());
             assert!(translate(4).is_ok(), "{class}");
-            assert!(translate(5).unwrap_err().contains("too large"), "{class}");
+            let error = translate(5).unwrap_err();
+            assert!(error.to_string().contains("too large"), "{class}");
         }
     }
     assert!(reason(&format!("(?i){}", r"\p{Any}".repeat(580))).contains("too large"));

@@ -8,13 +8,15 @@ use std::fmt::Write as _;
 
 use regex_syntax::escape;
 
+use super::error::PatternError;
+
 /// The maximum number of `\p` and `\P` Unicode classes in an expression. Each expands to hundreds
 /// of ranges.
-const UNICODE_CLASSES_MAX: usize = 64;
+pub(super) const UNICODE_CLASSES_MAX: usize = 64;
 /// The maximum number of large character classes after the case-insensitive flag `(?i)`. Case
 /// folding visits every code point of a class, up to 1.1 million, and it happens before the size
 /// limit of the compiled expression applies.
-const FOLDED_CLASSES_MAX: usize = 4;
+pub(super) const FOLDED_CLASSES_MAX: usize = 4;
 /// Ranges that end below this code point are cheap to case-fold.
 const SMALL_RANGE_END: char = '\u{100}';
 /// The valid names of POSIX classes such as `[:alpha:]`.
@@ -45,7 +47,7 @@ pub(super) struct Translator<'a> {
 
 impl<'a> Translator<'a> {
     /// Returns the translated expression, or why it is rejected.
-    pub(super) fn translate(expression: &'a str) -> Result<String, String> {
+    pub(super) fn translate(expression: &'a str) -> Result<String, PatternError> {
         let mut translator = Translator {
             rest: expression,
             out: String::with_capacity(expression.len() + 8),
@@ -97,24 +99,19 @@ impl<'a> Translator<'a> {
 
     /// Counts a class that may span much of Unicode against [`FOLDED_CLASSES_MAX`], if it may be
     /// case-insensitive.
-    fn count_large_class(&mut self) -> Result<(), String> {
+    fn count_large_class(&mut self) -> Result<(), PatternError> {
         self.folded_classes += usize::from(self.may_fold);
         if self.folded_classes > FOLDED_CLASSES_MAX {
-            return Err(format!(
-                "expression is too large: more than {FOLDED_CLASSES_MAX} case-insensitive Unicode \
-                 classes"
-            ));
+            return Err(PatternError::TooManyFoldedClasses);
         }
         Ok(())
     }
 
     /// Translates the rest of a `\p` or `\P` class.
-    fn unicode_class(&mut self, kind: char) -> Result<(), String> {
+    fn unicode_class(&mut self, kind: char) -> Result<(), PatternError> {
         self.unicode_classes += 1;
         if self.unicode_classes > UNICODE_CLASSES_MAX {
-            return Err(format!(
-                "expression is too large: more than {UNICODE_CLASSES_MAX} Unicode classes"
-            ));
+            return Err(PatternError::TooManyUnicodeClasses);
         }
         self.count_large_class()?;
 
@@ -126,7 +123,7 @@ impl<'a> Translator<'a> {
             }),
             letter => letter.map(String::from),
         };
-        let name = name.ok_or("invalid character class range")?;
+        let name = name.ok_or(PatternError::InvalidClassRange)?;
 
         // RE2 has only general categories (`gc`) and scripts (`sc`). Name the property, because
         // `regex-syntax` accepts further ones whenever any crate in the build enables their tables.
@@ -155,11 +152,10 @@ impl<'a> Translator<'a> {
 
     /// Translates a repetition operator of length `bytes`, and an optional `?` that makes it lazy.
     /// Always returns true, the new value of `repeated`.
-    fn repetition(&mut self, bytes: usize) -> Result<bool, String> {
+    fn repetition(&mut self, bytes: usize) -> Result<bool, PatternError> {
         if self.repeated {
-            return Err(format!(
-                "invalid nested repetition operator: `{}`",
-                &self.rest[..bytes]
+            return Err(PatternError::NestedRepetition(
+                self.rest[..bytes].to_owned(),
             ));
         }
         self.out.push_str(&self.rest[..bytes]);
@@ -172,7 +168,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates an escape sequence outside a character class.
-    fn escape(&mut self) -> Result<(), String> {
+    fn escape(&mut self) -> Result<(), PatternError> {
         // Everything between `\Q` and `\E` is literal text.
         if let Some(quoted) = self.rest.strip_prefix("\\Q") {
             let (text, rest) = quoted.split_once("\\E").unwrap_or((quoted, ""));
@@ -200,10 +196,10 @@ impl<'a> Translator<'a> {
 
     /// Translates an escape sequence that matches characters. Returns whether it denotes a single
     /// character.
-    fn escaped_atom(&mut self) -> Result<bool, String> {
+    fn escaped_atom(&mut self) -> Result<bool, PatternError> {
         self.bump();
         let Some(kind) = self.bump() else {
-            return Err("trailing backslash at end of expression: ``".to_owned());
+            return Err(PatternError::TrailingBackslash);
         };
         match kind {
             'a' | 'f' | 'n' | 'r' | 't' | 'v' | 'x' => {
@@ -238,7 +234,7 @@ impl<'a> Translator<'a> {
                 self.literal(literal);
                 Ok(true)
             }
-            other => Err(format!("invalid escape sequence: `\\{other}`")),
+            other => Err(PatternError::InvalidEscape(other)),
         }
     }
 
@@ -275,8 +271,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates a character class. RE2 has no nested classes or set operations.
-    fn class(&mut self) -> Result<(), String> {
-        const UNCLOSED: &str = "missing closing ]";
+    fn class(&mut self) -> Result<(), PatternError> {
         self.bump();
         self.out.push('[');
         if self.peek() == Some('^') {
@@ -287,7 +282,7 @@ impl<'a> Translator<'a> {
         let mut first = true;
         loop {
             match self.peek() {
-                None => return Err(UNCLOSED.to_owned()),
+                None => return Err(PatternError::UnclosedClass),
                 // A `]` in the first position is a literal.
                 Some(']') if !first => {
                     self.bump();
@@ -298,7 +293,7 @@ impl<'a> Translator<'a> {
                     let name = self.rest[2..name_end].trim_start_matches('^');
                     let end = name_end + 2;
                     if !CLASSES.contains(&name) {
-                        return Err("invalid character class range".to_owned());
+                        return Err(PatternError::InvalidClassRange);
                     }
                     if self.rest.starts_with("[:^") {
                         self.count_large_class()?;
@@ -318,12 +313,12 @@ impl<'a> Translator<'a> {
                     if single && range {
                         self.bump();
                         self.out.push('-');
-                        let end = self.peek().ok_or(UNCLOSED)?;
+                        let end = self.peek().ok_or(PatternError::UnclosedClass)?;
                         if end >= SMALL_RANGE_END || self.rest.starts_with("\\x{") {
                             self.count_large_class()?;
                         }
                         if !self.class_atom()? {
-                            return Err("invalid character class range".to_owned());
+                            return Err(PatternError::InvalidClassRange);
                         }
                     }
                 }
@@ -333,7 +328,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates one member of a character class. Returns whether it denotes a single character.
-    fn class_atom(&mut self) -> Result<bool, String> {
+    fn class_atom(&mut self) -> Result<bool, PatternError> {
         if self.peek() == Some('\\') {
             return self.escaped_atom();
         }
@@ -344,7 +339,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates the opening of a group.
-    fn group(&mut self) -> Result<(), String> {
+    fn group(&mut self) -> Result<(), PatternError> {
         let Some(flags) = self.rest.strip_prefix("(?") else {
             self.bump();
             self.out.push('(');
@@ -354,10 +349,7 @@ impl<'a> Translator<'a> {
         // A named group is copied. Lookbehind starts alike, but RE2 does not support it.
         if flags.starts_with("P<") || flags.starts_with('<') {
             if flags.starts_with("<=") || flags.starts_with("<!") {
-                return Err(format!(
-                    "invalid or unsupported Perl syntax: `(?{}`",
-                    &flags[..2]
-                ));
+                return Err(PatternError::UnsupportedPerlSyntax(flags[..2].to_owned()));
             }
             let named = flags.find('>').map_or(flags.len(), |at| at + 1);
             self.out.push_str(&self.rest[..named + 2]);
@@ -376,15 +368,15 @@ impl<'a> Translator<'a> {
                 self.rest = &self.rest[end + 3..];
                 Ok(())
             }
-            Some(other) => Err(format!("invalid or unsupported Perl syntax: `(?{other}`")),
-            None => Err("missing closing )".to_owned()),
+            Some(other) => Err(PatternError::UnsupportedPerlSyntax(other.into())),
+            None => Err(PatternError::UnclosedGroup),
         }
     }
 }
 
 /// Returns the length of a counted repetition (`{2}`, `{2,}` or `{2,5}`) at the start of `rest`, or
 /// `None` if RE2 treats the brace as a literal, as in `{a}`.
-fn counted(rest: &str) -> Result<Option<usize>, String> {
+fn counted(rest: &str) -> Result<Option<usize>, PatternError> {
     let Some(end) = rest.find('}') else {
         return Ok(None);
     };
@@ -412,6 +404,8 @@ fn counted(rest: &str) -> Result<Option<usize>, String> {
     if fits {
         Ok(Some(end + 1))
     } else {
-        Err(format!("invalid repetition count: `{}`", &rest[..=end]))
+        Err(PatternError::InvalidRepetitionCount(
+            rest[..=end].to_owned(),
+        ))
     }
 }

@@ -30,17 +30,20 @@ pub use self::state::{OffsetsChange, ShareOffset, ShareState, StateOperation, St
 pub use self::window::{Acquisition, DeadLetter, DeliveryRules, DeliveryWindow, HolderId};
 use crate::groups::Groups;
 use crate::modern::{
-    GroupKind, Membership, ModernGroup, RecordType, check_names, decode, hash_topics, require,
-    wrong_kind,
+    GroupKind, MemberEpochs, Membership, ModernGroup, RecordType, check_names, decode, hash_topics,
+    require, wrong_kind,
 };
 use crate::step::Step;
-use crate::{CommitOffsets, GroupError, Identity, state_log};
+use crate::{CommitOffsets, GroupError, Identity, TopicIdPartition, state_log};
 
 /// The most topic names in the subscriptions of all members together. Assigning a member visits
 /// them.
 const SUBSCRIPTIONS_MAX: usize = 20_000;
 /// Kafka's limit on the length of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
+/// Kafka's code for a stable member. A share group's members are always stable, because they have
+/// nothing to revoke.
+const MEMBER_STATE_STABLE: i8 = 0;
 
 tailwater_codec::flexible_structs! {
     /// The record value of a member's metadata.
@@ -82,7 +85,7 @@ pub(crate) struct ShareGroup {
     base: Membership,
     members: BTreeMap<Arc<str>, Member>,
     /// The stored state of each partition, by topic ID and partition index.
-    partitions: BTreeMap<(Uuid, i32), ShareState>,
+    partitions: BTreeMap<TopicIdPartition, ShareState>,
     /// The metadata version for which the subscribed topics have been initialized and hashed.
     metadata_version: Option<u64>,
 }
@@ -144,8 +147,10 @@ impl ShareGroup {
         let id = &request.member_id;
         let epoch = request.member_epoch;
         let member = self.members.get(id);
-        let known_epochs =
-            member.map(|member| (member.current.epoch, member.current.previous_epoch));
+        let known_epochs = member.map(|member| MemberEpochs {
+            current: member.current.epoch,
+            previous: member.current.previous_epoch,
+        });
         self.base.check_epoch(step, epoch, known_epochs)?;
 
         let response = ShareGroupHeartbeatResponse {
@@ -308,12 +313,10 @@ impl ShareGroup {
             })
         });
 
-        // State 0 is Kafka's code for a stable member. A share group's members have nothing to
-        // revoke.
         let current = CurrentValue {
             epoch,
             previous_epoch: member.current.epoch,
-            state: 0,
+            state: MEMBER_STATE_STABLE,
             assigned: assigned.collect(),
         };
 

@@ -21,9 +21,9 @@ use uuid::Uuid;
 
 use super::ShareGroup;
 use super::window::{ACKNOWLEDGED, ARCHIVED, AVAILABLE, DeliveryWindow};
-use crate::GroupError;
 use crate::modern::{RecordType, require};
 use crate::step::Step;
+use crate::{GroupError, TopicIdPartition};
 
 /// The most partitions of one group. Several steps visit them all.
 const PARTITIONS_MAX: usize = 10_000;
@@ -135,8 +135,8 @@ impl ShareState {
 pub struct StateRequest {
     /// The group.
     pub group: Arc<str>,
-    /// The topic's ID and the partition.
-    pub partition: (Uuid, i32),
+    /// The partition.
+    pub partition: TopicIdPartition,
     /// What to do.
     pub operation: StateOperation,
 }
@@ -160,7 +160,7 @@ pub enum StateOperation {
 #[derive(Debug, Clone, PartialEq)]
 pub enum OffsetsChange {
     /// Sets start offsets, and forgets all deliveries. Creates the group if necessary.
-    Reset(BTreeMap<(Uuid, i32), i64>),
+    Reset(BTreeMap<TopicIdPartition, i64>),
     /// Deletes the state of these topics.
     Delete(BTreeSet<Uuid>),
 }
@@ -168,8 +168,8 @@ pub enum OffsetsChange {
 /// The summary of a [`ShareState`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareOffset {
-    /// The topic's ID and the partition.
-    pub partition: (Uuid, i32),
+    /// The partition.
+    pub partition: TopicIdPartition,
     /// The first unfinished offset, or -1 before the first fetch.
     pub start_offset: i64,
     /// The epoch of the last leader that used the state.
@@ -183,8 +183,8 @@ pub struct ShareOffset {
 }
 
 /// Returns the name in the key of a partition's record.
-fn name_of((topic, partition): (Uuid, i32)) -> String {
-    format!("{topic}:{partition}")
+fn name_of(partition: TopicIdPartition) -> String {
+    format!("{}:{}", partition.topic_id, partition.index)
 }
 
 /// Returns a state epoch that differs from those of earlier states, including the states of a
@@ -210,17 +210,18 @@ impl ShareGroup {
 
         match state {
             Some(state) if state.is_valid() => {
-                self.partitions.insert((topic, index), state);
+                self.partitions
+                    .insert(TopicIdPartition::new(topic, index), state);
             }
             Some(_) => {}
             None => {
-                self.partitions.remove(&(topic, index));
+                self.partitions.remove(&TopicIdPartition::new(topic, index));
             }
         }
     }
 
     /// Stores and writes a partition's state.
-    fn put(&mut self, step: &mut Step<'_>, partition: (Uuid, i32), state: ShareState) {
+    fn put(&mut self, step: &mut Step<'_>, partition: TopicIdPartition, state: ShareState) {
         self.base
             .store
             .put(step, RecordType::ShareState, &name_of(partition), &state);
@@ -228,7 +229,11 @@ impl ShareGroup {
     }
 
     /// Deletes the state of the partitions that satisfy `is_removed`.
-    fn remove_where(&mut self, step: &mut Step<'_>, is_removed: impl Fn(&(Uuid, i32)) -> bool) {
+    fn remove_where(
+        &mut self,
+        step: &mut Step<'_>,
+        is_removed: impl Fn(&TopicIdPartition) -> bool,
+    ) {
         for (partition, _) in self
             .partitions
             .extract_if(.., |partition, _| is_removed(partition))
@@ -244,7 +249,9 @@ impl ShareGroup {
 
     pub(crate) fn remove_deleted_topics(&mut self, step: &mut Step<'_>) {
         let topics = step.topics;
-        self.remove_where(step, |(topic, _)| topics.name_of(*topic).is_none());
+        self.remove_where(step, |partition| {
+            topics.name_of(partition.topic_id).is_none()
+        });
     }
 
     /// Creates a state for each partition of `topics` that has none.
@@ -259,13 +266,15 @@ impl ShareGroup {
     ) -> Result<(), GroupError> {
         let mut missing = Vec::new();
         for TopicInfo { id, partitions } in topics {
-            let mut states = self.partitions.range((id, 0)..(id, partitions));
+            let of_topic = TopicIdPartition::new(id, 0)..TopicIdPartition::new(id, partitions);
+            let mut states = self.partitions.range(of_topic);
             let has_started = states.any(|(_, state)| state.start_offset >= 0);
             let start_offset = if has_started { 0 } else { -1 };
             for index in 0..partitions {
-                if !self.partitions.contains_key(&(id, index)) {
+                let partition = TopicIdPartition::new(id, index);
+                if !self.partitions.contains_key(&partition) {
                     missing.push((
-                        (id, index),
+                        partition,
                         ShareState::new(new_state_epoch(step), start_offset),
                     ));
                 }
@@ -384,7 +393,7 @@ impl ShareGroup {
         let before = self.offsets(step.topics);
         match change {
             OffsetsChange::Delete(topics) => {
-                self.remove_where(step, |(topic, _)| topics.contains(topic))
+                self.remove_where(step, |partition| topics.contains(&partition.topic_id))
             }
             OffsetsChange::Reset(offsets) => {
                 require(
@@ -418,7 +427,7 @@ impl ShareGroup {
         let existing = self
             .partitions
             .iter()
-            .filter(|((topic, _), _)| topics.name_of(*topic).is_some());
+            .filter(|(partition, _)| topics.name_of(partition.topic_id).is_some());
         existing
             .map(|(partition, state)| ShareOffset {
                 partition: *partition,
@@ -434,9 +443,11 @@ impl ShareGroup {
 }
 
 /// Returns the topic of a partition, or an error if the partition does not exist.
-fn topic_of(topics: &dyn Topics, (id, index): (Uuid, i32)) -> Result<TopicInfo, GroupError> {
-    let topic = topics.name_of(id).and_then(|name| topics.by_name(name));
+fn topic_of(topics: &dyn Topics, partition: TopicIdPartition) -> Result<TopicInfo, GroupError> {
+    let topic = topics
+        .name_of(partition.topic_id)
+        .and_then(|name| topics.by_name(name));
     topic
-        .filter(|topic| (0..topic.partitions).contains(&index))
+        .filter(|topic| (0..topic.partitions).contains(&partition.index))
         .ok_or(GroupError::UnknownTopicOrPartition)
 }

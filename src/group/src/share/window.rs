@@ -180,7 +180,7 @@ impl OffsetRun {
     ///
     /// From half of the limit on, each further delivery is half as large, and the last one has a
     /// single record.
-    fn throttle(&self, wanted: i64, rules: &DeliveryRules) -> Option<i64> {
+    fn throttled_count(&self, wanted: i64, rules: &DeliveryRules) -> Option<i64> {
         let excess = self.deliveries - (rules.deliveries_max + 1) / 2;
         if rules.deliveries_max <= 2 || excess < 0 {
             return None;
@@ -406,15 +406,15 @@ impl DeliveryWindow {
             }
 
             // Records that have failed often are delivered in a fetch of their own.
-            let throttle = if rules.has_limit(fetch.waives_limit) {
-                run.throttle(count, rules)
+            let throttled_count = if rules.has_limit(fetch.waives_limit) {
+                run.throttled_count(count, rules)
             } else {
                 None
             };
-            if throttle.is_some() && fetch.has_records {
+            if throttled_count.is_some() && fetch.has_records {
                 return false;
             }
-            let count = throttle.unwrap_or(count);
+            let count = throttled_count.unwrap_or(count);
 
             // Lock the records.
             let delivery_count = run.deliveries.saturating_add(1);
@@ -432,7 +432,7 @@ impl DeliveryWindow {
             }
             fetch.push(first, count, delivery_count);
 
-            if throttle.is_some() {
+            if throttled_count.is_some() {
                 fetch.records_left = 0;
                 break;
             }

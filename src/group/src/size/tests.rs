@@ -29,7 +29,9 @@ fn oversized_join_and_sync_leave_group_unchanged() {
     let mut harness = harness();
     let (ids, generation) = harness.stable("g", 2);
     let log = harness.log.clone();
-    let (error, _) = harness.rejected_join(with_metadata(join("g", &ids[0]), MAX));
+    let error = harness
+        .rejected_join(with_metadata(join("g", &ids[0]), MAX))
+        .error;
     assert_eq!((error.code(), error), (-1, GroupError::RecordsTooLarge));
     let mut sync_request = sync("g", generation, &ids[0], &[]);
     sync_request.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; MAX + 1]))];

@@ -41,10 +41,10 @@ pub(super) fn assign(
 
     let mut tasks = Vec::new();
     for (id, subtopology) in subtopologies {
-        tasks.extend((0..subtopology.count).map(|partition| (id.clone(), partition)));
+        tasks.extend((0..subtopology.count).map(|partition| Task::new(id, partition)));
     }
     // Interleave the subtopologies, so that a member that gives up tasks gives up some of each.
-    tasks.sort_by_key(|(_, partition)| *partition);
+    tasks.sort_by_key(|task| task.partition);
 
     let mut draft = DraftAssignment::new(members);
     draft.keep_previous_tasks(&tasks);
@@ -149,7 +149,7 @@ impl<'a> DraftAssignment<'a> {
     ) -> Vec<Tasks> {
         let members = self.members;
         let mut stateful = std::mem::take(&mut self.owners);
-        stateful.retain(|(subtopology, _), _| subtopologies[subtopology].is_stateful);
+        stateful.retain(|task, _| subtopologies[&task.subtopology_id].is_stateful);
         let quota = (stateful.len() * standbys).div_ceil(members.len());
 
         let mut processes = Processes::new(members);

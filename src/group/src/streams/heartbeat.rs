@@ -24,7 +24,9 @@ use super::assignor::{self, Assignee};
 use super::member::{MemberValue, Task, Tasks, task_ids};
 use super::topology::{ConfiguredTopology, Status, sources, topology_topics, validated};
 use crate::groups::Groups;
-use crate::modern::{ModernGroup as _, RecordType, check_names, hash_topics, require};
+use crate::modern::{
+    MemberEpochs, ModernGroup as _, RecordType, check_names, hash_topics, require,
+};
 use crate::step::Step;
 use crate::{GroupError, Identity, state_log};
 
@@ -180,10 +182,14 @@ impl StreamsGroup {
     ) -> Result<(), GroupError> {
         // The previous epoch is accepted only if the member owns nothing beyond its assignment.
         let known_epochs = self.members.get(&request.member_id).map(|member| {
-            if owned.is_some_and(|owned| owned.without(&member.assigned).is_empty()) {
-                (member.epoch, member.previous_epoch)
-            } else {
-                (member.epoch, member.epoch)
+            let owns_subset = owned.is_some_and(|owned| owned.without(&member.assigned).is_empty());
+            MemberEpochs {
+                current: member.epoch,
+                previous: if owns_subset {
+                    member.previous_epoch
+                } else {
+                    member.epoch
+                },
             }
         });
         self.base
@@ -192,10 +198,12 @@ impl StreamsGroup {
         // A task's partition need not exist, because its topic may have been re-created with fewer
         // partitions.
         let subtopologies = self.topology.subtopologies.iter();
-        let ids: BTreeSet<_> = subtopologies.map(|part| &part.subtopology_id).collect();
+        let ids: BTreeSet<_> = subtopologies
+            .map(|subtopology| &subtopology.subtopology_id)
+            .collect();
         let mut tasks = owned.into_iter().flat_map(Tasks::all);
         require(
-            tasks.all(|(id, partition)| ids.contains(id) && *partition >= 0),
+            tasks.all(|task| ids.contains(&task.subtopology_id) && task.partition >= 0),
             "A reported task is not in the topology.",
         )
     }
@@ -306,7 +314,7 @@ impl StreamsGroup {
     fn update_target(
         &mut self,
         step: &mut Step<'_>,
-        has_new_member: bool,
+        has_member_changed: bool,
     ) -> Result<(), GroupError> {
         let standbys = self.base.setting(step, "num.standby.replicas");
 
@@ -320,7 +328,7 @@ impl StreamsGroup {
             hash = hash_topics(step.topics, topology_topics(&self.topology)) ^ i64::from(standbys);
         }
 
-        if has_new_member || hash != self.base.epoch.metadata_hash {
+        if has_member_changed || hash != self.base.epoch.metadata_hash {
             self.base.raise_epoch(step, RecordType::StreamsEpoch, hash);
         }
 
@@ -474,7 +482,7 @@ impl StreamsGroup {
     fn endpoints(&self) -> Vec<EndpointPartitions> {
         let subtopologies = self.topology.subtopologies.iter();
         let subtopologies: BTreeMap<_, _> = subtopologies
-            .map(|part| (&part.subtopology_id, part))
+            .map(|subtopology| (&subtopology.subtopology_id, subtopology))
             .collect();
 
         let source_partitions = |tasks: &BTreeSet<Task>| {

@@ -13,8 +13,23 @@ use std::time::Duration;
 use tailwater_codec::kafka::flexible::Text;
 use tailwater_codec::messages::{Endpoint, KeyValue, TaskAssignment, TaskIds};
 
-/// A subtopology's ID and a partition.
-pub(super) type Task = (Text, i32);
+/// A unit of work: one subtopology on one partition of its input topics.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Task {
+    /// The subtopology's ID.
+    pub(super) subtopology_id: Text,
+    /// The partition index.
+    pub(super) partition: i32,
+}
+
+impl Task {
+    pub(super) fn new(subtopology_id: &Text, partition: i32) -> Self {
+        Self {
+            subtopology_id: subtopology_id.clone(),
+            partition,
+        }
+    }
+}
 
 // Kafka's codes for a member's state in its current-assignment record.
 const STABLE: i8 = 1;
@@ -68,7 +83,7 @@ fn expand(lists: &[TaskIds]) -> BTreeSet<Task> {
     let mut tasks = BTreeSet::new();
     for ids in lists {
         for &partition in &ids.partitions {
-            tasks.insert((ids.subtopology_id.clone(), partition));
+            tasks.insert(Task::new(&ids.subtopology_id, partition));
         }
     }
     tasks
@@ -77,7 +92,11 @@ fn expand(lists: &[TaskIds]) -> BTreeSet<Task> {
 /// Converts a set of tasks to the protocol's lists of partitions by subtopology.
 pub(super) fn task_ids(tasks: &BTreeSet<Task>) -> Vec<TaskIds> {
     let mut lists: Vec<TaskIds> = Vec::new();
-    for (subtopology_id, partition) in tasks {
+    for Task {
+        subtopology_id,
+        partition,
+    } in tasks
+    {
         match lists.last_mut() {
             Some(last) if last.subtopology_id == *subtopology_id => {
                 last.partitions.push(*partition)
@@ -215,7 +234,7 @@ impl Member {
     fn with_epochs(&self, tasks: &BTreeSet<Task>) -> Vec<ActiveTaskIds> {
         let lists = task_ids(tasks).into_iter().map(|ids| {
             let since =
-                |&partition: &i32| self.active_since[&(ids.subtopology_id.clone(), partition)];
+                |&partition: &i32| self.active_since[&Task::new(&ids.subtopology_id, partition)];
             let epochs = ids.partitions.iter().map(since).collect();
             ActiveTaskIds {
                 subtopology_id: ids.subtopology_id,
@@ -246,9 +265,11 @@ impl Member {
                     .flatten()
                     .chain(std::iter::repeat(value.epoch));
                 for (partition, epoch) in ids.partitions.into_iter().zip(epochs) {
-                    tasks.active.insert((ids.subtopology_id.clone(), partition));
+                    tasks
+                        .active
+                        .insert(Task::new(&ids.subtopology_id, partition));
                     self.active_since
-                        .insert((ids.subtopology_id.clone(), partition), epoch);
+                        .insert(Task::new(&ids.subtopology_id, partition), epoch);
                 }
             }
         }

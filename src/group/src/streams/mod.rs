@@ -29,7 +29,7 @@ use tailwater_coordinator::RecordError;
 use uuid::Uuid;
 
 pub use self::heartbeat::StreamsHeartbeatReply;
-use self::member::{Member, Tasks};
+use self::member::{Member, Task, Tasks};
 pub use self::topology::topology_topics;
 use self::topology::{ConfiguredTopology, sources};
 use crate::modern::{GroupKind, Membership, ModernGroup, RecordType, decode};
@@ -263,7 +263,7 @@ impl ModernGroup for StreamsGroup {
         // commit with epoch 3, 4 or 5.
         let subtopology = self.configured.readers.get(&topic);
         let active_since =
-            subtopology.and_then(|id| member.active_since.get(&(id.clone(), partition)));
+            subtopology.and_then(|id| member.active_since.get(&Task::new(id, partition)));
         let oldest_epoch = *active_since.unwrap_or(&member.epoch);
         if (oldest_epoch..=member.epoch).contains(&epoch) {
             Ok(())

@@ -1,8 +1,7 @@
 //! Validates the topology of a Kafka Streams application (KIP-1071), and derives its tasks and
 //! internal topics from the topics that exist.
 //!
-//! - A *part* is the code's name for a subtopology. It has as many tasks as its largest source
-//!   topic has partitions.
+//! - A *subtopology* has as many tasks as its largest source topic has partitions.
 //! - A *repartition topic* connects two subtopologies.
 //! - A *changelog topic* keeps a subtopology's state.
 //! - An *internal* topic is a repartition or changelog topic. If its partition count in the
@@ -67,9 +66,10 @@ impl Status {
 }
 
 /// Returns the topics that a subtopology reads.
-pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &Text> {
-    part.source_topics.iter().chain(
-        part.repartition_source_topics
+pub(super) fn sources(subtopology: &Subtopology) -> impl Iterator<Item = &Text> {
+    subtopology.source_topics.iter().chain(
+        subtopology
+            .repartition_source_topics
             .iter()
             .map(|topic| &topic.name),
     )
@@ -77,10 +77,13 @@ pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &Text> {
 
 /// Returns every reference to a topic in a topology.
 pub fn topology_topics(topology: &Topology) -> impl Iterator<Item = &Text> {
-    topology.subtopologies.iter().flat_map(|part| {
-        let changelogs = part.state_changelog_topics.iter().map(|topic| &topic.name);
-        sources(part)
-            .chain(&part.repartition_sink_topics)
+    topology.subtopologies.iter().flat_map(|subtopology| {
+        let changelogs = subtopology
+            .state_changelog_topics
+            .iter()
+            .map(|topic| &topic.name);
+        sources(subtopology)
+            .chain(&subtopology.repartition_sink_topics)
             .chain(changelogs)
     })
 }
@@ -100,21 +103,21 @@ pub(super) fn validated(topology: &Topology) -> Result<Topology, GroupError> {
     }
 
     let mut ids = BTreeSet::new();
-    for part in &topology.subtopologies {
+    for subtopology in &topology.subtopologies {
         require(
-            part.source_topic_regex.is_empty(),
+            subtopology.source_topic_regex.is_empty(),
             "Source topics cannot be patterns with group.protocol=streams.",
         )?;
-        if part.subtopology_id.len() > SUBTOPOLOGY_ID_BYTES_MAX
-            || !ids.insert(&part.subtopology_id)
-            || sources(part).next().is_none()
+        if subtopology.subtopology_id.len() > SUBTOPOLOGY_ID_BYTES_MAX
+            || !ids.insert(&subtopology.subtopology_id)
+            || sources(subtopology).next().is_none()
         {
             return Err(invalid(
                 "Each subtopology needs a short, unique ID and a source topic.",
             ));
         }
 
-        if let Some(topic) = part
+        if let Some(topic) = subtopology
             .state_changelog_topics
             .iter()
             .find(|topic| topic.partitions != 0)
@@ -131,11 +134,11 @@ pub(super) fn validated(topology: &Topology) -> Result<Topology, GroupError> {
                 |index: &i16| usize::try_from(*index).is_ok_and(|index| index < count);
             indexes.len() <= count && indexes.iter().all(is_in_range)
         };
-        let are_groups_valid = part.copartition_groups.iter().all(|group| {
-            fits(&group.source_topics, part.source_topics.len())
+        let are_groups_valid = subtopology.copartition_groups.iter().all(|group| {
+            fits(&group.source_topics, subtopology.source_topics.len())
                 && fits(
                     &group.repartition_source_topics,
-                    part.repartition_source_topics.len(),
+                    subtopology.repartition_source_topics.len(),
                 )
         });
         if !are_groups_valid {
@@ -147,9 +150,12 @@ pub(super) fn validated(topology: &Topology) -> Result<Topology, GroupError> {
 
     // Sort by length first, so that numeric IDs are in numeric order.
     let mut sorted = topology.clone();
-    sorted
-        .subtopologies
-        .sort_by_key(|part| (part.subtopology_id.len(), part.subtopology_id.clone()));
+    sorted.subtopologies.sort_by_key(|subtopology| {
+        (
+            subtopology.subtopology_id.len(),
+            subtopology.subtopology_id.clone(),
+        )
+    });
     Ok(sorted)
 }
 
@@ -180,11 +186,14 @@ impl ConfiguredTopology {
     /// Derives the partition counts and tasks of a [`validated`] topology from the current topics.
     pub(super) fn new(topology: &Topology, topics: &dyn Topics) -> Result<Self, GroupError> {
         let mut configured = Self::default();
-        let parts = &topology.subtopologies;
+        let subtopologies = &topology.subtopologies;
 
         // Everything else follows from the source topics, so they must all exist.
         let mut absent = BTreeSet::new();
-        for name in parts.iter().flat_map(|part| &part.source_topics) {
+        for name in subtopologies
+            .iter()
+            .flat_map(|subtopology| &subtopology.source_topics)
+        {
             if let Some(topic) = topics.by_name(name) {
                 configured.partitions.insert(name.clone(), topic.partitions);
             } else {
@@ -200,13 +209,13 @@ impl ConfiguredTopology {
         }
 
         // Size the internal topics, and compare them with those that exist.
-        configured.size_repartition_topics(parts)?;
+        configured.size_repartition_topics(subtopologies)?;
         configured.status = configured
-            .copartition(parts)
-            .and_then(|()| configured.check_internal_topics(parts, topics))
+            .copartition(subtopologies)
+            .and_then(|()| configured.check_internal_topics(subtopologies, topics))
             .err();
 
-        let names = parts.iter().flat_map(sources);
+        let names = subtopologies.iter().flat_map(sources);
         let source_partitions: i64 = names
             .map(|name| i64::from(configured.partitions[name]))
             .sum();
@@ -217,15 +226,16 @@ impl ConfiguredTopology {
         }
 
         // Note which subtopology reads each topic. Create tasks only if no problem was found.
-        for part in parts {
-            let id = &part.subtopology_id;
+        for subtopology in subtopologies {
+            let id = &subtopology.subtopology_id;
             configured.readers.extend(
-                sources(part).filter_map(|name| Some((topics.by_name(name)?.id, id.clone()))),
+                sources(subtopology)
+                    .filter_map(|name| Some((topics.by_name(name)?.id, id.clone()))),
             );
             if configured.status.is_none() {
                 let tasks = SubtopologyTasks {
-                    count: configured.task_count(part),
-                    is_stateful: !part.state_changelog_topics.is_empty(),
+                    count: configured.task_count(subtopology),
+                    is_stateful: !subtopology.state_changelog_topics.is_empty(),
                 };
                 configured.tasks.insert(id.clone(), tasks);
             }
@@ -234,8 +244,8 @@ impl ConfiguredTopology {
     }
 
     /// Returns the largest partition count among a subtopology's sources that have been sized.
-    fn task_count(&self, part: &Subtopology) -> i32 {
-        sources(part)
+    fn task_count(&self, subtopology: &Subtopology) -> i32 {
+        sources(subtopology)
             .filter_map(|name| self.partitions.get(name).copied())
             .max()
             .unwrap_or(0)
@@ -243,10 +253,10 @@ impl ConfiguredTopology {
 
     /// Gives each repartition topic without a fixed count the largest task count of the
     /// subtopologies that write it.
-    fn size_repartition_topics(&mut self, parts: &[Subtopology]) -> Result<(), GroupError> {
-        for topic in parts
+    fn size_repartition_topics(&mut self, subtopologies: &[Subtopology]) -> Result<(), GroupError> {
+        for topic in subtopologies
             .iter()
-            .flat_map(|part| &part.repartition_source_topics)
+            .flat_map(|subtopology| &subtopology.repartition_source_topics)
         {
             if topic.partitions > 0 {
                 self.partitions.insert(topic.name.clone(), topic.partitions);
@@ -257,9 +267,9 @@ impl ConfiguredTopology {
         // Propagate the task counts along the chains of subtopologies until nothing grows.
         for _ in 0..PASSES_MAX {
             let mut has_grown = false;
-            for part in parts {
-                let count = self.task_count(part);
-                for name in &part.repartition_sink_topics {
+            for subtopology in subtopologies {
+                let count = self.task_count(subtopology);
+                for name in &subtopology.repartition_sink_topics {
                     let current = self.partitions.get(name).copied().unwrap_or(0);
                     if !fixed.contains_key(name) && current < count {
                         self.partitions.insert(name.clone(), count);
@@ -273,7 +283,7 @@ impl ConfiguredTopology {
         }
 
         // Every topic that a subtopology reads must have a count by now.
-        match parts
+        match subtopologies
             .iter()
             .flat_map(sources)
             .find(|name| !self.partitions.contains_key(*name))
@@ -287,17 +297,17 @@ impl ConfiguredTopology {
 
     /// Gives the topics of each copartition group the same partition count. Fails if two of them
     /// have different counts that cannot be changed.
-    fn copartition(&mut self, parts: &[Subtopology]) -> Result<(), StreamsStatus> {
-        for part in parts {
-            for group in &part.copartition_groups {
+    fn copartition(&mut self, subtopologies: &[Subtopology]) -> Result<(), StreamsStatus> {
+        for subtopology in subtopologies {
+            for group in &subtopology.copartition_groups {
                 let external = group
                     .source_topics
                     .iter()
-                    .filter_map(|&index| part.source_topics.get(index as usize));
+                    .filter_map(|&index| subtopology.source_topics.get(index as usize));
                 let internal = group
                     .repartition_source_topics
                     .iter()
-                    .filter_map(|&index| part.repartition_source_topics.get(index as usize));
+                    .filter_map(|&index| subtopology.repartition_source_topics.get(index as usize));
 
                 // The counts of source topics, and those that the application has chosen, are
                 // fixed.
@@ -331,23 +341,28 @@ impl ConfiguredTopology {
     /// partition counts. Lists those that do not exist in `self.missing`.
     fn check_internal_topics(
         &mut self,
-        parts: &[Subtopology],
+        subtopologies: &[Subtopology],
         topics: &dyn Topics,
     ) -> Result<(), StreamsStatus> {
         // A changelog that several subtopologies share gets the highest of their task counts.
-        let mut counts = Vec::from_iter(parts.iter().map(|part| (self.task_count(part), part)));
+        let mut counts = Vec::from_iter(
+            subtopologies
+                .iter()
+                .map(|subtopology| (self.task_count(subtopology), subtopology)),
+        );
         counts.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
-        for (count, part) in counts {
-            for topic in &part.state_changelog_topics {
+        for (count, subtopology) in counts {
+            for topic in &subtopology.state_changelog_topics {
                 self.partitions.entry(topic.name.clone()).or_insert(count);
             }
         }
 
         let mut missing = BTreeMap::new();
-        let internal = parts.iter().flat_map(|part| {
-            part.repartition_source_topics
+        let internal = subtopologies.iter().flat_map(|subtopology| {
+            subtopology
+                .repartition_source_topics
                 .iter()
-                .chain(&part.state_changelog_topics)
+                .chain(&subtopology.state_changelog_topics)
         });
         for topic in internal {
             let name = &topic.name;

@@ -181,13 +181,14 @@ impl Fetcher {
             Box::pin(self.verify_again(connection, fetches, &partition_responses, version)).await?;
         }
 
-        // A throttled response may also omit partitions that have new data.
-        let is_complete = self.session.is_incremental() && throttle.is_zero();
+        // An incremental response omits the unchanged partitions, but a throttled response may also
+        // omit partitions that have new data.
+        let omitted_are_unchanged = self.session.is_incremental() && throttle.is_zero();
         self.handle_responses(
             connection,
             fetches,
             &partition_responses,
-            is_complete,
+            omitted_are_unchanged,
             requested_at,
         )
         .await?;
@@ -215,14 +216,14 @@ impl Fetcher {
         ))
     }
 
-    /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing
-    /// from the response is unchanged.
+    /// Processes the partitions of a fetch response. If `omitted_are_unchanged`, a partition that
+    /// is missing from the response is unchanged.
     async fn handle_responses(
         &mut self,
         connection: &mut Connection<ShardStream>,
         fetches: &[PartitionFetch],
         partition_responses: &[Option<&PartitionData>],
-        is_complete: bool,
+        omitted_are_unchanged: bool,
         requested_at: Instant,
     ) -> Result<(), LinkError> {
         let mut fetched_batches = Vec::new();
@@ -234,7 +235,7 @@ impl Fetcher {
                 continue;
             };
             let Some(data) = partition_data else {
-                if is_complete {
+                if omitted_are_unchanged {
                     fetch.fetch_state.record_response(None, requested_at);
                 }
                 continue;
@@ -276,7 +277,7 @@ impl Fetcher {
         // appended.
         let epochs = fetched_batches
             .iter()
-            .filter_map(FetchedBatches::later_epoch);
+            .filter_map(FetchedBatches::newer_source_epoch);
         let epochs = Vec::from_iter(epochs);
         if !epochs.is_empty() {
             self.shard
@@ -286,9 +287,9 @@ impl Fetcher {
         }
 
         // Append to all partitions before waiting for any, so that they share one fsync.
-        let mut spent = 0;
+        let mut bytes_since_yield = 0;
         for fetched in &mut fetched_batches {
-            if let Err(problem) = fetched.append(&mut spent).await {
+            if let Err(problem) = fetched.append(&mut bytes_since_yield).await {
                 fetched.problem = Some(problem);
             }
         }
@@ -437,7 +438,7 @@ impl<'a> FetchedBatches<'a> {
     }
 
     /// Returns the source's leader epoch if it is newer than the one in the local metadata.
-    fn later_epoch(&self) -> Option<SourceEpoch> {
+    fn newer_source_epoch(&self) -> Option<SourceEpoch> {
         let replica = &self.fetch.fetch_state.replica;
         let last = self
             .batches
@@ -448,8 +449,8 @@ impl<'a> FetchedBatches<'a> {
     }
 
     /// Returns whether the mirror has lagged for longer than `delete.retention.ms`, so that the
-    /// source may have removed tombstones that were never copied. Records a warning if that is not
-    /// known.
+    /// source may have removed tombstones that were never copied. If that is uncertain, records a
+    /// warning and returns `false`.
     async fn have_tombstones_expired(&self) -> Result<bool, LinkError> {
         let fetch_state = &self.fetch.fetch_state;
         let end = self.fetch.position.offset;
@@ -463,9 +464,9 @@ impl<'a> FetchedBatches<'a> {
         Ok(matches!(tombstones, Tombstones::Expired))
     }
 
-    /// Appends the validated batches. `spent` counts the bytes appended since the task last
-    /// yielded.
-    async fn append(&self, spent: &mut usize) -> Result<(), LinkError> {
+    /// Appends the validated batches. `bytes_since_yield` counts the bytes appended since the task
+    /// last yielded.
+    async fn append(&self, bytes_since_yield: &mut usize) -> Result<(), LinkError> {
         let fetch_state = &self.fetch.fetch_state;
         let replica = &self.fetch.fetch_state.replica;
         let mut end = self.fetch.position.end();
@@ -483,10 +484,10 @@ impl<'a> FetchedBatches<'a> {
         {
             // The remedy is to copy the partition again, which is not possible in three cases. If
             // the first copy is still running, a second would take just as long. In a cluster,
-            // where the replica has a state, followers could not tell the new copy from the old.
-            // Nor could tiered storage.
+            // followers could not tell the new copy from the old. Nor could tiered storage.
             let is_initial_copy = fetch_state.tombstone_clock().is_initial_copy;
-            if is_initial_copy || replica.state().is_some() || replica.uses_tiering() {
+            let is_clustered = replica.state().is_some();
+            if is_initial_copy || is_clustered || replica.uses_tiering() {
                 return Err(LinkError::TombstonesMissed);
             }
             tracing::warn!(
@@ -521,9 +522,9 @@ impl<'a> FetchedBatches<'a> {
             }
             fetch_state.set_newest_timestamp(header.max_timestamp);
 
-            *spent += range.len() + BATCH_COST_BYTES;
-            if *spent >= STEP_BYTES {
-                *spent = 0;
+            *bytes_since_yield += range.len() + BATCH_COST_BYTES;
+            if *bytes_since_yield >= STEP_BYTES {
+                *bytes_since_yield = 0;
                 yield_now().await;
             }
         }

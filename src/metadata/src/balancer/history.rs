@@ -11,9 +11,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Observation, PartitionId};
+use super::Observation;
 use crate::planner::PartitionLoad;
 use crate::{BrokerIds, PartitionState};
+use tailwater_group::TopicIdPartition;
 
 /// The most times that a partition's cooldown doubles if it keeps moving. The default of 10 minutes
 /// then reaches 21 hours.
@@ -28,7 +29,7 @@ pub(super) struct History {
     pub(super) down_since: BTreeMap<i32, Duration>,
     /// The time since which nothing has prevented optional moves.
     pub(super) steady_since: Option<Duration>,
-    pub(super) partitions: BTreeMap<PartitionId, PartitionHistory>,
+    pub(super) partitions: BTreeMap<TopicIdPartition, PartitionHistory>,
 }
 
 /// What the balancer remembers about one partition.
@@ -90,7 +91,7 @@ impl History {
                         .insert(*broker, *down_since.get(broker).unwrap_or(&now));
                 }
 
-                let id = (topic.id, index);
+                let id = TopicIdPartition::new(topic.id, index);
                 let mut partition = partitions.remove(&id).unwrap_or_default();
                 let load = &mut partition.load;
                 let current = traffic.get(&id).copied().unwrap_or_default();
@@ -99,9 +100,9 @@ impl History {
                     (current.out_bytes_per_s - load.out_bytes_per_s) * smoothing;
                 // A diskless partition's local log is a cache, which a move does not copy.
                 if !topic.config.is_diskless
-                    && let Some((size_bytes, _)) = observation.replica(state.leader, id)
+                    && let Some(replica) = observation.replica(state.leader, id)
                 {
-                    load.size_bytes = size_bytes as f64;
+                    load.size_bytes = replica.size_bytes as f64;
                 }
 
                 partition.track_moves(state, now, cooldown);
@@ -113,17 +114,19 @@ impl History {
 }
 
 /// Sums each partition's traffic over the brokers, so that a change of leader does not lower it.
-fn total_traffic(observation: &Observation) -> BTreeMap<PartitionId, Traffic> {
+fn total_traffic(observation: &Observation) -> BTreeMap<TopicIdPartition, Traffic> {
     let mut totals = BTreeMap::<_, Traffic>::new();
     for (topic, partitions) in observation
         .reports
         .values()
         .flat_map(|report| &report.traffic)
     {
-        for (index, (written, read)) in partitions {
-            let total = totals.entry((*topic, *index)).or_default();
-            total.in_bytes_per_s += *written as f64;
-            total.out_bytes_per_s += *read as f64;
+        for (index, rates) in partitions {
+            let total = totals
+                .entry(TopicIdPartition::new(*topic, *index))
+                .or_default();
+            total.in_bytes_per_s += rates.written_bytes_per_s as f64;
+            total.out_bytes_per_s += rates.read_bytes_per_s as f64;
         }
     }
     totals
@@ -165,7 +168,7 @@ impl PartitionHistory {
     fn track_progress(
         &mut self,
         observation: &Observation,
-        id: PartitionId,
+        id: TopicIdPartition,
         state: &PartitionState,
     ) {
         if !state.is_balancing {
@@ -174,7 +177,11 @@ impl PartitionHistory {
         }
 
         // A replica whose lag is unknown counts as infinitely far behind.
-        let end = |broker| observation.replica(broker, id).map(|(_, offset)| offset);
+        let end = |broker| {
+            observation
+                .replica(broker, id)
+                .map(|replica| replica.high_watermark)
+        };
         let lag_of = |broker| Some(end(state.leader)?.saturating_sub(end(broker)?));
         let lags = state
             .adding_replicas

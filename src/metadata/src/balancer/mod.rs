@@ -13,17 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tailwater_codec::TopicPartition;
+use tailwater_group::TopicIdPartition;
 use uuid::Uuid;
 
 use self::history::History;
 use self::round::Round;
 pub use self::status::{BalancerState, BalancerStatus, BrokerLoad, MoveStatus, Obstacle};
 use crate::config::BalancerMode;
-use crate::planner::PartitionName;
 use crate::{BrokerIds, BrokerRegistration, MetadataImage};
-
-/// A topic ID and a partition index.
-type PartitionId = (Uuid, i32);
 
 /// A broker's measurements of its disk and its replicas. The balancer tolerates any values, since
 /// they come from a peer.
@@ -37,13 +35,45 @@ pub struct LoadReport {
     pub replicas: BTreeMap<Uuid, BTreeMap<i32, (u64, i64)>>,
     /// The bytes per second that clients have recently written and read, by topic ID and partition
     /// index. It includes partitions that have since moved away.
-    pub traffic: BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>,
+    pub traffic: BTreeMap<Uuid, BTreeMap<i32, TrafficRates>>,
+}
+
+/// The rates at which clients write to and read from a partition. Serialized as a pair.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub struct TrafficRates {
+    /// The rate at which clients write.
+    pub written_bytes_per_s: u64,
+    /// The rate at which clients read.
+    pub read_bytes_per_s: u64,
+}
+
+impl From<(u64, u64)> for TrafficRates {
+    fn from((written_bytes_per_s, read_bytes_per_s): (u64, u64)) -> Self {
+        Self {
+            written_bytes_per_s,
+            read_bytes_per_s,
+        }
+    }
+}
+
+impl From<TrafficRates> for (u64, u64) {
+    fn from(rates: TrafficRates) -> Self {
+        (rates.written_bytes_per_s, rates.read_bytes_per_s)
+    }
 }
 
 impl LoadReport {
     fn used_bytes(&self) -> f64 {
         self.total_bytes.saturating_sub(self.free_bytes) as f64
     }
+}
+
+/// What a broker's [`LoadReport`] says about one of its replicas.
+#[derive(Clone, Copy, Default)]
+struct ReplicaReport {
+    size_bytes: u64,
+    high_watermark: i64,
 }
 
 /// The input of a round, from [`Controller::observe`](crate::Controller::observe).
@@ -68,9 +98,17 @@ impl Observation {
     }
 
     /// Returns the size and high watermark that `broker` has reported for a partition.
-    fn replica(&self, broker: i32, (topic, index): PartitionId) -> Option<(u64, i64)> {
-        let of_topic = self.reports.get(&broker)?.replicas.get(&topic)?;
-        of_topic.get(&index).copied()
+    fn replica(&self, broker: i32, partition: TopicIdPartition) -> Option<ReplicaReport> {
+        let of_topic = self
+            .reports
+            .get(&broker)?
+            .replicas
+            .get(&partition.topic_id)?;
+        let &(size_bytes, high_watermark) = of_topic.get(&partition.index)?;
+        Some(ReplicaReport {
+            size_bytes,
+            high_watermark,
+        })
     }
 }
 
@@ -81,7 +119,7 @@ pub struct Change {
     pub(crate) topic_id: Uuid,
     pub(crate) partition_epoch: i32,
     /// The partition.
-    pub partition: PartitionName,
+    pub partition: TopicPartition,
     /// What to do.
     pub action: Action,
     /// Why, as a phrase for the log.

@@ -19,14 +19,15 @@ use super::history::History;
 use super::status::Obstacles;
 use super::{
     Action, BalancerState, BalancerStatus, BrokerLoad, Change, LoadReport, MoveStatus, Observation,
-    PartitionId,
 };
 use crate::config::{BalancerConfig, BalancerMode};
 use crate::planner::{
-    self, Assignment, Goal, LoadGoal, PartitionLoad, PartitionName, Plan, PlannedBroker,
-    PlannedDisk, PlannedPartition, Unplaced,
+    self, Assignment, Goal, LoadGoal, PartitionLoad, Plan, PlannedBroker, PlannedDisk,
+    PlannedPartition, Unplaced,
 };
 use crate::{BrokerIds, ClusterImage, NO_LEADER, PartitionState, Topic};
+use tailwater_codec::TopicPartition;
+use tailwater_group::TopicIdPartition;
 
 /// The time without progress after which a move is reported as stalled.
 const STALL_TIME: Duration = Duration::from_secs(300);
@@ -40,12 +41,12 @@ struct Partition<'a> {
 }
 
 impl Partition<'_> {
-    fn id(self) -> PartitionId {
-        (self.topic.id, self.index)
+    fn id(self) -> TopicIdPartition {
+        TopicIdPartition::new(self.topic.id, self.index)
     }
 
-    fn name(self) -> PartitionName {
-        (Arc::clone(&self.topic.name), self.index)
+    fn name(self) -> TopicPartition {
+        TopicPartition::new(Arc::clone(&self.topic.name), self.index)
     }
 
     /// Returns the replicas after the ongoing reassignment.
@@ -87,7 +88,7 @@ pub(super) struct Round<'a> {
     history: &'a mut History,
     /// The brokers whose replicas are to be replaced.
     dead: Vec<i32>,
-    changes: BTreeMap<PartitionId, Change>,
+    changes: BTreeMap<TopicIdPartition, Change>,
     moves: Vec<MoveStatus>,
     obstacles: Obstacles,
 }
@@ -153,10 +154,11 @@ impl<'a> Round<'a> {
 
     /// Returns what the ongoing reassignment has yet to copy to `broker`.
     fn remaining_bytes(&self, partition: Partition<'_>, broker: i32) -> f64 {
-        let (copied, _) = self
+        let copied = self
             .observation
             .replica(broker, partition.id())
-            .unwrap_or_default();
+            .unwrap_or_default()
+            .size_bytes;
         (self.load(partition).size_bytes - copied as f64).max(0.0)
     }
 
@@ -205,15 +207,15 @@ impl<'a> Round<'a> {
     /// never considered dead.
     fn find_dead_brokers(&mut self) {
         for (&id, &since) in &self.history.down_since {
-            let left =
+            let time_left =
                 (since + self.config.dead_broker_timeout).saturating_sub(self.observation.now);
             if self.cluster.is_in_maintenance(id) {
                 continue;
             }
-            if left.is_zero() {
+            if time_left.is_zero() {
                 self.dead.push(id);
             } else {
-                let seconds = left.as_secs();
+                let seconds = time_left.as_secs();
                 let message =
                     format!("broker {id} is down; its replicas are replaced in {seconds} s");
                 self.obstacles.wait("broker_down", message);
@@ -370,12 +372,15 @@ impl<'a> Round<'a> {
             .history
             .steady_since
             .get_or_insert(self.observation.now);
-        let left = (since + self.config.cooldown).saturating_sub(self.observation.now);
-        if !left.is_zero() {
-            let message = format!("observing the cluster for another {} s", left.as_secs());
+        let time_left = (since + self.config.cooldown).saturating_sub(self.observation.now);
+        if !time_left.is_zero() {
+            let message = format!(
+                "observing the cluster for another {} s",
+                time_left.as_secs()
+            );
             self.obstacles.wait("observing", message);
         }
-        left.is_zero()
+        time_left.is_zero()
     }
 
     /// Makes the optional moves: for racks first, and then for load.
@@ -392,10 +397,10 @@ impl<'a> Round<'a> {
 
         // Plan each goal twice: first with all partitions, to learn whether anything should move,
         // and then with only the partitions that may move now.
-        let mut unhindered = Plan::default();
+        let mut ideal_plan = Plan::default();
         for (goal, reason) in goals {
-            unhindered = self.plan(goal, |partition| !self.is_excluded(partition));
-            if unhindered.changed.is_empty() {
+            ideal_plan = self.plan(goal, |partition| !self.is_excluded(partition));
+            if ideal_plan.changed.is_empty() {
                 continue;
             }
             let plan = self.plan(goal, |partition| {
@@ -407,12 +412,12 @@ impl<'a> Round<'a> {
         }
 
         // No move has started. Record why.
-        for (topic, index) in unhindered.changed.keys() {
-            let message = format!("{topic}-{index} has moved recently, or is not fully in sync");
+        for partition in ideal_plan.changed.keys() {
+            let message = format!("{partition} has moved recently, or is not fully in sync");
             self.obstacles.wait("cooldown", message);
         }
-        if unhindered.changed.is_empty() {
-            self.explain_remainder(&unhindered.overloaded);
+        if ideal_plan.changed.is_empty() {
+            self.report_remaining_imbalance(&ideal_plan.overloaded);
         }
     }
 
@@ -420,8 +425,8 @@ impl<'a> Round<'a> {
         self.config.excluded_topics.contains(&*partition.topic.name)
     }
 
-    /// Returns whether a partition is in sync and has not moved recently. A replica on a full disk
-    /// cannot be in sync.
+    /// Returns whether a partition is in sync and has not moved recently. A replica whose disk is
+    /// over its limit is exempt, because it may be unable to catch up.
     fn is_settled(&self, partition: Partition<'_>) -> bool {
         let state = partition.state;
         let history = &self.history.partitions[&partition.id()];
@@ -454,7 +459,7 @@ impl<'a> Round<'a> {
     }
 
     /// Records what is still wrong although no move is left.
-    fn explain_remainder(&mut self, overloaded: &[i32]) {
+    fn report_remaining_imbalance(&mut self, overloaded: &[i32]) {
         for id in overloaded {
             let message = format!(
                 "broker {id} has more than its share, but racks, disks, the throttle or a large \
@@ -523,7 +528,7 @@ impl<'a> Round<'a> {
 
             // A diskless partition moves by loading its records from object storage, which may fail
             // on the new broker during an outage.
-            let is_known = self.observation.replica(state.leader, id).is_some();
+            let has_reported_size = self.observation.replica(state.leader, id).is_some();
             let may_fail_takeover =
                 partition.topic.config.is_diskless && self.observation.has_bucket_outage;
             let planned = PlannedPartition {
@@ -531,7 +536,7 @@ impl<'a> Round<'a> {
                 load: self.load(partition),
                 leader_rack: partition.topic.config.leader_rack.clone(),
                 has_fixed_factor: true,
-                is_pinned: !is_known
+                is_pinned: !has_reported_size
                     || may_fail_takeover
                     || self.changes.contains_key(&id)
                     || !may_move(partition),

@@ -14,27 +14,34 @@ fn parts(text: &str, separator: char) -> impl Iterator<Item = &str> {
     parts.filter(|part| !part.is_empty())
 }
 
-fn principal(text: &str) -> Result<String, String> {
+/// A malformed part of a list of principals or roles.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AccessSyntaxError {
+    #[error("expected TYPE:NAME, such as User:alice, not `{0}`")]
+    Principal(String),
+    #[error("expected ROLE=TYPE:NAME,..., not `{0}`")]
+    Role(String),
+}
+
+fn principal(text: &str) -> Result<String, AccessSyntaxError> {
     match text.split_once(':') {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!(
-            "expected TYPE:NAME, such as User:alice, not `{text}`"
-        )),
+        _ => Err(AccessSyntaxError::Principal(text.to_owned())),
     }
 }
 
 /// Parses `User:a;User:b`. The separator is a semicolon because certificate names contain commas.
-pub(super) fn principals(text: &str) -> Result<BTreeSet<String>, String> {
+pub(super) fn principals(text: &str) -> Result<BTreeSet<String>, AccessSyntaxError> {
     parts(text, ';').map(principal).collect()
 }
 
 /// Parses `NAME=User:a,Group:b;NAME=...`.
-pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
+pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, AccessSyntaxError> {
     let role = |text: &str| {
         let (name, members) = text
             .split_once('=')
-            .ok_or_else(|| format!("expected ROLE=TYPE:NAME,..., not `{text}`"))?;
-        let members: Result<_, String> = parts(members, ',').map(principal).collect();
+            .ok_or_else(|| AccessSyntaxError::Role(text.to_owned()))?;
+        let members: Result<_, AccessSyntaxError> = parts(members, ',').map(principal).collect();
         Ok((name.trim().to_owned(), members?))
     };
     parts(text, ';').map(role).collect()

@@ -14,13 +14,49 @@ use super::{BrokerSettings, ConfigType, TopicConfig};
 use crate::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Configuration values by name, in canonical form.
 pub type Overrides = BTreeMap<String, String>;
 
-/// One IncrementalAlterConfigs entry: name, operation, value.
-pub(crate) type Operation = (String, i8, Option<String>);
+/// One IncrementalAlterConfigs entry. Between nodes it is encoded as an array of its fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigOperation {
+    /// The configuration key.
+    pub name: String,
+    /// 0 to set, 1 to delete, 2 to append to a list and 3 to subtract from a list.
+    pub operation: i8,
+    /// The operand. Only a deletion may have none.
+    pub value: Option<String>,
+}
+
+impl ConfigOperation {
+    /// Creates the operation that sets the key `name` to `value`.
+    pub fn set(name: impl Into<String>, value: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            operation: SET,
+            value: Some(value.into()),
+        }
+    }
+}
+
+impl Serialize for ConfigOperation {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.name, self.operation, &self.value).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ConfigOperation {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (name, operation, value) = Deserialize::deserialize(deserializer)?;
+        Ok(Self {
+            name,
+            operation,
+            value,
+        })
+    }
+}
 
 /// The IncrementalAlterConfigs operation that sets a value.
 pub const SET: i8 = 0;
@@ -34,8 +70,8 @@ const SUBTRACT: i8 = 3;
 pub enum Alteration {
     /// AlterConfigs: names and values that replace all existing overrides.
     Replace(Vec<(String, Option<String>)>),
-    /// IncrementalAlterConfigs: name, operation (0 set, 1 delete, 2 append, 3 subtract), value.
-    Operations(Vec<Operation>),
+    /// IncrementalAlterConfigs: operations on single keys.
+    Operations(Vec<ConfigOperation>),
 }
 
 impl Alteration {
@@ -43,7 +79,10 @@ impl Alteration {
     pub fn values(&self) -> Vec<(&String, &Option<String>)> {
         match self {
             Self::Replace(entries) => entries.iter().map(|(name, value)| (name, value)).collect(),
-            Self::Operations(all) => all.iter().map(|(name, _, value)| (name, value)).collect(),
+            Self::Operations(all) => all
+                .iter()
+                .map(|entry| (&entry.name, &entry.value))
+                .collect(),
         }
     }
 
@@ -134,13 +173,18 @@ fn nulls(entries: &[(String, Option<String>)]) -> Option<String> {
 /// Applies operations to a topic's overrides.
 pub fn alter_topic(
     current: &Overrides,
-    operations: &[Operation],
+    operations: &[ConfigOperation],
     settings: &BrokerSettings,
 ) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
 
     let mut overrides = current.clone();
-    for (name, operation, value) in operations {
+    for ConfigOperation {
+        name,
+        operation,
+        value,
+    } in operations
+    {
         let key = topic_key(name);
         let text = value.as_deref().unwrap_or_default();
         match *operation {
@@ -172,11 +216,19 @@ pub fn alter_topic(
 }
 
 /// Applies operations to the broker's dynamic configuration.
-fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, MetadataError> {
+fn alter_broker(
+    current: &Overrides,
+    operations: &[ConfigOperation],
+) -> Result<Overrides, MetadataError> {
     check_operations(operations)?;
 
     let mut values = current.clone();
-    for (name, operation, value) in operations {
+    for ConfigOperation {
+        name,
+        operation,
+        value,
+    } in operations
+    {
         let text = value.as_deref().unwrap_or_default();
         match *operation {
             DELETE => {
@@ -254,9 +306,14 @@ fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
 }
 
 /// Rejects duplicate keys, unknown operations and missing values, with Kafka's messages.
-pub(super) fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
+pub(super) fn check_operations(operations: &[ConfigOperation]) -> Result<(), MetadataError> {
     let mut names = BTreeSet::new();
-    for (name, operation, value) in operations {
+    for ConfigOperation {
+        name,
+        operation,
+        value,
+    } in operations
+    {
         if !names.insert(name.as_str()) {
             return Err(MetadataError::InvalidRequest(
                 "Error due to duplicate config keys".to_owned(),

@@ -24,6 +24,17 @@ use tailwater_transaction::TransactionConfig;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
+/// The documentation of a broker key.
+#[derive(Clone, Copy, Debug)]
+pub struct DocumentedKey {
+    /// The key's name.
+    pub name: &'static str,
+    /// The default value, or `None` for null.
+    pub default: Option<&'static str>,
+    /// The description.
+    pub doc: &'static str,
+}
+
 /// The broker's settings: static values from the configuration file, environment and flags, plus
 /// dynamic values set at run time. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
@@ -81,9 +92,12 @@ pub struct BrokerSettings {
     pub failed_authentication_delay: Duration,
     /// `sasl.server.max.receive.size`.
     pub sasl_message_bytes_max: usize,
-    /// `delegation.token.expiry.time.ms`, `delegation.token.max.lifetime.ms` and
+    /// `delegation.token.expiry.time.ms`.
+    pub token_expiry_ms: i64,
+    /// `delegation.token.max.lifetime.ms`.
+    pub token_lifetime_max_ms: i64,
     /// `delegation.token.expiry.check.interval.ms`.
-    pub token_times_ms: [i64; 3],
+    pub token_expiry_check_interval_ms: i64,
     /// `max.connection.creation.rate`.
     pub connection_rate_max: u32,
     /// `quota.window.*`: a client may burst up to its quota multiplied by this duration.
@@ -159,7 +173,7 @@ impl BrokerSettings {
         values.iter().filter(move |(name, value)| {
             let key = topic_key(name).map(|key| &key.key);
             let key = key.or_else(|| dynamic_key(name));
-            key.is_some_and(|key| key.is_over(value, bytes_max))
+            key.is_some_and(|key| key.exceeds_batch_limit(value, bytes_max))
         })
     }
 
@@ -194,13 +208,15 @@ impl BrokerSettings {
         broker_keys().map(|key| key.key.name)
     }
 
-    /// Returns the name, default (`None` for null) and description of every key that has an effect,
-    /// except the key that exists only for tests.
-    pub fn documented() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)>
-    {
+    /// Returns every key that has an effect, except the key that exists only for tests.
+    pub fn documented() -> impl Iterator<Item = DocumentedKey> {
         let works = broker_keys().filter(|key| key.key.effect == Effect::Works);
         let for_operators = works.filter(|key| key.key.name != TEST_LEVEL_CONFIG);
-        for_operators.map(|key| (key.key.name, key.key.default, key.key.doc))
+        for_operators.map(|key| DocumentedKey {
+            name: key.key.name,
+            default: key.key.default,
+            doc: key.key.doc,
+        })
     }
 
     /// Returns the statically configured keys that have no effect, sorted by name.
@@ -283,7 +299,7 @@ impl BrokerSettings {
     /// Returns the effective form of a configured value: batch size limits are clamped to
     /// [`Self::batch_bytes_max`].
     pub(super) fn effective_value(&self, key: &Key, value: String) -> String {
-        if key.is_over(&value, self.batch_bytes_max) {
+        if key.exceeds_batch_limit(&value, self.batch_bytes_max) {
             self.batch_bytes_max.to_string()
         } else {
             value
@@ -405,7 +421,9 @@ impl BrokerSettings {
             access: None,
             failed_authentication_delay: Duration::ZERO,
             sasl_message_bytes_max: 0,
-            token_times_ms: [0; 3],
+            token_expiry_ms: 0,
+            token_lifetime_max_ms: 0,
+            token_expiry_check_interval_ms: 0,
             connection_rate_max: 0,
             quota_window: Duration::ZERO,
             mutation_window: Duration::ZERO,
@@ -446,12 +464,10 @@ impl BrokerSettings {
         let delay_ms = settings.number("connection.failed.authentication.delay.ms");
         settings.failed_authentication_delay = Duration::from_millis(delay_ms);
         settings.sasl_message_bytes_max = settings.number("sasl.server.max.receive.size");
-        settings.token_times_ms = [
-            "expiry.time.ms",
-            "max.lifetime.ms",
-            "expiry.check.interval.ms",
-        ]
-        .map(|name| settings.number(&format!("delegation.token.{name}")));
+        settings.token_expiry_ms = settings.number("delegation.token.expiry.time.ms");
+        settings.token_lifetime_max_ms = settings.number("delegation.token.max.lifetime.ms");
+        settings.token_expiry_check_interval_ms =
+            settings.number("delegation.token.expiry.check.interval.ms");
 
         // Quotas and groups.
         settings.connection_rate_max = settings.number("max.connection.creation.rate");

@@ -3,7 +3,7 @@
 use super::broker_keys::{broker_key, broker_keys};
 use super::key::Key;
 use super::topic_keys::{TOPIC_KEYS, TopicKey};
-use super::{BrokerScope, BrokerSettings, ConfigEntry, ConfigSource, ConfigType};
+use super::{BrokerScope, BrokerSettings, ConfigEntry, ConfigSource, ConfigSynonym, ConfigType};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Options that select which entries and fields to return.
@@ -47,15 +47,19 @@ fn topic_entry(
     // The synonyms are the values from each source, highest precedence first.
     let mut synonyms = Vec::new();
     if let Some(value) = overrides.get(name) {
-        synonyms.push((
-            name.to_owned(),
-            Some(value.clone()),
-            ConfigSource::DynamicTopic,
-        ));
+        synonyms.push(ConfigSynonym {
+            name: name.to_owned(),
+            value: Some(value.clone()),
+            source: ConfigSource::DynamicTopic,
+        });
     }
     if let Some(broker) = &key.broker {
         for (value, source) in settings.sources(broker.name) {
-            synonyms.push((broker.name.to_owned(), value.map(str::to_owned), source));
+            synonyms.push(ConfigSynonym {
+                name: broker.name.to_owned(),
+                value: value.map(str::to_owned),
+                source,
+            });
         }
     }
 
@@ -69,7 +73,7 @@ fn topic_entry(
         .map(|value| settings.effective_value(&key.key, value));
     let source = synonyms
         .first()
-        .map_or(ConfigSource::Default, |(_, _, source)| *source);
+        .map_or(ConfigSource::Default, |synonym| synonym.source);
 
     // The `false` is `read_only`: every topic key can be changed.
     entry(&key.key, value, source, false, synonyms, listing)
@@ -130,7 +134,11 @@ fn broker_entry(
 
     let synonyms = sources
         .into_iter()
-        .map(|(value, source)| (name.to_owned(), value.map(str::to_owned), source))
+        .map(|(value, source)| ConfigSynonym {
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+            source,
+        })
         .collect();
     entry(&key.key, value, source, !key.dynamic, synonyms, listing)
 }
@@ -141,14 +149,14 @@ pub(super) fn entry(
     mut value: Option<String>,
     source: ConfigSource,
     read_only: bool,
-    mut synonyms: Vec<(String, Option<String>, ConfigSource)>,
+    mut synonyms: Vec<ConfigSynonym>,
     listing: Listing<'_>,
 ) -> ConfigEntry {
     let sensitive = key.kind == ConfigType::Password;
     if sensitive {
         value = None;
-        for (_, synonym_value, _) in &mut synonyms {
-            *synonym_value = None;
+        for synonym in &mut synonyms {
+            synonym.value = None;
         }
     }
 

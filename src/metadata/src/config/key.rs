@@ -23,8 +23,8 @@ pub(super) const PASSWORD: ConfigType = ConfigType::Password;
 /// Accepts every value of the key's type.
 pub(super) const ANY: Check = Check::Any;
 
-/// Placeholder stored instead of a password, because no user of the parsed settings needs the real
-/// value.
+/// Placeholder stored instead of a password, because the code that reads the parsed settings never
+/// needs the real value.
 const HIDDEN: &str = "[hidden]";
 
 /// The longest value that can be stored in metadata, as in Kafka. Static values have no limit.
@@ -214,7 +214,7 @@ impl Key {
     }
 
     /// Returns whether a parsed value is a batch size limit above `batch_bytes_max`.
-    pub(super) fn is_over(&self, value: &str, batch_bytes_max: i32) -> bool {
+    pub(super) fn exceeds_batch_limit(&self, value: &str, batch_bytes_max: i32) -> bool {
         BATCH_SIZES.contains(&self.name)
             && value
                 .parse::<i32>()
@@ -222,7 +222,7 @@ impl Key {
     }
 
     /// Returns Kafka's error for an invalid value of this key.
-    pub(super) fn invalid(&self, value: &str, why: &str) -> MetadataError {
+    pub(super) fn invalid(&self, value: &str, why: impl std::fmt::Display) -> MetadataError {
         MetadataError::InvalidConfig(format!(
             "Invalid value {value} for configuration {}: {why}",
             self.name
@@ -246,22 +246,21 @@ impl Key {
             _ => ("LONG", text.parse::<i64>()),
         };
         let Ok(number) = parsed else {
-            return Err(self.invalid(raw, &format!("Not a number of type {word}")));
+            return Err(self.invalid(raw, format!("Not a number of type {word}")));
         };
 
         match self.check {
-            Check::Range { min, .. } if number < min => Err(self.invalid(
-                &number.to_string(),
-                &format!("Value must be at least {min}"),
-            )),
+            Check::Range { min, .. } if number < min => {
+                Err(self.invalid(&number.to_string(), format!("Value must be at least {min}")))
+            }
             Check::Range { max, .. } if number > max => Err(self.invalid(
                 &number.to_string(),
-                &format!("Value must be no more than {max}"),
+                format!("Value must be no more than {max}"),
             )),
             Check::RangeOr { min, max, or } if !(min..=max).contains(&number) && number != or => {
                 Err(self.invalid(
                     &number.to_string(),
-                    &format!("Value must be between {min} and {max} or equal to {or}"),
+                    format!("Value must be between {min} and {max} or equal to {or}"),
                 ))
             }
             _ => Ok(number.to_string()),
@@ -328,11 +327,11 @@ impl Key {
                 (allowed, allowed.iter().find(same))
             }
             Check::Principals => {
-                access::principals(text).map_err(|why| self.invalid(text, &why))?;
+                access::principals(text).map_err(|why| self.invalid(text, why))?;
                 return Ok(text.to_owned());
             }
             Check::Roles => {
-                access::roles(text).map_err(|why| self.invalid(text, &why))?;
+                access::roles(text).map_err(|why| self.invalid(text, why))?;
                 return Ok(text.to_owned());
             }
             _ => return Ok(text.to_owned()),

@@ -31,11 +31,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
+pub use alter::{Alteration, ConfigOperation, DELETE, Overrides, SET, alter_topic};
 pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides};
 pub use balancer::{BalancerConfig, BalancerMode, LEADER_RACK_CONFIG};
 pub use broker_problem::BrokerProblem;
-pub use broker_settings::{BrokerScope, BrokerSettings};
+pub use broker_settings::{BrokerScope, BrokerSettings, DocumentedKey};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub(crate) use link_keys::link_default;
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
@@ -134,6 +134,17 @@ pub struct ConfigQuery {
     pub names: Option<BTreeSet<String>>,
 }
 
+/// The value that one source has for a [`ConfigEntry`] (KIP-226).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigSynonym {
+    /// The key's name in that source.
+    pub name: String,
+    /// The value; `None` if it is null or sensitive.
+    pub value: Option<String>,
+    /// Where the value comes from.
+    pub source: ConfigSource,
+}
+
 /// One configuration entry in a DescribeConfigs or CreateTopics response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigEntry {
@@ -148,7 +159,7 @@ pub struct ConfigEntry {
     /// Whether the value is secret and therefore omitted.
     pub sensitive: bool,
     /// The value from each source, highest precedence first. Empty unless requested.
-    pub synonyms: Vec<(String, Option<String>, ConfigSource)>,
+    pub synonyms: Vec<ConfigSynonym>,
     /// The type of the value.
     pub kind: ConfigType,
     /// The key's description, if requested.

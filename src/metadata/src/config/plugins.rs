@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::config::broker_keys::broker_keys;
-    use crate::config::{Alteration, BrokerSettings, ConfigType};
+    use crate::config::{Alteration, BrokerSettings, ConfigOperation, ConfigType};
 
     fn accepts(name: &str, value: &str) -> bool {
         BrokerSettings::from_pairs(&[(name.to_owned(), value.to_owned())].into()).is_ok()
@@ -137,7 +137,11 @@ mod tests {
                 let value = Some("com.example.A".to_owned());
                 for alteration in [
                     Alteration::Replace(vec![(name.clone(), value.clone())]),
-                    Alteration::Operations(vec![(name.clone(), 0, value.clone())]),
+                    Alteration::Operations(vec![ConfigOperation {
+                        name: name.clone(),
+                        operation: 0,
+                        value: value.clone(),
+                    }]),
                 ] {
                     assert!(alteration.of_broker(&BTreeMap::new()).is_err(), "{name}");
                 }

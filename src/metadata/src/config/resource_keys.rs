@@ -14,8 +14,8 @@ use super::alter::{check_operations, merged_list};
 use super::broker_keys::broker_key;
 use super::key::{ANY, BOOLEAN, Check, INT, Key, LIST, STRING, at_least, between};
 use super::{
-    Alteration, BrokerSettings, ConfigEntry, ConfigResource, ConfigSource, DELETE, Listing,
-    Overrides, ResourceKind, SET, describe,
+    Alteration, BrokerSettings, ConfigEntry, ConfigOperation, ConfigResource, ConfigSource,
+    ConfigSynonym, DELETE, Listing, Overrides, ResourceKind, SET, describe,
 };
 use crate::{MetadataError, MetadataImage, check_topic_name};
 
@@ -268,7 +268,11 @@ impl MetadataImage {
             };
             let value =
                 effective(self.settings(), resource.kind, values, key.name).map(str::to_owned);
-            let synonyms = vec![(key.name.to_owned(), value.clone(), source)];
+            let synonyms = vec![ConfigSynonym {
+                name: key.name.to_owned(),
+                value: value.clone(),
+                source,
+            }];
             entries.push(describe::entry(
                 key, value, source, false, synonyms, listing,
             ));
@@ -310,7 +314,7 @@ pub(crate) fn check_stored_resource(
 
 impl Alteration {
     /// Returns the values of a group or a subscription after this change.
-    pub(crate) fn of_resource(
+    pub(crate) fn applied_to_resource(
         &self,
         resource: &ConfigResource,
         image: &MetadataImage,
@@ -324,7 +328,11 @@ impl Alteration {
                 entries
                     .iter()
                     .cloned()
-                    .map(|(name, value)| (name, SET, value))
+                    .map(|(name, value)| ConfigOperation {
+                        name,
+                        operation: SET,
+                        value,
+                    })
                     .collect(),
             ),
             Self::Operations(operations) => (
@@ -337,7 +345,12 @@ impl Alteration {
         };
         check_operations(&operations)?;
 
-        for (name, operation, value) in operations {
+        for ConfigOperation {
+            name,
+            operation,
+            value,
+        } in operations
+        {
             let current = values.remove(&name).unwrap_or_default();
             let mut text = value.unwrap_or_default();
             if operation == DELETE {
@@ -360,8 +373,7 @@ impl Alteration {
                     error
                 }
             })?;
-            check_value(&name, &value, image.settings())
-                .map_err(|why| key.invalid(&value, &why))?;
+            check_value(&name, &value, image.settings()).map_err(|why| key.invalid(&value, why))?;
             values.insert(name, value);
         }
 
@@ -395,18 +407,31 @@ fn check_heartbeat_intervals(
     Ok(())
 }
 
-/// Checks the rules that a key's definition cannot express. The error says what was expected.
-fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), String> {
+/// The reason why [`check_value`] rejects a value.
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("Expected earliest, latest, or a value such as by_duration:PT1H")]
+    OffsetReset,
+    #[error("Expected the name of a topic that does not start with _")]
+    DeadLetterTopic,
+    #[error("Expected NAME=REGEX for some of {}", CLIENT_SELECTORS.join(", "))]
+    ClientMatch,
+    #[error("Value must be at least {min}, the broker's group.{min_key}")]
+    BelowMinimum { min: i64, min_key: String },
+    #[error("Value must be at most {max}, the broker's group.{max_key}")]
+    AboveMaximum { max: i64, max_key: String },
+}
+
+/// Checks the rules that a key's definition cannot express.
+fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), ValueError> {
     match name {
         "share.auto.offset.reset" if value.parse::<ShareStart>().is_err() => {
-            return Err(
-                "Expected earliest, latest, or a value such as by_duration:PT1H".to_owned(),
-            );
+            return Err(ValueError::OffsetReset);
         }
         DEAD_LETTER_TOPIC_CONFIG
             if value.starts_with('_') || !value.is_empty() && check_topic_name(value).is_err() =>
         {
-            return Err("Expected the name of a topic that does not start with _".to_owned());
+            return Err(ValueError::DeadLetterTopic);
         }
         "match" => {
             let is_valid = |condition: &str| {
@@ -416,10 +441,7 @@ fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(),
             };
             let mut conditions = value.split_terminator(',');
             if conditions.clone().count() > CLIENT_SELECTORS.len() || !conditions.all(is_valid) {
-                return Err(format!(
-                    "Expected NAME=REGEX for some of {}",
-                    CLIENT_SELECTORS.join(", ")
-                ));
+                return Err(ValueError::ClientMatch);
             }
         }
         _ => {}
@@ -429,7 +451,11 @@ fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(),
 
 /// Checks the number in `KIND.NAME` against the broker's `group.KIND.min.NAME` and
 /// `group.KIND.max.NAME`, where those keys exist.
-fn check_broker_bounds(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), String> {
+fn check_broker_bounds(
+    name: &str,
+    value: &str,
+    settings: &BrokerSettings,
+) -> Result<(), ValueError> {
     let Some((kind, rest)) = name.split_once('.') else {
         return Ok(());
     };
@@ -445,17 +471,13 @@ fn check_broker_bounds(name: &str, value: &str, settings: &BrokerSettings) -> Re
     if let Some(min) = limit_of(&min_key)
         && number < min
     {
-        return Err(format!(
-            "Value must be at least {min}, the broker's group.{min_key}"
-        ));
+        return Err(ValueError::BelowMinimum { min, min_key });
     }
     let max_key = format!("{kind}.max.{rest}");
     if let Some(max) = limit_of(&max_key)
         && number > max
     {
-        return Err(format!(
-            "Value must be at most {max}, the broker's group.{max_key}"
-        ));
+        return Err(ValueError::AboveMaximum { max, max_key });
     }
     Ok(())
 }

@@ -183,7 +183,7 @@ fn keys_without_effect_are_stored_and_reported() {
         password
             .synonyms
             .iter()
-            .all(|(_, value, _)| value.is_none())
+            .all(|synonym| synonym.value.is_none())
     );
     assert!(!entries.iter().any(|entry| entry.name.contains("rsm")));
 }
@@ -282,7 +282,13 @@ fn entries_report_source_and_synonyms() {
     let synonyms: Vec<_> = size
         .synonyms
         .iter()
-        .map(|(name, value, source)| (name.as_str(), value.as_deref(), *source))
+        .map(|synonym| {
+            (
+                synonym.name.as_str(),
+                synonym.value.as_deref(),
+                synonym.source,
+            )
+        })
         .collect();
     let expected = [
         (

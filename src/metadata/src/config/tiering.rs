@@ -121,7 +121,8 @@ pub(crate) fn check_topic(
 ) -> Result<(), MetadataError> {
     check_mode(new)?;
     if is_tiered(new) {
-        return check_tiered_topic(new, settings).map_err(MetadataError::InvalidConfig);
+        return check_tiered_topic(new, settings)
+            .map_err(|error| MetadataError::InvalidConfig(error.to_string()));
     }
     if is_tiered(old) && !is_true(new, "remote.log.delete.on.disable") {
         let message = "It is invalid to disable remote storage without deleting remote data. If \
@@ -134,20 +135,60 @@ pub(crate) fn check_topic(
     Ok(())
 }
 
-/// Checks the requirements of a tiered topic. The error is Kafka's message.
-fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), String> {
+/// The reason why a configuration does not suit tiered storage, with Kafka's message. `prefix` and
+/// `unit` complete the names of the retention keys.
+#[derive(Debug, thiserror::Error)]
+enum TieringError {
+    #[error(
+        "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with \
+         remote log storage."
+    )]
+    Disabled,
+    #[error(
+        "Remote log storage only supports topics with cleanup.policy=delete or cleanup.policy \
+         being an empty list."
+    )]
+    Compacted,
+    #[error(
+        "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and \
+         `retention.{unit}` must be set to the identical value because there will be no more logs \
+         copied to the remote storage."
+    )]
+    UnequalRetention { unit: &'static str },
+    #[error(
+        "Invalid value -1 for configuration {prefix}local.retention.{unit}: Value must not be -1 \
+         as {prefix}retention.{unit} value is set as {total}."
+    )]
+    UnlimitedLocalRetention {
+        prefix: &'static str,
+        unit: &'static str,
+        total: i64,
+    },
+    #[error(
+        "Invalid value {local} for configuration {prefix}local.retention.{unit}: Value must not \
+         be more than {prefix}retention.{unit} property value: {total}"
+    )]
+    ExcessiveLocalRetention {
+        prefix: &'static str,
+        unit: &'static str,
+        local: i64,
+        total: i64,
+    },
+}
+
+/// Checks the requirements of a tiered topic.
+fn check_tiered_topic(
+    overrides: &Overrides,
+    settings: &BrokerSettings,
+) -> Result<(), TieringError> {
     if !settings.has_remote_storage() {
-        let message = "Tiered Storage functionality is disabled in the broker. Topic cannot be \
-                       configured with remote log storage.";
-        return Err(message.to_owned());
+        return Err(TieringError::Disabled);
     }
 
     let policy = overrides.get("cleanup.policy").cloned();
     let policy = policy.or_else(|| settings.topic_value("cleanup.policy"));
     if policy.is_some_and(|policy| policy.contains("compact")) {
-        let message = "Remote log storage only supports topics with cleanup.policy=delete or \
-                       cleanup.policy being an empty list.";
-        return Err(message.to_owned());
+        return Err(TieringError::Compacted);
     }
 
     let config = TopicConfig::resolve(settings, overrides);
@@ -157,11 +198,7 @@ fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Resul
     if config.remote_copy_disable {
         for Retention { unit, local, total } in retentions(&config) {
             if local != total {
-                return Err(format!(
-                    "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` \
-                     and `retention.{unit}` must be set to the identical value because there will \
-                     be no more logs copied to the remote storage."
-                ));
+                return Err(TieringError::UnequalRetention { unit });
             }
         }
     }
@@ -194,19 +231,24 @@ fn retentions(config: &TopicConfig) -> [Retention; 2] {
 
 /// Checks that local retention is within total retention. `prefix` precedes the key names in the
 /// message.
-fn check_local_retention(config: &TopicConfig, prefix: &str) -> Result<(), String> {
+fn check_local_retention(config: &TopicConfig, prefix: &'static str) -> Result<(), TieringError> {
     for Retention { unit, local, total } in retentions(config) {
         if total < 0 || (0..=total).contains(&local) {
             continue;
         }
-        let rule = match local {
-            -1 => format!("-1 as {prefix}retention.{unit} value is set as {total}."),
-            _ => format!("more than {prefix}retention.{unit} property value: {total}"),
-        };
-        return Err(format!(
-            "Invalid value {local} for configuration {prefix}local.retention.{unit}: Value must \
-             not be {rule}"
-        ));
+        return Err(match local {
+            -1 => TieringError::UnlimitedLocalRetention {
+                prefix,
+                unit,
+                total,
+            },
+            _ => TieringError::ExcessiveLocalRetention {
+                prefix,
+                unit,
+                local,
+                total,
+            },
+        });
     }
     Ok(())
 }
@@ -223,6 +265,7 @@ impl BrokerSettings {
     /// `InvalidRequest`, which is Kafka's code for an invalid broker value.
     pub fn check_local_retention(&self) -> Result<(), MetadataError> {
         let defaults = TopicConfig::resolve(self, &Overrides::new());
-        check_local_retention(&defaults, "log.").map_err(MetadataError::InvalidRequest)
+        check_local_retention(&defaults, "log.")
+            .map_err(|error| MetadataError::InvalidRequest(error.to_string()))
     }
 }

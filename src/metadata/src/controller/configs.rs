@@ -190,7 +190,7 @@ impl Controller {
         let resource = change.resource.clone();
         let image = self.state.image();
         let current = image.resource_overrides(&resource);
-        let values = change.alteration.of_resource(&resource, image)?;
+        let values = change.alteration.applied_to_resource(&resource, image)?;
         RESOURCE_CONFIGS.check(
             image.resource_usage,
             image.resource_usage_with(&resource, &values),

@@ -10,6 +10,21 @@ use crate::{
 };
 use tailwater_shards_api::ShardId;
 
+/// The reason why a feature cannot be set to a level.
+#[derive(Debug, thiserror::Error)]
+enum FeatureLevelError {
+    #[error("It is fixed at {0}. The metadata format is {METADATA_FORMAT_FEATURE}.")]
+    Fixed(i16),
+    #[error("The controller does not support this feature.")]
+    UnknownFeature,
+    #[error("The controller only supports versions {min}-{max}.")]
+    OutOfRange { min: i16, max: i16 },
+    #[error("Broker {0} does not support this version.")]
+    UnsupportedByBroker(i32),
+    #[error("A downgrade must be requested explicitly.")]
+    ImplicitDowngrade,
+}
+
 impl Controller {
     /// Changes finalized feature levels, either all or none. A standalone broker always uses its
     /// highest levels.
@@ -48,21 +63,19 @@ impl Controller {
         name: &str,
         level: i16,
         may_downgrade: bool,
-    ) -> Result<i16, String> {
+    ) -> Result<i16, FeatureLevelError> {
         let (fixed_name, fixed) = KAFKA_METADATA_VERSION;
         if name == fixed_name {
             return if level == fixed {
                 Ok(fixed)
             } else {
-                Err(format!(
-                    "It is fixed at {fixed}. The metadata format is {METADATA_FORMAT_FEATURE}."
-                ))
+                Err(FeatureLevelError::Fixed(fixed))
             };
         }
 
         let mut supported = supported_features(self.state.image().settings());
         let Some((min, max)) = supported.remove(name) else {
-            return Err("The controller does not support this feature.".to_owned());
+            return Err(FeatureLevelError::UnknownFeature);
         };
 
         // A standalone broker is always at the highest level, and cannot change it.
@@ -71,22 +84,17 @@ impl Controller {
             None => (max, max),
         };
         if !(min..=max).contains(&level) {
-            return Err(format!(
-                "The controller only supports versions {min}-{max}."
-            ));
+            return Err(FeatureLevelError::OutOfRange { min, max });
         }
 
         if let Some(broker) = self
             .brokers()
             .find(|broker| !broker.identity.supports(name, level))
         {
-            return Err(format!(
-                "Broker {} does not support this version.",
-                broker.identity.id
-            ));
+            return Err(FeatureLevelError::UnsupportedByBroker(broker.identity.id));
         }
         if level < current && !may_downgrade {
-            return Err("A downgrade must be requested explicitly.".to_owned());
+            return Err(FeatureLevelError::ImplicitDowngrade);
         }
         Ok(current)
     }

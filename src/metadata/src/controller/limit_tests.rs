@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::CreateTopic;
-use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind};
 use crate::error_code::{INVALID_REQUEST, NONE, POLICY_VIOLATION, UNACCEPTABLE_CREDENTIAL};
 use crate::limits::{self, NAME_BYTES_MAX};
 use crate::security::SecurityRecord;
@@ -301,7 +301,11 @@ fn topic_configs_are_limited_per_value_and_over_all_topics() {
     assert_eq!(code_of(&outcomes[fitting].1), POLICY_VIOLATION);
     assert_eq!(controller.state().image().topic_count(), fitting);
     let mut change = |key: &str, operation, bytes| {
-        let operations = Alteration::Operations(vec![(key.to_owned(), operation, value(bytes))]);
+        let operations = Alteration::Operations(vec![ConfigOperation {
+            name: key.to_owned(),
+            operation,
+            value: value(bytes),
+        }]);
         alter(&mut controller, ResourceKind::Topic, "t0", operations)
     };
     let set = 0;

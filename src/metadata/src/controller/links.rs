@@ -3,7 +3,7 @@
 //!
 //! A *link* copies topics from another cluster into read-only *mirrors*. A *switchover* moves a
 //! topic's producers from cluster A to cluster B, which mirrors A. Each step is one [`LinkAction`]
-//! in one of the clusters, and [`Controller::act`] records it:
+//! in one of the clusters, and [`Controller::apply_link_action`] records it:
 //!
 //! ```text
 //!   action    cluster   the topic in A        the topic in B
@@ -51,7 +51,9 @@ impl Controller {
             );
         }
 
-        let values = change.alteration.of_resource(&change.resource, image)?;
+        let values = change
+            .alteration
+            .applied_to_resource(&change.resource, image)?;
         if values.is_empty() {
             if let Some(topic) = image
                 .topics_of_link(name)
@@ -163,7 +165,7 @@ impl Controller {
     }
 
     /// Validates an action for all of its topics, and then records it.
-    pub(super) fn act(
+    pub(super) fn apply_link_action(
         &mut self,
         link: &str,
         action: &LinkAction,
@@ -176,12 +178,12 @@ impl Controller {
             LinkAction::Freeze(names) => {
                 for topic in self.freezable_topics(link, names)? {
                     self.raise_revision(&topic, records);
-                    self.set_hidden(&topic, FROZEN_CONFIG, Some(link), records);
+                    self.set_hidden_override(&topic, FROZEN_CONFIG, Some(link), records);
                 }
             }
             LinkAction::Unfreeze(names) => {
                 for topic in self.freezable_topics(link, names)? {
-                    self.set_hidden(&topic, FROZEN_CONFIG, None, records);
+                    self.set_hidden_override(&topic, FROZEN_CONFIG, None, records);
                 }
             }
             LinkAction::Promote(names) | LinkAction::Failover(names) => {
@@ -196,7 +198,7 @@ impl Controller {
                 // repeated.
                 let failover_link = matches!(action, LinkAction::Failover(_)).then_some(link);
                 for topic in topics.iter().filter(|topic| topic.followed().is_some()) {
-                    self.set_hidden(topic, FAILOVER_CONFIG, failover_link, records);
+                    self.set_hidden_override(topic, FAILOVER_CONFIG, failover_link, records);
                     self.begin_promotion(topic, records);
                 }
             }
@@ -217,11 +219,11 @@ impl Controller {
             }
             LinkAction::PromoteIf(expected) => {
                 let names = self.check_revisions(expected)?;
-                self.act(link, &LinkAction::Promote(names), records)?;
+                self.apply_link_action(link, &LinkAction::Promote(names), records)?;
             }
             LinkAction::UnfreezeIf(expected) => {
                 let names = self.check_revisions(expected)?;
-                self.act(link, &LinkAction::Unfreeze(names), records)?;
+                self.apply_link_action(link, &LinkAction::Unfreeze(names), records)?;
             }
             LinkAction::ClearWarningsIf(expected) => {
                 self.check_revisions(expected)?;
@@ -287,7 +289,7 @@ impl Controller {
                     records,
                 );
             }
-            self.set_hidden(topic, FROZEN_CONFIG, None, records);
+            self.set_hidden_override(topic, FROZEN_CONFIG, None, records);
         }
         Ok(())
     }
@@ -310,7 +312,7 @@ impl Controller {
     /// fail.
     pub(super) fn raise_revision(&mut self, topic: &Topic, records: &mut Vec<MetadataRecord>) {
         let next = revision_of(topic).wrapping_add(1).to_string();
-        self.set_hidden(topic, REVISION_CONFIG, Some(&next), records);
+        self.set_hidden_override(topic, REVISION_CONFIG, Some(&next), records);
     }
 
     /// Looks up topics by name, in order. Fails if a topic does not exist or is named twice.
@@ -328,7 +330,7 @@ impl Controller {
     }
 
     /// Sets or removes a hidden override in the current version of `topic`.
-    fn set_hidden(
+    fn set_hidden_override(
         &mut self,
         topic: &Topic,
         key: &str,

@@ -91,7 +91,9 @@ impl Controller {
                 }
             }
             MirrorRequest::Mark(id, marks) => self.add_marks(id, marks, records)?,
-            MirrorRequest::Act { link, action } => self.act(&link, &action, records)?,
+            MirrorRequest::Act { link, action } => {
+                self.apply_link_action(&link, &action, records)?
+            }
             MirrorRequest::SetImports(link, kind, fingerprints) => {
                 self.set_imports(&link, kind, &fingerprints, records)?
             }
@@ -104,8 +106,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Deletes a mirror whose source topic was deleted, unless its link keeps what the source
-    /// loses.
+    /// Deletes a mirror whose source topic was deleted, but only if its link has
+    /// `on.source.loss=follow`.
     fn delete_mirror(
         &mut self,
         id: Uuid,

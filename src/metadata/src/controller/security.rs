@@ -19,7 +19,7 @@ use crate::error_code as code;
 use crate::limits::{self, Usage, check_name};
 use crate::record::MetadataRecord;
 use crate::request::{AlterQuotasRequest, SetTokenExpiryRequest};
-use crate::security::{Quotas, Security, SecurityRecord};
+use crate::security::{CredentialKey, Quotas, Security, SecurityRecord};
 
 /// The maximum size of a salt and of a salted password, in bytes.
 const SALTED_BYTES_MAX: usize = 1_024;
@@ -52,8 +52,30 @@ impl std::fmt::Debug for Upsertion {
     }
 }
 
-/// A quota entity with its changes by quota name; `None` removes a quota.
-pub type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
+/// New values by quota name; `None` removes a quota.
+type QuotaChanges = Vec<(String, Option<f64>)>;
+
+/// The changes to one entity's quotas. Serialized as a pair.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "(Entity, QuotaChanges)", into = "(Entity, QuotaChanges)")]
+pub struct QuotaAlteration {
+    /// The user, client or IP address that the quotas apply to.
+    pub entity: Entity,
+    /// The new values by quota name; `None` removes a quota.
+    pub quotas: QuotaChanges,
+}
+
+impl From<(Entity, QuotaChanges)> for QuotaAlteration {
+    fn from((entity, quotas): (Entity, QuotaChanges)) -> Self {
+        Self { entity, quotas }
+    }
+}
+
+impl From<QuotaAlteration> for (Entity, QuotaChanges) {
+    fn from(alteration: QuotaAlteration) -> Self {
+        (alteration.entity, alteration.quotas)
+    }
+}
 
 /// The reason why a change to ACLs, credentials, quotas or delegation tokens was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -246,7 +268,7 @@ impl Controller {
         if !self
             .security()
             .credentials
-            .contains_key(&(Arc::clone(user), mechanism))
+            .contains_key(&CredentialKey::new(Arc::clone(user), mechanism))
         {
             return Err(SecurityError::NoSuchCredential);
         }
@@ -269,7 +291,7 @@ impl Controller {
         if upsertion.salt.len().max(upsertion.salted.len()) > SALTED_BYTES_MAX {
             return reject("Salt or salted password is too long");
         }
-        let key = (Arc::clone(&upsertion.user), mechanism);
+        let key = CredentialKey::new(Arc::clone(&upsertion.user), mechanism);
         let is_new = !self.security().credentials.contains_key(&key);
         if is_new && upsertion.user.len() > limits::NAME_BYTES_MAX {
             return reject("Username is too long");
@@ -296,7 +318,8 @@ impl Controller {
     ) -> Vec<SecurityResult<()>> {
         let mut usage = self.security().quota_usage;
         let mut seen = BTreeSet::new();
-        let results = request.alterations.into_iter().map(|(entity, quotas)| {
+        let results = request.alterations.into_iter().map(|alteration| {
+            let QuotaAlteration { entity, quotas } = alteration;
             let is_client = entity.user.is_some() || entity.client.is_some();
             if is_client == entity.ip.is_some() {
                 let message =
@@ -324,7 +347,7 @@ impl Controller {
     pub(super) fn alter_quotas(
         &self,
         entity: &Entity,
-        alterations: Vec<(String, Option<f64>)>,
+        alterations: QuotaChanges,
         usage: &mut Usage,
     ) -> SecurityResult<Option<SecurityRecord>> {
         let known = &self.security().quotas;
@@ -397,7 +420,7 @@ impl Controller {
     ) -> SecurityResult<i64> {
         let token = self.security().tokens.get(&request.token_id);
         let mut token = Token::clone(token.ok_or(SecurityError::NoSuchToken)?);
-        if !token.is_of(&request.principal) {
+        if !token.is_owner_or_renewer(&request.principal) {
             return Err(SecurityError::TokenOwnerMismatch);
         }
 

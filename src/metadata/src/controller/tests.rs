@@ -1,7 +1,9 @@
 mod replay;
 
 use super::*;
-use crate::config::{Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{
+    Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use crate::error_code as code;
 use crate::{CreatePartitions, CreateTopic, TopicKey};
 use std::sync::Arc;
@@ -87,8 +89,10 @@ impl World {
     ) -> Result<(), MetadataError> {
         let operations = operations
             .iter()
-            .map(|(name, operation, value)| {
-                ((*name).to_owned(), *operation, value.map(str::to_owned))
+            .map(|(name, operation, value)| ConfigOperation {
+                name: (*name).to_owned(),
+                operation: *operation,
+                value: value.map(str::to_owned),
             })
             .collect();
         let change = ConfigChange {

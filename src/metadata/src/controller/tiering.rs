@@ -55,15 +55,16 @@ impl Controller {
         scope: BrokerScope,
         values: &Overrides,
     ) -> Result<(), MetadataError> {
-        self.check_bucket_conflict_key(scope, values)?;
+        // `remote.storage.conflict` is checked even if this broker has no bucket.
+        self.check_bucket_conflict_setting(scope, values)?;
 
         let image = self.state.image();
         if !image.settings().has_remote_storage() {
             return Ok(());
         }
 
-        // Check cluster-wide values without the active controller's own values, which do not apply
-        // to other nodes.
+        // A cluster-wide value must be valid on every node. Leave out this node's per-broker
+        // values, because they could hide an invalid cluster-wide value from the check.
         let mut settings = image.settings().with_dynamic(scope, values.clone());
         if self.is_clustered() && scope == BrokerScope::AllBrokers {
             settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
@@ -90,7 +91,8 @@ impl Controller {
     /// earlier.
     ///
     /// At [`REMOTE_DELETIONS_MAX`] entries, there is no room for another. The deletion then fails
-    /// if the topic's configuration points to objects. Any other topic is deleted without an entry.
+    /// if the topic's configuration suggests that it has objects in the bucket. Any other topic is
+    /// deleted without an entry.
     pub(super) fn begin_remote_deletion(
         &mut self,
         topic: &Topic,

@@ -25,8 +25,8 @@ pub use history::{HISTORY_CONFIG, has_failed_over, history_of};
 pub(crate) use imports::imports_resource;
 pub use imports::{IMPORTS_MAX, ImportKind};
 pub use marks::{MirrorMarks, SourceEnd};
-pub use pattern::Pattern;
-pub use status::{LinkStatus, PartitionStatus, TopicState, TopicStatus};
+pub use pattern::{Pattern, PatternError};
+pub use status::{LinkStatus, LinkSummary, PartitionStatus, TopicState, TopicStatus};
 
 /// The key of a link whose value is its [`LinkStatus`] as JSON. DescribeConfigs returns it only if
 /// it is requested alone.

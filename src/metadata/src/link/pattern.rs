@@ -26,12 +26,23 @@ impl PartialEq for Pattern {
     }
 }
 
-impl FromStr for Pattern {
-    type Err = String;
+/// The reason why text is not a [`Pattern`].
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum PatternError {
+    /// The text exceeds the length limit.
+    #[error("the pattern is longer than {TEXT_BYTES_MAX} bytes")]
+    TooLong,
+    /// The text is not a regular expression, or is too large when compiled.
+    #[error("{0}\nuse '.*' to match all names")]
+    Invalid(regex::Error),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Pattern {
+    type Err = PatternError;
+
+    fn from_str(text: &str) -> Result<Self, PatternError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(format!("the pattern is longer than {TEXT_BYTES_MAX} bytes"));
+            return Err(PatternError::TooLong);
         }
 
         // Inside braces, as in `a{1,3}`, a comma is part of the expression.
@@ -50,7 +61,7 @@ impl FromStr for Pattern {
                 .build()
         };
         let whole = compile(&text).and_then(|_| compile(&format!("^(?:{text})$")));
-        let whole = whole.map_err(|error| format!("{error}\nuse '.*' to match all names"))?;
+        let whole = whole.map_err(PatternError::Invalid)?;
         Ok(Self { text, whole })
     }
 }

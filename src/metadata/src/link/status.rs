@@ -146,19 +146,47 @@ impl LinkStatus {
             .or_else(|| self.notes.first().cloned())
     }
 
-    /// Returns `switching`, `paused`, `failing`, `mirroring` or `idle`, whichever applies first.
-    pub fn summary(&self) -> &'static str {
+    /// Returns the first [`LinkSummary`] that applies.
+    pub fn summary(&self) -> LinkSummary {
         let has = |state| self.topics.iter().any(|topic| topic.state == state);
         if has(TopicState::Frozen) || has(TopicState::Promoting) {
-            "switching"
+            LinkSummary::Switching
         } else if self.paused {
-            "paused"
+            LinkSummary::Paused
         } else if self.first_problem().is_some() {
-            "failing"
+            LinkSummary::Failing
         } else if has(TopicState::Following) {
-            "mirroring"
+            LinkSummary::Mirroring
         } else {
-            "idle"
+            LinkSummary::Idle
+        }
+    }
+}
+
+/// The state of a whole link in one word.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkSummary {
+    /// A topic is frozen for a switchover, or is being promoted.
+    Switching,
+    /// The link is paused.
+    Paused,
+    /// The link reports a problem.
+    Failing,
+    /// A topic is following its source.
+    Mirroring,
+    /// No topic is following its source.
+    Idle,
+}
+
+impl LinkSummary {
+    /// Returns the word that is shown to users.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Switching => "switching",
+            Self::Paused => "paused",
+            Self::Failing => "failing",
+            Self::Mirroring => "mirroring",
+            Self::Idle => "idle",
         }
     }
 }

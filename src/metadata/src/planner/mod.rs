@@ -18,17 +18,16 @@ mod weights;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tailwater_codec::TopicPartition;
+
 use self::placement::Placement;
 
 /// The most partitions that are compared to choose one move, which keeps planning fast in large
 /// clusters.
 const CANDIDATES_MAX: usize = 256;
 
-/// A topic name and a partition index.
-pub type PartitionName = (Arc<str>, i32);
-
 /// The replicas of each partition. The first is the preferred leader.
-pub type Assignment = BTreeMap<PartitionName, Vec<i32>>;
+pub type Assignment = BTreeMap<TopicPartition, Vec<i32>>;
 
 /// A registered broker.
 #[derive(Clone, Debug)]
@@ -122,20 +121,24 @@ pub struct LoadGoal {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unplaced {
     /// Every usable broker has a replica already.
-    #[error("too few brokers: {}-{} needs {needed} replicas, and only {available} can be placed; add a broker first", partition.0, partition.1)]
+    #[error(
+        "too few brokers: {partition} needs {needed} replicas, and only {available} can be placed; add a broker first"
+    )]
     TooFewBrokers {
         /// The partition.
-        partition: PartitionName,
+        partition: TopicPartition,
         /// Its replication factor.
         needed: usize,
         /// The replicas that have a broker.
         available: usize,
     },
     /// The other brokers' disks are too full.
-    #[error("no broker has the disk space for a replica of {}-{}; free space or add a broker first", partition.0, partition.1)]
+    #[error(
+        "no broker has the disk space for a replica of {partition}; free space or add a broker first"
+    )]
     NoSpace {
         /// The partition.
-        partition: PartitionName,
+        partition: TopicPartition,
     },
 }
 
@@ -155,7 +158,7 @@ pub struct Plan {
 /// the arguments.
 pub fn plan(
     brokers: &BTreeMap<i32, PlannedBroker>,
-    current: &BTreeMap<PartitionName, PlannedPartition>,
+    current: &BTreeMap<TopicPartition, PlannedPartition>,
     goal: Goal<'_>,
 ) -> Plan {
     let mut placement = Placement::new(brokers, current, goal);

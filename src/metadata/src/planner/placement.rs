@@ -13,7 +13,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CANDIDATES_MAX, Goal, PartitionName, PlannedBroker, PlannedPartition, Unplaced};
+use tailwater_codec::TopicPartition;
+
+use super::{CANDIDATES_MAX, Goal, PlannedBroker, PlannedPartition, Unplaced};
 
 /// The fraction of a disk's limit up to which optional moves fill it. The headroom keeps normal
 /// growth from undoing them.
@@ -42,7 +44,7 @@ struct HostedReplica {
 
 /// A partition in a plan in progress.
 pub(super) struct PlacedPartition<'a> {
-    pub(super) name: &'a PartitionName,
+    pub(super) name: &'a TopicPartition,
     /// A number that identifies the topic.
     pub(super) topic: usize,
     /// The replicas before the plan.
@@ -93,12 +95,13 @@ pub(super) struct Placement<'a> {
 impl<'a> Placement<'a> {
     pub(super) fn new(
         brokers: &'a BTreeMap<i32, PlannedBroker>,
-        current: &'a BTreeMap<PartitionName, PlannedPartition>,
+        current: &'a BTreeMap<TopicPartition, PlannedPartition>,
         goal: Goal<'a>,
     ) -> Self {
         let mut topic_numbers = BTreeMap::new();
         let mut partitions = Vec::with_capacity(current.len());
-        for (name @ (topic, _), input) in current {
+        for (name, input) in current {
+            let topic = &name.topic;
             let next_number = topic_numbers.len();
             partitions.push(PlacedPartition {
                 name,
@@ -109,7 +112,7 @@ impl<'a> Placement<'a> {
             });
         }
         partitions.sort_by_key(|partition| {
-            let (_, index) = partition.name;
+            let index = &partition.name.partition;
             *index
         });
 
@@ -371,8 +374,8 @@ impl<'a> Placement<'a> {
             if let Some(partition) = self.best_move(from, to) {
                 self.replace(partition, from, to);
                 has_moved = true;
-            // No partition can move between these two brokers, so stop considering the pair.
             } else {
+                // No partition can move between these two brokers, so stop considering the pair.
                 pairs.swap_remove(position);
             }
         }

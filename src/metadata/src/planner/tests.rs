@@ -20,12 +20,12 @@ fn brokers(racks: &str) -> BTreeMap<i32, PlannedBroker> {
 fn round_robin(topics: &[(&str, i32)], broker_count: i32, factor: i32) -> Assignment {
     let names = topics
         .iter()
-        .flat_map(|(topic, count)| (0..*count).map(|index| ((*topic).into(), index)));
+        .flat_map(|(topic, count)| (0..*count).map(|index| TopicPartition::new(*topic, index)));
     let replicas = |first: i32| (first..first + factor).map(|at| at % broker_count + 1);
     names.zip((0..).map(|at| replicas(at).collect())).collect()
 }
 
-type Partitions = BTreeMap<PartitionName, PlannedPartition>;
+type Partitions = BTreeMap<TopicPartition, PlannedPartition>;
 
 const GIB: f64 = (1 << 30) as f64;
 const LOAD: Goal<'_> = Goal::Load(LoadGoal {
@@ -39,12 +39,12 @@ fn described(
     assignment: Assignment,
     mut edit: impl FnMut(i32, &mut PlannedPartition),
 ) -> Partitions {
-    let describe = |(name, replicas): (PartitionName, _)| {
+    let describe = |(name, replicas): (TopicPartition, _)| {
         let mut partition = PlannedPartition {
             replicas,
             ..PlannedPartition::default()
         };
-        edit(name.1, &mut partition);
+        edit(name.partition, &mut partition);
         (name, partition)
     };
     assignment.into_iter().map(describe).collect()
@@ -81,7 +81,7 @@ fn counts(assignment: &Assignment, broker_count: i32, depth: usize) -> Vec<usize
 }
 
 fn copies(before: &Assignment, after: &Assignment) -> usize {
-    let added = |(name, ids): (&PartitionName, &Vec<i32>)| {
+    let added = |(name, ids): (&TopicPartition, &Vec<i32>)| {
         let old: &Vec<i32> = &before[name];
         ids.iter().filter(|id| !old.contains(id)).count()
     };
@@ -101,7 +101,7 @@ fn new_broker_gets_its_share_of_each_topic_and_nothing_else_is_copied() {
     assert_eq!(counts(&after, 4, 3), [18; 4]);
     assert_eq!(counts(&after, 4, 1), [6; 4]);
     assert_eq!(copies(&before, &after), 18);
-    after.retain(|(topic, _), _| &**topic == "a");
+    after.retain(|name, _| &*name.topic == "a");
     assert_eq!(counts(&after, 4, 3), [9; 4]);
 }
 
@@ -144,7 +144,7 @@ fn replication_factor_is_raised_and_lowered() {
             ..
         }
     ));
-    three.retain(|(topic, _), _| &**topic == "a");
+    three.retain(|name, _| &*name.topic == "a");
     assert_eq!(counts(&three, 3, 1), [2; 3]);
 }
 
@@ -178,7 +178,7 @@ fn drain_fails_without_a_usable_replacement() {
 fn leadership_passes_through_a_third_broker() {
     // Broker 1 has two leaderships more than broker 3, but they share no partition.
     let lists: [&[i32]; 6] = [&[1, 2], &[1], &[1], &[2, 3], &[2, 3], &[3]];
-    let names = (0..).map(|index| ("a".into(), index));
+    let names = (0..).map(|index| TopicPartition::new("a", index));
     let before: Assignment = names.zip(lists.map(<[i32]>::to_vec)).collect();
     let after = applied(&brokers("---"), &before, REBALANCE);
     assert_eq!(counts(&after, 3, 1), [2; 3]);
@@ -215,7 +215,7 @@ fn read_traffic_is_spread_without_copying() {
     });
     let mut changed = plan(&brokers("---"), &before, LOAD).changed;
     assert_eq!(copies(&assignment, &changed), 0);
-    changed.retain(|(_, index), _| index % 3 == 0);
+    changed.retain(|name, _| name.partition % 3 == 0);
     assert_eq!(counts(&changed, 3, 1), [0, 1, 1]);
 }
 

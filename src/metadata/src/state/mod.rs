@@ -127,7 +127,7 @@ impl MetadataState {
             MetadataRecord::SetJournalMarks { id, marks } => {
                 self.image.set_journal_marks(*id, marks)
             }
-            MetadataRecord::Secure(change) => self.image.secure(change),
+            MetadataRecord::Secure(change) => self.image.apply_security_record(change),
             MetadataRecord::CreateMirror {
                 id,
                 name,
@@ -330,7 +330,9 @@ impl MetadataState {
         }
 
         for _ in 0..from.count(1)? {
-            state.image.secure(&SecurityRecord::decode(&mut from)?);
+            state
+                .image
+                .apply_security_record(&SecurityRecord::decode(&mut from)?);
         }
         for _ in 0..from.count(16)? {
             state.set_origin(from.uuid()?, Origin::decode(&mut from)?);

@@ -5,6 +5,7 @@
 //! where those are known.
 
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_settings::BrokerPair;
 use tailwater_settings::Settings;
 
 use super::listeners::items;
@@ -16,7 +17,12 @@ const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
 /// reject.
 pub(super) fn clamp_values(settings: &mut Settings) {
     let mut replacements = Vec::new();
-    for (name, value, source) in settings.broker_pairs() {
+    for BrokerPair {
+        name,
+        value,
+        source,
+    } in settings.broker_pairs()
+    {
         if let Some(key) = BrokerSettings::base_name(name)
             && let Some(supported) = replacement(key, value.trim())
         {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tailwater_server::{Address, ClusterConfig, ListenerConfig, Voter};
 use tailwater_settings::{
-    Settings, SettingsError, Source, cluster_advertised, number, parse_cluster_listen_address,
-    parse_listen_address, words,
+    AddressError, Settings, SettingsError, Source, ValueError, cluster_advertised, keyword, number,
+    parse_cluster_listen_address, parse_listen_address,
 };
 
 use super::listeners::items;
@@ -42,6 +42,34 @@ const TIMING_MS_MAX: u64 = 3_600_000;
 /// broker.
 const HEARTBEATS_PER_SESSION_MIN: u32 = 3;
 
+/// The reason why a node's ID or its address for other nodes is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VoterError {
+    #[error(transparent)]
+    NodeId(#[from] ValueError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error("other nodes need a fixed port")]
+    EphemeralPort,
+    #[error("expected ID@HOST:PORT,...")]
+    Empty,
+    #[error("expected ID@HOST:PORT, not `{item}`")]
+    MissingId { item: String },
+    #[error("in `{item}`, {reason}")]
+    InItem { item: String, reason: Box<Self> },
+    #[error("node ID {0} appears twice")]
+    DuplicateId(i32),
+    #[error("the address {0} appears twice")]
+    DuplicateAddress(Address),
+    #[error(
+        "the node at {remote} cannot reach the loopback address {local}; use a host name or \
+         address that all nodes can reach"
+    )]
+    Unreachable { local: Address, remote: Address },
+    #[error("this is the address of voter {voter_id}, but node-id is {node_id}")]
+    AddressOfOtherVoter { voter_id: i32, node_id: i32 },
+}
+
 /// Returns the configuration of a cluster node, or `None` for a standalone broker.
 ///
 /// # Errors
@@ -49,7 +77,7 @@ const HEARTBEATS_PER_SESSION_MIN: u32 = 3;
 pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig>, SettingsError> {
     let switch = |name| {
         required(settings, name, |text| {
-            words(text, &[("true", true), ("false", false)])
+            keyword(text, &[("true", true), ("false", false)])
         })
     };
     let convert = switch("convert-to-cluster")?;
@@ -57,8 +85,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
 
     let Some(voters) = settings.parse("voters", voters)? else {
         // This is a standalone broker, so reject the settings that only a cluster node uses.
-        let requires_voters =
-            |name| Err(settings.reject(name, "this setting requires voters".to_owned()));
+        let requires_voters = |name| Err(settings.reject(name, "this setting requires voters"));
         for name in CLUSTER_ONLY_KEYS {
             if settings.value(name).is_some() {
                 return requires_voters(name);
@@ -87,9 +114,7 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
     let advertise = own_address(settings, node_id, &voters)?;
     let listen = match settings.parse("cluster-listen", parse_cluster_listen_address)? {
         Some(listen) if listen.port() == 0 => {
-            return Err(
-                settings.reject("cluster-listen", "other nodes need a fixed port".to_owned())
-            );
+            return Err(settings.reject("cluster-listen", VoterError::EphemeralPort));
         }
         Some(listen) => listen,
         None => default_listen(&advertise)
@@ -106,36 +131,40 @@ pub(crate) fn cluster_config(settings: &Settings) -> Result<Option<ClusterConfig
 }
 
 /// Parses `ID@HOST:PORT,...`.
-pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, String> {
+pub(crate) fn voters(text: &str) -> Result<Vec<Voter>, VoterError> {
     let mut voters: Vec<Voter> = Vec::new();
     for item in items(text) {
-        let (id, at) = item
-            .split_once('@')
-            .ok_or_else(|| format!("expected ID@HOST:PORT, not `{item}`"))?;
-        let in_item = |reason| format!("in `{item}`, {reason}");
-        let node_id = number(id, 0, i32::MAX).map_err(in_item)?;
+        let (id, at) = item.split_once('@').ok_or_else(|| VoterError::MissingId {
+            item: item.to_owned(),
+        })?;
+        let in_item = |reason| VoterError::InItem {
+            item: item.to_owned(),
+            reason: Box::new(reason),
+        };
+        let node_id = number(id, 0, i32::MAX).map_err(|error| in_item(error.into()))?;
         let address = address(at).map_err(in_item)?;
 
         if voters.iter().any(|other| other.node_id == node_id) {
-            return Err(format!("node ID {node_id} appears twice"));
+            return Err(VoterError::DuplicateId(node_id));
         }
         if voters.iter().any(|other| other.address == address) {
-            return Err(format!("the address {address} appears twice"));
+            return Err(VoterError::DuplicateAddress(address));
         }
         voters.push(Voter { node_id, address });
     }
 
-    let first = voters.first().ok_or("expected ID@HOST:PORT,...")?;
+    let first = voters.first().ok_or(VoterError::Empty)?;
     check_reachable(&first.address, &voters)?;
     Ok(voters)
 }
 
 /// Parses the `HOST:PORT` at which a node is reached.
-fn address(text: &str) -> Result<Address, String> {
-    match cluster_advertised(text)? {
-        (_, 0) => Err("other nodes need a fixed port".to_owned()),
-        (host, port) => Ok(Address { host, port }),
+fn address(text: &str) -> Result<Address, VoterError> {
+    let address = cluster_advertised(text)?;
+    if address.port == 0 {
+        return Err(VoterError::EphemeralPort);
     }
+    Ok(address)
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -146,7 +175,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Checks that `own` and the voters are either all on loopback or all not.
-fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
+fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), VoterError> {
     let mut others = voters.iter().map(|voter| &voter.address);
     let Some(other) = others.find(|other| is_loopback(&other.host) != is_loopback(&own.host))
     else {
@@ -158,10 +187,10 @@ fn check_reachable(own: &Address, voters: &[Voter]) -> Result<(), String> {
     } else {
         (other, own)
     };
-    Err(format!(
-        "the node at {remote} cannot reach the loopback address {local}; use a host name or \
-         address that all nodes can reach"
-    ))
+    Err(VoterError::Unreachable {
+        local: local.clone(),
+        remote: remote.clone(),
+    })
 }
 
 /// Returns the address at which other nodes reach this node: `cluster-advertise`, or else the
@@ -178,10 +207,10 @@ fn own_address(
             .iter()
             .find(|voter| voter.address == own && voter.node_id != node_id)
         {
-            Some(voter) => Err(format!(
-                "this is the address of voter {}, but node-id is {node_id}",
-                voter.node_id
-            )),
+            Some(voter) => Err(VoterError::AddressOfOtherVoter {
+                voter_id: voter.node_id,
+                node_id,
+            }),
             None => Ok(own),
         }
     })?;
@@ -199,7 +228,7 @@ fn own_address(
 
 /// Returns the default of `cluster-listen`: the advertised address if that is a loopback address,
 /// and otherwise its port on all interfaces.
-fn default_listen(advertise: &Address) -> Result<SocketAddr, String> {
+fn default_listen(advertise: &Address) -> Result<SocketAddr, AddressError> {
     if is_loopback(&advertise.host) {
         parse_listen_address(&advertise.to_string())
     } else {
@@ -308,7 +337,7 @@ pub(super) fn check_client_addresses(
 
     let reason = "clients of the other nodes would be sent to this loopback address; listen on an \
                   address that they can reach, or set advertise";
-    Err(settings.reject("listen", reason.to_owned()))
+    Err(settings.reject("listen", reason))
 }
 
 #[cfg(test)]

@@ -8,10 +8,12 @@
 //! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or
 //! split a cluster.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, Ipv6Addr};
 
 use tailwater_settings::{Settings, SettingsError, advertised, number};
 
+use super::InvalidValue;
 use super::listeners::{Listener, Listeners, items, list};
 use crate::machine;
 
@@ -46,14 +48,14 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
     // A list of several controllers describes a cluster. A single one describes a standalone
     // broker.
     if items(text(settings, VOTERS).unwrap_or_default()).count() > 1 {
-        settings.translate_key(VOTERS, "voters", |text| Ok(text.to_owned()))?;
+        settings.translate_key(VOTERS, "voters", unchanged)?;
     }
     check_controllers(settings)?;
     if settings.value("voters").is_some() {
         translate_controller_listener(settings)?;
     }
 
-    settings.translate_key("broker.rack", "rack", |text| Ok(text.to_owned()))?;
+    settings.translate_key("broker.rack", "rack", unchanged)?;
     settings.translate_key(REMOTE_TASK_INTERVAL, "remote-task-interval", |text| {
         number(text, 1, i64::MAX).map(|ms| format!("{ms}ms"))
     })?;
@@ -68,7 +70,7 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
     }
 
     for id in ["node.id", "broker.id"] {
-        settings.translate_key(id, "node-id", |text| Ok(text.trim().to_owned()))?;
+        settings.translate_key(id, "node-id", |text| unchanged(text.trim()))?;
     }
     for directory in ["log.dirs", "log.dir"] {
         settings.translate_key(directory, "data-dir", one_directory)?;
@@ -93,15 +95,16 @@ fn check_ids(settings: &Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
-fn one_directory(text: &str) -> Result<String, String> {
+/// Converts the value of a Kafka key that has the same syntax as Tailwater's key.
+fn unchanged(text: &str) -> Result<String, Infallible> {
+    Ok(text.to_owned())
+}
+
+fn one_directory(text: &str) -> Result<String, InvalidValue> {
     match items(text).collect::<Vec<_>>().as_slice() {
         [directory] => Ok((*directory).to_owned()),
-        [] => Err("expected a directory".to_owned()),
-        all => Err(format!(
-            "found {} directories, but only one is supported: choose one, or combine the disks \
-             into one volume",
-            all.len()
-        )),
+        [] => Err(InvalidValue::NoDirectory),
+        all => Err(InvalidValue::SeveralDirectories { count: all.len() }),
     }
 }
 
@@ -134,7 +137,7 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         for listener in &all {
             advertised(&listener.address)?;
         }
-        Ok(list(&all))
+        Ok::<_, InvalidValue>(list(&all))
     })?;
 
     // Translate the bound addresses. An empty host stands for all interfaces. With `shard-direct`,
@@ -146,7 +149,7 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         for listener in &mut all {
             listener.address = with_host(&listener.address, "0.0.0.0");
         }
-        Ok(list(&all))
+        Ok::<_, InvalidValue>(list(&all))
     })?;
 
     if is_translated && !without_host.is_empty() && !is_advertised {
@@ -209,7 +212,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         && !items(roles).any(|role| role == "broker")
     {
         let reason = "controller-only nodes are not supported: the roles must include broker";
-        return Err(settings.reject("process.roles", reason.to_owned()));
+        return Err(settings.reject("process.roles", reason));
     }
 
     if settings.value("voters").is_some() {

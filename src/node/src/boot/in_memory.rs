@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use tailwater_settings::{Settings, SettingsError, size, words};
+use tailwater_settings::{Settings, SettingsError, keyword, size};
 use tailwater_shards::{MemoryDir, space_of};
 
 use super::required;
@@ -34,7 +34,7 @@ const DEFAULTS: [(&str, &str); 7] = [
 /// Returns whether `in-memory` is set.
 pub(crate) fn is_enabled(settings: &Settings) -> Result<bool, SettingsError> {
     required(settings, "in-memory", |text| {
-        words(text, &[("true", true), ("false", false)])
+        keyword(text, &[("true", true), ("false", false)])
     })
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn is_enabled(settings: &Settings) -> Result<bool, SettingsError> {
 pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsError> {
     if !is_enabled(settings)? {
         return if settings.is_set(SIZE) {
-            Err(settings.reject(SIZE, "requires in-memory".to_owned()))
+            Err(settings.reject(SIZE, "requires in-memory"))
         } else {
             Ok(())
         };
@@ -51,7 +51,7 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
     for name in ["data-dir", "wal-dir", "staging-dir"] {
         if settings.is_set(name) {
             let reason = "conflicts with in-memory: set only one of them";
-            return Err(settings.reject(name, reason.to_owned()));
+            return Err(settings.reject(name, reason));
         }
     }
 
@@ -68,19 +68,26 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
     Ok(())
 }
 
+/// The reason why an in-memory broker has no data directory.
+#[derive(Debug, thiserror::Error)]
+pub enum MemoryDirError {
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    #[error(
+        "cannot keep in-memory data in {parent}: {0}; mount a writable tmpfs there, or set \
+         data-dir instead",
+        parent = MemoryDir::PARENT
+    )]
+    Create(std::io::Error),
+}
+
 /// Creates the data directory of an in-memory broker and sets `data-dir` to it. Returns `None` for
 /// any other broker.
-pub(crate) fn create_dir(settings: &mut Settings) -> Result<Option<MemoryDir>, String> {
-    if !is_enabled(settings).map_err(|error| error.to_string())? {
+pub(crate) fn create_dir(settings: &mut Settings) -> Result<Option<MemoryDir>, MemoryDirError> {
+    if !is_enabled(settings)? {
         return Ok(None);
     }
-    let dir = MemoryDir::create().map_err(|error| {
-        let parent = MemoryDir::PARENT;
-        format!(
-            "cannot keep in-memory data in {parent}: {error}; mount a writable tmpfs there, or \
-             set data-dir instead"
-        )
-    })?;
+    let dir = MemoryDir::create().map_err(MemoryDirError::Create)?;
     settings.put_default("data-dir", &dir.path().display().to_string());
     Ok(Some(dir))
 }

@@ -8,7 +8,8 @@
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
 use tailwater_server::{ListenerConfig, Mechanism};
-use tailwater_settings::{Settings, SettingsError, jaas};
+use tailwater_settings::jaas::{self, JaasError};
+use tailwater_settings::{BrokerPair, Settings, SettingsError};
 
 use super::listeners::items;
 
@@ -16,6 +17,29 @@ const PREFIX: &str = "listener.name.";
 const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const RECEIVE_SIZE: &str = "sasl.server.max.receive.size";
 const CLIENT_AUTH: &str = "ssl.client.auth";
+
+/// The reason why a JAAS configuration or a per-listener key cannot be honoured.
+#[derive(Debug, thiserror::Error)]
+enum ListenerKeyError {
+    #[error("it has no effect: write the listener and the mechanism in lower case")]
+    NotLowerCase,
+    #[error("it has no effect with this mechanism in its name: correct or remove the mechanism")]
+    WrongMechanism,
+    #[error("all listeners share one limit, now {shared_bytes}: set {RECEIVE_SIZE}")]
+    SharedLimit { shared_bytes: usize },
+    #[error(transparent)]
+    Jaas(#[from] JaasError),
+    #[error(
+        "it lists users with their passwords, which this broker does not read from its \
+         configuration: `tailwater users add NAME` creates a credential for both SCRAM and PLAIN"
+    )]
+    ListsUsers,
+    #[error(
+        "Java plug-ins cannot run here, and ignoring this login module could admit clients that \
+         it rejects: use Kafka's PlainLoginModule, ScramLoginModule or OAuthBearerLoginModule"
+    )]
+    CustomLoginModule,
+}
 
 /// Checks all JAAS configurations and `listener.name.*` keys against the configured listeners.
 ///
@@ -25,7 +49,7 @@ pub(super) fn check(
     settings: &Settings,
     listeners: &[ListenerConfig],
 ) -> Result<(), SettingsError> {
-    for (name, value, _) in settings.broker_pairs() {
+    for BrokerPair { name, value, .. } in settings.broker_pairs() {
         let Some(key) = BrokerSettings::base_name(name) else {
             continue;
         };
@@ -89,9 +113,9 @@ impl<'a> Scope<'a> {
 
     /// Returns the reason why `key` has no effect under this listener and mechanism prefix, or
     /// `None` if it takes effect.
-    fn mismatch(&self, key: &str) -> Option<&'static str> {
+    fn mismatch(&self, key: &str) -> Option<ListenerKeyError> {
         if self.text != self.text.to_lowercase() {
-            return Some("it has no effect: write the listener and the mechanism in lower case");
+            return Some(ListenerKeyError::NotLowerCase);
         }
 
         // Without a mechanism in the name, the key applies. With one, the key must be a setting
@@ -107,13 +131,17 @@ impl<'a> Scope<'a> {
         if applies {
             return None;
         }
-        Some("it has no effect with this mechanism in its name: correct or remove the mechanism")
+        Some(ListenerKeyError::WrongMechanism)
     }
 }
 
-/// Checks the per-listener setting `name`, which sets `key` for `scope`. The error is the reason
-/// for rejecting it.
-fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> Result<(), String> {
+/// Checks the per-listener setting `name`, which sets `key` for `scope`.
+fn check_scope(
+    settings: &Settings,
+    name: &str,
+    key: &str,
+    scope: Scope<'_>,
+) -> Result<(), ListenerKeyError> {
     let is_served = scope.listener.is_some_and(|listener| {
         if key.starts_with("ssl.") {
             listener.tls.is_some()
@@ -133,9 +161,9 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         // The `ssl.key*` settings configure the broker's own certificate and do not restrict client
         // access.
         if !key.starts_with("ssl.key") {
-            return Err(reason.to_owned());
+            return Err(reason);
         }
-        settings.warn(name, reason);
+        settings.warn(name, &reason.to_string());
     }
 
     // All listeners share one size limit. Ignoring a lower limit would loosen a restriction,
@@ -143,10 +171,12 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
     if key == RECEIVE_SIZE {
         let size = |name| settings.value(name)?.0.trim().parse::<usize>().ok();
         let shared = size(key).unwrap_or_else(|| BrokerSettings::default().sasl_message_bytes_max);
-        let reason = format!("all listeners share one limit, now {shared}: set {key}");
+        let reason = ListenerKeyError::SharedLimit {
+            shared_bytes: shared,
+        };
         match size(name) {
             Some(per_listener) if per_listener < shared => return Err(reason),
-            Some(per_listener) if per_listener > shared => settings.warn(name, &reason),
+            Some(per_listener) if per_listener > shared => settings.warn(name, &reason.to_string()),
             _ => {}
         }
     }
@@ -201,7 +231,7 @@ fn check_jaas(
     value: &str,
     scope: Option<Scope<'_>>,
     listeners: &[ListenerConfig],
-) -> Result<(), String> {
+) -> Result<(), ListenerKeyError> {
     if value.trim().is_empty() {
         return Ok(());
     }
@@ -219,12 +249,7 @@ fn check_jaas(
         None => listeners.iter().any(serves_plain),
     };
     if applies_to_plain && lists_users {
-        return Err(
-            "it lists users with their passwords, which this broker does not read from its \
-             configuration: `tailwater users add NAME` creates a credential for both SCRAM and \
-             PLAIN"
-                .to_owned(),
-        );
+        return Err(ListenerKeyError::ListsUsers);
     }
 
     let is_gssapi = scope.is_some_and(|scope| scope.mechanism == Some("gssapi"));
@@ -234,11 +259,6 @@ fn check_jaas(
         | "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule" => Ok(()),
         // This broker never offers GSSAPI, so ignoring the Kerberos module admits no extra client.
         "com.sun.security.auth.module.Krb5LoginModule" if is_gssapi => Ok(()),
-        _ => Err(
-            "Java plug-ins cannot run here, and ignoring this login module could admit clients \
-             that it rejects: use Kafka's PlainLoginModule, ScramLoginModule or \
-             OAuthBearerLoginModule"
-                .to_owned(),
-        ),
+        _ => Err(ListenerKeyError::CustomLoginModule),
     }
 }

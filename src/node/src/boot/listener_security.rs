@@ -5,19 +5,22 @@
 //! setting, `listener.name.NAME.KEY`, overrides the broker-wide one.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
-use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, Sasl, ShardDirect};
+use tailwater_server::{
+    Address, Advertised, ListenerConfig, Mechanism, OAuth, Protocol, Sasl, ShardDirect,
+};
 use tailwater_settings::{
-    Settings, SettingsError, advertised, jaas, number, parse_listen_address, words,
+    Settings, SettingsError, advertised, jaas, keyword, number, parse_listen_address,
 };
 
 use super::listeners::{Listener, Listeners, items};
-use super::required;
+use super::{InvalidValue, required};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
 /// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be
@@ -41,24 +44,24 @@ pub(super) fn listener_configs(
 ) -> Result<Vec<ListenerConfig>, SettingsError> {
     let known = Listeners::of(settings);
     // If a certificate is configured, an address without a protocol uses TLS.
-    let bare = Protocol {
+    let default_protocol = Protocol {
         uses_tls: settings.value("tls-cert").is_some(),
         uses_sasl: false,
     };
     let bound: Vec<(Listener, SocketAddr)> = required(settings, "listen", |text| {
         let mut bound = Vec::new();
-        for listener in known.for_clients(text, Some(bare))? {
+        for listener in known.for_clients(text, Some(default_protocol))? {
             let address = parse_listen_address(&listener.address)?;
             bound.push((listener, address));
         }
-        Ok(bound)
+        Ok::<_, InvalidValue>(bound)
     })?;
 
     // `advertise` and `direct` have one entry for each listener, in the same order.
-    let names: Vec<&Listener> = bound.iter().map(|(listener, _)| listener).collect();
-    let advertise = advertised_addresses(settings, "advertise", &names)?;
+    let listeners: Vec<&Listener> = bound.iter().map(|(listener, _)| listener).collect();
+    let advertise = advertised_addresses(settings, "advertise", &listeners)?;
     let ports: Vec<u16> = bound.iter().map(|(_, addr)| addr.port()).collect();
-    let direct = shard_direct(settings, &names, &ports, shards)?;
+    let direct = shard_direct(settings, &listeners, &ports, shards)?;
 
     let mut configs = Vec::new();
     for (index, (listener, listen)) in bound.iter().enumerate() {
@@ -118,32 +121,30 @@ fn listener_config(
 fn advertised_addresses(
     settings: &Settings,
     key: &str,
-    names: &[&Listener],
+    listeners: &[&Listener],
 ) -> Result<Vec<Option<Advertised>>, SettingsError> {
     let all = settings.parse(key, |text| {
-        let mut all = vec![None; names.len()];
+        let mut all = vec![None; listeners.len()];
         for item in items(text) {
             let (name, address) = match item.split_once("://") {
                 Some((name, address)) => (name, address),
-                None if names.len() == 1 => ("", item),
-                None => {
-                    return Err(
-                        "with multiple listeners, each address must be NAME://HOST:PORT".to_owned(),
-                    );
-                }
+                None if listeners.len() == 1 => ("", item),
+                None => return Err(InvalidValue::UnnamedAddress),
             };
-            let (host, port) = advertised(address)?;
+            let Address { host, port } = advertised(address)?;
 
             let is_named =
                 |listener: &&Listener| name.is_empty() || listener.name.eq_ignore_ascii_case(name);
-            let Some(index) = names.iter().position(is_named) else {
-                return Err(format!("no listener is named {name}"));
+            let Some(index) = listeners.iter().position(is_named) else {
+                return Err(InvalidValue::UnknownListener {
+                    name: name.to_owned(),
+                });
             };
             all[index] = Some(Advertised { host, port });
         }
         Ok(all)
     })?;
-    Ok(all.unwrap_or_else(|| vec![None; names.len()]))
+    Ok(all.unwrap_or_else(|| vec![None; listeners.len()]))
 }
 
 /// Returns each listener's `shard-direct` configuration, which gives every *shard* (broker thread)
@@ -153,18 +154,18 @@ fn advertised_addresses(
 /// first listener's shards get 9094 and 9095, and the second listener's get 9096 and 9097.
 fn shard_direct(
     settings: &Settings,
-    names: &[&Listener],
+    listeners: &[&Listener],
     ports: &[u16],
     shards: usize,
 ) -> Result<Vec<Option<ShardDirect>>, SettingsError> {
-    let words = |text: &str| words(text, &[("true", true), ("false", false)]);
-    if !required(settings, "shard-direct", words)? {
-        // Reject the dependent keys with a parser that always fails. It runs only if the key is
-        // set.
-        let without = |_: &str| Err::<(), _>("this setting requires shard-direct".to_owned());
-        settings.parse("shard-port-base", without)?;
-        settings.parse("advertise-shards", without)?;
-        return Ok(vec![None; names.len()]);
+    let boolean = |text: &str| keyword(text, &[("true", true), ("false", false)]);
+    if !required(settings, "shard-direct", boolean)? {
+        for key in ["shard-port-base", "advertise-shards"] {
+            if settings.value(key).is_some() {
+                return Err(settings.reject(key, "this setting requires shard-direct"));
+            }
+        }
+        return Ok(vec![None; listeners.len()]);
     }
 
     // By default the shards' ports follow the highest port of any listener. If the listeners use
@@ -179,14 +180,12 @@ fn shard_direct(
         base => base.checked_add(u16::try_from(listener_index * shards).ok()?),
     };
 
-    let addresses = advertised_addresses(settings, "advertise-shards", names)?;
+    let addresses = advertised_addresses(settings, "advertise-shards", listeners)?;
     let mut configs = Vec::new();
     for (index, advertise) in addresses.into_iter().enumerate() {
         let Some(port_base) = port_base_of(index) else {
-            // Fail through `Settings::parse`, so that the error says where the value was set.
-            return required(settings, "listen", |_| {
-                Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
-            });
+            let reason = "the shard ports would exceed 65535: set shard-port-base";
+            return Err(settings.reject("listen", reason));
         };
         configs.push(Some(ShardDirect {
             port_base,
@@ -242,7 +241,7 @@ impl<'a> ListenerSettings<'a> {
     }
 
     /// Returns the error for an invalid or missing value of `key`.
-    fn reject(&self, key: &str, reason: String) -> SettingsError {
+    fn reject(&self, key: &str, reason: impl Display) -> SettingsError {
         let name = self.key(key).unwrap_or_else(|| key.to_owned());
         match self.settings.value(&name) {
             Some((value, source)) => self.settings.bad(&name, value, source, reason),
@@ -256,7 +255,7 @@ impl<'a> ListenerSettings<'a> {
             None => Ok(default),
             Some(text) => text
                 .parse()
-                .map_err(|_| self.reject(key, "expected a whole number".to_owned())),
+                .map_err(|_| self.reject(key, "expected a whole number")),
         }
     }
 
@@ -302,7 +301,7 @@ fn tls(
     let (chain, key) = match (chain, key, flag("tls-cert")) {
         (Some(_), _, Some(_)) => {
             let reason = "conflicts with tls-cert: set only one of them";
-            return Err(listener_settings.reject("ssl.keystore.location", reason.to_owned()));
+            return Err(listener_settings.reject("ssl.keystore.location", reason));
         }
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
         (Some(chain), Some(key), None) => (chain, key),
@@ -310,7 +309,7 @@ fn tls(
             let reason = "uses TLS and needs a certificate and its key: set \
                           ssl.keystore.location, or ssl.keystore.certificate.chain and \
                           ssl.keystore.key, or tls-cert and tls-key";
-            return Err(listener_settings.reject("tls-cert", reason.to_owned()));
+            return Err(listener_settings.reject("tls-cert", reason));
         }
     };
 
@@ -368,9 +367,7 @@ fn client_auth(
         None if has_client_ca => ClientAuth::Required,
         None | Some("none") => return Ok(ClientAuth::None),
         Some(_) => {
-            return Err(
-                listener_settings.reject(KEY, "expected required, requested or none".to_owned())
-            );
+            return Err(listener_settings.reject(KEY, "expected required, requested or none"));
         }
     };
 
@@ -382,7 +379,7 @@ fn client_auth(
         None | Some("pkix" | "sunpkix" | "x509" | "x.509" | "sunx509") => Ok(client_auth),
         Some(_) => Err(listener_settings.reject(
             ALGORITHM,
-            "only PKIX validation of certificates is supported".to_owned(),
+            "only PKIX validation of certificates is supported",
         )),
     }
 }
@@ -410,9 +407,8 @@ fn oauth_jaas_options(
         .filter(|text| !text.trim().is_empty())
         .map(jaas::parse)
         .transpose();
-    let module = module.map_err(|reason| {
-        listener_settings.reject("oauthbearer.sasl.jaas.config", reason.to_owned())
-    })?;
+    let module = module
+        .map_err(|reason| listener_settings.reject("oauthbearer.sasl.jaas.config", reason))?;
     Ok(module.map(|module| module.options).unwrap_or_default())
 }
 
@@ -461,7 +457,7 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
     if keys_url.is_none() && !allow_unsigned {
         let reason = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity \
                       provider's JWKS";
-        return Err(listener_settings.reject(KEYS_URL, reason.to_owned()));
+        return Err(listener_settings.reject(KEYS_URL, reason));
     }
 
     // Read the claims that a token must have.

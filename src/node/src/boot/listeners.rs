@@ -29,6 +29,27 @@ pub(super) struct Listener {
     pub(super) address: String,
 }
 
+/// The reason why a list of listeners is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ListenerError {
+    #[error("at least one client listener is required")]
+    NoClientListener,
+    #[error("expected NAME://HOST:PORT, not `{item}`")]
+    MissingName { item: String },
+    #[error(
+        "listener {name} appears twice: give each listener a unique name (NAME://HOST:PORT) and \
+         map it to a protocol in listener.security.protocol.map"
+    )]
+    DuplicateName { name: String },
+    #[error(
+        "unknown listener name {name}: add it to listener.security.protocol.map or \
+         controller.listener.names"
+    )]
+    UnknownName { name: String },
+    #[error("listener.security.protocol.map maps {name} to the unknown protocol {protocol}")]
+    UnknownProtocol { name: String, protocol: String },
+}
+
 /// Splits a comma-separated list into trimmed, non-empty items.
 pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
@@ -73,24 +94,22 @@ impl Listeners {
         &self,
         list: &str,
         bare: Option<Protocol>,
-    ) -> Result<Vec<Listener>, String> {
+    ) -> Result<Vec<Listener>, ListenerError> {
         let mut listeners: Vec<Listener> = Vec::new();
         for item in items(list) {
             let Some(listener) = self.parse_entry(item, bare)? else {
                 continue;
             };
             if listeners.iter().any(|other| other.name == listener.name) {
-                return Err(format!(
-                    "listener {} appears twice: give each listener a unique name \
-                     (NAME://HOST:PORT) and map it to a protocol in listener.security.protocol.map",
-                    listener.name
-                ));
+                return Err(ListenerError::DuplicateName {
+                    name: listener.name,
+                });
             }
             listeners.push(listener);
         }
 
         if listeners.is_empty() {
-            Err("at least one client listener is required".to_owned())
+            Err(ListenerError::NoClientListener)
         } else {
             Ok(listeners)
         }
@@ -115,29 +134,33 @@ impl Listeners {
     }
 
     /// Parses one entry of a listener list. Returns `None` for a controller listener.
-    fn parse_entry(&self, item: &str, bare: Option<Protocol>) -> Result<Option<Listener>, String> {
+    fn parse_entry(
+        &self,
+        item: &str,
+        bare: Option<Protocol>,
+    ) -> Result<Option<Listener>, ListenerError> {
         let (name, address) = match (item.split_once("://"), bare) {
             (Some((name, address)), _) => (name.to_uppercase(), address),
             (None, Some(bare)) => (bare.name().to_owned(), item),
-            (None, None) => return Err(format!("expected NAME://HOST:PORT, not `{item}`")),
+            (None, None) => {
+                return Err(ListenerError::MissingName {
+                    item: item.to_owned(),
+                });
+            }
         };
         if self.controllers.contains(&name) {
             return Ok(None);
         }
 
         let protocol = match (self.protocols.get(&name), bare) {
-            (Some(protocol), _) => Protocol::from_name(protocol).ok_or_else(|| {
-                format!(
-                    "listener.security.protocol.map maps {name} to the unknown protocol {protocol}"
-                )
-            })?,
-            (None, Some(bare)) if bare.name() == name => bare,
-            (None, _) => {
-                return Err(format!(
-                    "unknown listener name {name}: add it to listener.security.protocol.map or \
-                     controller.listener.names"
-                ));
+            (Some(protocol), _) => {
+                Protocol::from_name(protocol).ok_or_else(|| ListenerError::UnknownProtocol {
+                    name: name.clone(),
+                    protocol: protocol.clone(),
+                })?
             }
+            (None, Some(bare)) if bare.name() == name => bare,
+            (None, _) => return Err(ListenerError::UnknownName { name }),
         };
 
         Ok(Some(Listener {
@@ -187,7 +210,7 @@ mod tests {
             ("h:1", "NAME://HOST:PORT"),
             ("INSIDE://:1,INSIDE://:2", "twice"),
         ] {
-            let message = listeners.for_clients(text, None).unwrap_err();
+            let message = listeners.for_clients(text, None).unwrap_err().to_string();
             assert!(message.contains(expected_message), "{text}: {message}");
         }
     }

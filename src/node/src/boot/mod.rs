@@ -12,6 +12,7 @@
 
 mod clamp;
 mod cluster;
+mod error;
 mod from_kafka;
 pub(crate) mod in_memory;
 mod listener_keys;
@@ -23,6 +24,7 @@ mod unsecured_validator;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -30,7 +32,7 @@ use std::time::Duration;
 
 use tailwater_admin::AdminAuth;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
+use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls, TlsError};
 use tailwater_server::{
     ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, SeriesLimits, ServerConfig,
 };
@@ -40,13 +42,14 @@ use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
 pub(crate) use cluster::voters;
+use error::InvalidValue;
 pub(crate) use otlp::otlp_config;
 
 use crate::machine;
 use crate::secure::services;
 use tailwater_settings::{
-    BrokerKeys, CommandLine, Settings, SettingsError, Source, cpu_list, duration, number,
-    parse_listen_address, size, words,
+    BrokerKeyDoc, BrokerKeys, BrokerPair, CommandLine, Settings, SettingsError, Source, cpu_list,
+    duration, keyword, number, parse_listen_address, size,
 };
 
 /// The Kafka broker keys that the `broker` crate defines.
@@ -57,7 +60,7 @@ impl BrokerKeys for KafkaKeys {
         BrokerSettings::is_known_key(name)
     }
 
-    fn had(&self, name: &str) -> bool {
+    fn was_removed(&self, name: &str) -> bool {
         BrokerSettings::is_removed_key(name)
     }
 
@@ -122,9 +125,14 @@ pub(crate) fn ignored_kafka_keys(config: &ServerConfig) -> Vec<String> {
 
 /// Returns the name, default and description of each Kafka broker key that has an effect and no
 /// Tailwater equivalent.
-pub(crate) fn kafka_keys()
--> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
-    BrokerSettings::documented().filter(|(name, _, _)| !from_kafka::TRANSLATED_KEYS.contains(name))
+pub(crate) fn kafka_keys() -> impl Iterator<Item = BrokerKeyDoc<'static>> {
+    BrokerSettings::documented()
+        .map(|key| BrokerKeyDoc {
+            name: key.name,
+            default: key.default,
+            doc: key.doc,
+        })
+        .filter(|key| !from_kafka::TRANSLATED_KEYS.contains(&key.name))
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
@@ -167,14 +175,16 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     // Collect Kafka's broker keys, which the server receives as text.
     let mut broker: BTreeMap<String, String> = settings
         .broker_pairs()
-        .map(|(name, value, _)| (name.to_owned(), value.to_owned()))
+        .map(|pair| (pair.name.to_owned(), pair.value.to_owned()))
         .collect();
     if let Some((rack, _)) = settings.value("rack") {
         broker.insert("broker.rack".to_owned(), rack.to_owned());
     }
 
     // The connection limit depends on the file descriptors that the WAL and the cluster need.
-    let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
+    let wal_bytes = required(settings, "wal-size", |text| {
+        size_at_least(text, WAL_BYTES_MIN)
+    })?;
     let mut limits = limits(settings, &broker)?;
     let cluster = cluster_config(settings)?;
     limits.connections_max =
@@ -213,13 +223,13 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         is_pinned: is_pinned(settings)?,
         napi_busy_poll_us: napi_busy_poll_us(settings, poll)?,
         engine: settings.parse("engine", |text| {
-            words(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
+            keyword(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
         })?,
         latency_target: settings.parse("latency-target", |text| {
             duration(text, LATENCY_TARGET_MIN, LATENCY_TARGET_MAX)
         })?,
         memory_bytes: settings
-            .parse("memory", |text| at_least(text, MEMORY_BYTES_MIN))?
+            .parse("memory", |text| size_at_least(text, MEMORY_BYTES_MIN))?
             .unwrap_or_else(|| machine::memory_bytes_default(shards)),
         encryption,
         link_secrets: settings
@@ -239,7 +249,7 @@ fn disk_limits(settings: &Settings) -> Result<IoLimits, SettingsError> {
             number(text, IoResource::Operations.limit_min(), DISK_IOPS_MAX)
         })?,
         bytes: settings.parse("disk-bandwidth", |text| {
-            at_least(text, IoResource::Bytes.limit_min())
+            size_at_least(text, IoResource::Bytes.limit_min())
         })?,
     })
 }
@@ -254,8 +264,8 @@ fn series_limits(settings: &Settings) -> Result<SeriesLimits, SettingsError> {
 }
 
 /// Parses `NAME=FILE`, where the first line of the file is the user's password.
-fn user_with_password(text: &str) -> Result<FirstUser, String> {
-    let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
+fn user_with_password(text: &str) -> Result<FirstUser, InvalidValue> {
+    let (name, file) = text.split_once('=').ok_or(InvalidValue::NotUserAndFile)?;
     Ok(FirstUser {
         name: name.to_owned(),
         password: first_line(file)?,
@@ -278,7 +288,7 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
             .map(|(file, _)| Keystore::file(file)),
         token_secret: token_secret.map(|secret| Secret(secret.to_owned())),
         first_user: settings.parse("first-user", user_with_password)?,
-        services_user: settings.parse("services-user", |text| {
+        services_user: settings.parse("services-user", |text| -> Result<_, InvalidValue> {
             let user = user_with_password(text)?;
             let acls = services::acls(&user.name, &services::with_own_user(settings), settings);
             Ok((user, acls))
@@ -288,15 +298,15 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
 }
 
 /// Parses `audit-log`, which is `topic:NAME` or a file that the broker can append to.
-fn audit_log(text: &str, settings: &Settings) -> Result<String, String> {
+fn audit_log(text: &str, settings: &Settings) -> Result<String, InvalidValue> {
     if text.is_empty() || text == "topic:" {
-        return Err("expected a file, or topic:NAME".to_owned());
+        return Err(InvalidValue::EmptyAuditLog);
     }
 
     if !text.starts_with("topic:") {
         let data_dir = settings.value("data-dir").map(|(dir, _)| dir);
         check_appendable(text.as_ref(), data_dir.unwrap_or_default().as_ref())
-            .map_err(|error| format!("cannot write to this file: {error}"))?;
+            .map_err(InvalidValue::Unwritable)?;
     }
     Ok(text.to_owned())
 }
@@ -322,20 +332,33 @@ fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::
     }
 }
 
+/// The reason why the authentication or TLS settings of the admin API are unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminAuthError {
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    #[error("admin-client-ca requires admin-tls")]
+    ClientCaWithoutTls,
+    #[error("admin-tls requires tls-cert and a TLS listener that uses it")]
+    NoCertificate,
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
 /// Builds the authentication and TLS settings of the admin API.
 ///
 /// # Errors
 /// The admin settings are invalid or inconsistent, or the certificate cannot be loaded.
-pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<AdminAuth, String> {
-    let to_message = |error: SettingsError| error.to_string();
+pub(crate) fn admin_auth(
+    settings: &Settings,
+    config: &ServerConfig,
+) -> Result<AdminAuth, AdminAuthError> {
     let uses_tls = settings.switch("admin-tls")?;
     let trust = settings
         .value("admin-client-ca")
         .map(|(file, _)| Keystore::file(file));
     let mut auth = AdminAuth {
-        token: settings
-            .parse("admin-token", first_line)
-            .map_err(to_message)?,
+        token: settings.parse("admin-token", first_line)?,
         services_token: None,
         tls: None,
         is_mutual: trust.is_some(),
@@ -343,7 +366,7 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
 
     if !uses_tls {
         return match trust {
-            Some(_) => Err("admin-client-ca requires admin-tls".to_owned()),
+            Some(_) => Err(AdminAuthError::ClientCaWithoutTls),
             None => Ok(auth),
         };
     }
@@ -353,9 +376,7 @@ pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<A
         .listeners
         .iter()
         .filter_map(|listener| listener.tls.as_ref());
-    let tls = listeners
-        .next()
-        .ok_or("admin-tls requires tls-cert and a TLS listener that uses it")?;
+    let tls = listeners.next().ok_or(AdminAuthError::NoCertificate)?;
     let tls = ServerTls {
         client_auth: if trust.is_some() {
             ClientAuth::Required
@@ -378,10 +399,10 @@ pub(crate) fn admin_address(settings: &Settings) -> Result<Option<SocketAddr>, S
 }
 
 /// Parses a key that has a default, and therefore always has a value.
-fn required<T>(
+fn required<T, E: Display>(
     settings: &Settings,
     name: &str,
-    parse: impl FnOnce(&str) -> Result<T, String>,
+    parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, SettingsError> {
     settings
         .parse(name, parse)
@@ -389,34 +410,34 @@ fn required<T>(
 }
 
 /// Parses a size of at least `bytes_min`, which is a whole number of MiB.
-fn at_least(text: &str, bytes_min: u64) -> Result<u64, String> {
+fn size_at_least(text: &str, bytes_min: u64) -> Result<u64, InvalidValue> {
     let bytes = size(text)?;
     if bytes < bytes_min {
-        Err(format!("expected at least {} MiB", bytes_min >> 20))
+        Err(InvalidValue::TooSmall { bytes_min })
     } else {
         Ok(bytes)
     }
 }
 
-fn wal_batch_size(text: &str) -> Result<usize, String> {
+fn wal_batch_size(text: &str) -> Result<usize, InvalidValue> {
     let bytes = size(text)?;
     if WAL_BATCH_BYTES.contains(&bytes) {
         Ok(bytes as usize)
     } else {
-        Err("expected a size from 16KiB to 512KiB".to_owned())
+        Err(InvalidValue::WalBatchSize)
     }
 }
 
-fn wal_bypass_size(text: &str) -> Result<usize, String> {
+fn wal_bypass_size(text: &str) -> Result<usize, InvalidValue> {
     match size(text)? {
         bytes @ WAL_BYPASS_BYTES_MIN.. => Ok(usize::try_from(bytes).unwrap_or(usize::MAX)),
-        _ => Err("expected a size of at least 8KiB".to_owned()),
+        _ => Err(InvalidValue::WalBypassSize),
     }
 }
 
-fn directory(text: &str) -> Result<PathBuf, String> {
+fn directory(text: &str) -> Result<PathBuf, InvalidValue> {
     if text.is_empty() {
-        Err("expected a directory".to_owned())
+        Err(InvalidValue::NoDirectory)
     } else {
         Ok(PathBuf::from(text))
     }
@@ -427,14 +448,14 @@ fn directory(text: &str) -> Result<PathBuf, String> {
 ///
 /// The path is stored for the next startup, which may have a different working directory. The
 /// result is therefore either absolute or relative to the data directory.
-fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
+fn staging_dir(text: &str) -> Result<Option<PathBuf>, InvalidValue> {
     match text {
         "none" => return Ok(None),
         "data-dir" => return Ok(Some(PathBuf::from(STAGING_DIR_NAME))),
         _ => {}
     }
     let absolute = std::path::absolute(directory(text)?);
-    absolute.map(Some).map_err(|error| error.to_string())
+    absolute.map(Some).map_err(InvalidValue::NoAbsolutePath)
 }
 
 /// Parses how long the kernel polls the network card before a shard sleeps. Returns `None` if that
@@ -446,9 +467,7 @@ fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>,
             return Ok(None);
         }
         if poll == PollMode::Spin {
-            let reason = "the kernel polls only before a shard sleeps, so use `--poll park` or \
-                          `--poll adaptive`";
-            return Err(reason.to_owned());
+            return Err(InvalidValue::BusyPollWithSpin);
         }
         Ok(Some(busy_poll_us))
     })
@@ -460,7 +479,7 @@ fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
     let spin = required(settings, "spin-us", |text| number(text, 1, SPIN_US_MAX))?;
     let spin = Duration::from_micros(spin);
     required(settings, "poll", |text| {
-        words(
+        keyword(
             text,
             &[
                 ("park", PollMode::Park),
@@ -476,7 +495,7 @@ fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
     if !is_pinned && settings.is_set("cpus") {
         let reason = "conflicts with `no-cpu-pinning`: remove one, or restrict the whole process \
                       with taskset";
-        return Err(settings.reject("cpus", reason.to_owned()));
+        return Err(settings.reject("cpus", reason));
     }
     Ok(is_pinned)
 }
@@ -489,9 +508,10 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
     let named = settings.parse("cpus", |text| {
         let cpus = cpu_list(text)?;
         match cpus.iter().find(|cpu| !usable.contains(cpu)) {
-            Some(cpu) => Err(format!(
-                "CPU {cpu} is not available to this process (available: {usable:?})"
-            )),
+            Some(&cpu) => Err(InvalidValue::UnavailableCpu {
+                cpu,
+                usable: usable.clone(),
+            }),
             None => Ok(cpus),
         }
     })?;
@@ -507,8 +527,7 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
     };
 
     if poll == PollMode::Spin && usize::from(shards) > cores.len() {
-        // Fail through `Settings::parse`, so that the error says where the value was set.
-        settings.parse("shards", |_| Err::<u16, _>(too_few_to_spin(cores)))?;
+        return Err(settings.reject("shards", too_few_to_spin(cores)));
     }
     Ok(round_robin(cores, shards))
 }
@@ -572,7 +591,12 @@ fn connections_max(
 
 /// Rejects Kafka's broker keys whose value needs a cluster.
 fn check_standalone(settings: &Settings) -> Result<(), SettingsError> {
-    for (name, value, source) in settings.broker_pairs() {
+    for BrokerPair {
+        name,
+        value,
+        source,
+    } in settings.broker_pairs()
+    {
         let pair = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&pair)
             .and_then(|parsed| parsed.check_standalone())
@@ -587,7 +611,12 @@ fn limits(
     broker: &BTreeMap<String, String>,
 ) -> Result<ConnectionLimits, SettingsError> {
     // Validate each key separately, so that the error can name the key and where it was set.
-    for (name, value, source) in settings.broker_pairs() {
+    for BrokerPair {
+        name,
+        value,
+        source,
+    } in settings.broker_pairs()
+    {
         let pair = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&pair)
             .map_err(|error| settings.bad(name, value, source, reason_only(&error.to_string())))?;

@@ -12,7 +12,7 @@ use tailwater_server::ServerConfig;
 use tailwater_settings::{Settings, SettingsError, duration, number};
 use tailwater_shards::TracePolicy;
 
-use super::required;
+use super::{InvalidValue, required};
 use crate::machine;
 
 /// The timeout of one request to the collector, which is OTLP's default.
@@ -46,7 +46,7 @@ pub(crate) fn otlp_config(
         .any(|path| url.trim_end_matches('/').ends_with(path))
     {
         let reason = "expected the collector's base URL, without /v1/metrics or /v1/traces";
-        return Err(settings.reject("otlp-endpoint", reason.to_owned()));
+        return Err(settings.reject("otlp-endpoint", reason));
     }
 
     let headers = settings
@@ -60,7 +60,7 @@ pub(crate) fn otlp_config(
     // Over plain HTTP a CA is a mistake, and the headers may expose credentials.
     if !url.to_ascii_lowercase().starts_with("https:") {
         if trust.is_some() {
-            return Err(settings.reject("otlp-ca", "requires an https:// otlp-endpoint".to_owned()));
+            return Err(settings.reject("otlp-ca", "requires an https:// otlp-endpoint"));
         }
         if !headers.is_empty() {
             settings.warn(
@@ -98,10 +98,8 @@ pub(crate) fn otlp_config(
 }
 
 /// Reads a file's non-empty lines. Errors omit the path, in case a header was given in its place.
-fn header_lines(file: &str) -> Result<Vec<Secret>, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| {
-        format!("expected the path of a file with one `Name: value` on each line: {error}")
-    })?;
+fn header_lines(file: &str) -> Result<Vec<Secret>, InvalidValue> {
+    let text = std::fs::read_to_string(file).map_err(InvalidValue::UnreadableHeaders)?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
     Ok(lines.map(|line| Secret(line.to_owned())).collect())
 }

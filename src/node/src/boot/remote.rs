@@ -14,6 +14,7 @@ use crate::remote_storage;
 
 const URL_KEY: &str = "remote-storage";
 const READ_ONLY_KEY: &str = "read-only";
+const CLUSTER_ID_KEY: &str = "read-only-cluster-id";
 /// The file descriptors of an object store: up to 64 connections, and some for its runtime and for
 /// credentials.
 const FILE_DESCRIPTORS: usize = 80;
@@ -32,7 +33,7 @@ pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>,
     // The local retention settings take effect only with a bucket, so they are checked here.
     let pairs = settings
         .broker_pairs()
-        .map(|(name, value, _)| (name.to_owned(), value.to_owned()));
+        .map(|pair| (pair.name.to_owned(), pair.value.to_owned()));
     let url_key = if config.is_read_only {
         READ_ONLY_KEY
     } else {
@@ -51,21 +52,20 @@ pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>,
 
 /// Opens the bucket that either `remote-storage` or `read-only` names.
 fn open_bucket(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
-    let open = |url: &str| {
-        Ok(RemoteConfig::new(
-            remote_storage::open(url)?,
-            url.to_owned(),
-        ))
-    };
+    let open =
+        |url: &str| remote_storage::open(url).map(|store| RemoteConfig::new(store, url.to_owned()));
+
     let writable = settings.parse(URL_KEY, open)?;
-    let read_only = settings.parse(READ_ONLY_KEY, |url| match writable {
-        Some(_) => Err(format!("conflicts with {URL_KEY}: set only one of them")),
-        None => open(url),
-    })?;
-    let source_cluster_id = settings.parse("read-only-cluster-id", |text| match read_only {
-        Some(_) => remote_storage::parse_cluster_id(text),
-        None => Err(format!("needs {READ_ONLY_KEY}")),
-    })?;
+    if writable.is_some() && settings.value(READ_ONLY_KEY).is_some() {
+        let reason = format!("conflicts with {URL_KEY}: set only one of them");
+        return Err(settings.reject(READ_ONLY_KEY, reason));
+    }
+
+    let read_only = settings.parse(READ_ONLY_KEY, open)?;
+    if read_only.is_none() && settings.value(CLUSTER_ID_KEY).is_some() {
+        return Err(settings.reject(CLUSTER_ID_KEY, format!("needs {READ_ONLY_KEY}")));
+    }
+    let source_cluster_id = settings.parse(CLUSTER_ID_KEY, remote_storage::parse_cluster_id)?;
 
     let read_only = read_only.map(|config| RemoteConfig {
         is_read_only: true,

@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 
 use tailwater_security::oauth::Expected;
 
+/// The error for an allowed clock skew that is not a number of milliseconds.
+#[derive(Debug, thiserror::Error)]
+#[error("unsecuredValidatorAllowableClockSkewMs must be a non-negative integer")]
+pub(super) struct InvalidClockSkew;
+
 /// Applies the `unsecuredValidator...` options of a JAAS entry. As in Kafka, they and their
 /// defaults replace the `sasl.oauthbearer.*` settings.
 ///
@@ -12,7 +17,7 @@ use tailwater_security::oauth::Expected;
 pub(super) fn configure(
     expected: &mut Expected,
     options: &BTreeMap<String, String>,
-) -> Result<(), String> {
+) -> Result<(), InvalidClockSkew> {
     let value = |name, default| {
         let value = options
             .get(&format!("unsecuredValidator{name}"))
@@ -26,7 +31,7 @@ pub(super) fn configure(
     expected.required_scopes = scopes.map(str::to_owned).collect();
     expected.clock_skew_ms = value("AllowableClockSkewMs", "0")
         .parse()
-        .map_err(|_| "unsecuredValidatorAllowableClockSkewMs must be a non-negative integer")?;
+        .map_err(|_| InvalidClockSkew)?;
     Ok(())
 }
 

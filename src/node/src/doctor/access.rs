@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use tailwater_client::{ScramCredentialInfo, block_on};
 use tailwater_security::ITERATIONS_DEFAULT;
 use tailwater_server::ServerConfig;
@@ -107,9 +108,9 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
 }
 
 /// Checks the SCRAM iteration counts on a running broker.
-pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
+pub(super) fn passwords(client: &Path) -> anyhow::Result<Finding> {
     const PASSWORDS: &str = "passwords";
-    let all = credentials_of(client).map_err(|error| format!("{error:#}"))?;
+    let all = credentials_of(client).map_err(|error| anyhow!("{error:#}"))?;
     let weakest = all.iter().min_by_key(|credential| credential.iterations);
     Ok(match weakest {
         Some(credential) if credential.iterations < ITERATIONS_DEFAULT => Finding::advice(

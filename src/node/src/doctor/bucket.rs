@@ -17,7 +17,7 @@ pub(super) fn check(remote: &RemoteConfig, keys: Option<&MasterKeys>) -> Finding
         ),
         Err(error) => Finding::problem(
             CHECK,
-            tailwater_terminal::one_line(&error),
+            tailwater_terminal::one_line(&error.to_string()),
             "check the URL, the credentials and the encryption key",
             "the broker can neither upload nor read remote records",
         ),

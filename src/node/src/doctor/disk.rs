@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use super::finding::Finding;
-use super::system::{System, chosen, read, size};
+use super::system::{System, bracketed_value, read, size};
 use super::{CheckInputs, Probes};
 
 const FILE_SYSTEM: &str = "file system";
@@ -268,7 +268,7 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     };
 
     // A device without a choice of schedulers lists its value without brackets.
-    let scheduler = chosen(&text).unwrap_or(&text);
+    let scheduler = bracketed_value(&text).unwrap_or(&text);
     let observed = format!("{scheduler} on {}", device.name);
     if scheduler == "none" {
         return Finding::ok(SCHEDULER, observed);

@@ -31,7 +31,7 @@ pub(super) fn run_checks(config: &ServerConfig, settings: &Settings) -> Vec<Find
             Ok(()) => Finding::ok(CHECK, "every key in the data directory can be unwrapped"),
             Err(error) => Finding::problem(
                 CHECK,
-                error,
+                error.to_string(),
                 "check --encryption-key",
                 "the broker cannot start",
             ),

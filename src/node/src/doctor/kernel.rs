@@ -14,6 +14,7 @@ use super::finding::Finding;
 use super::system::{ResourceLimit, System, size};
 use super::{CheckInputs, Probes};
 use crate::machine;
+use tailwater_shards::{KernelVersions, Release};
 
 const KERNEL: &str = "kernel";
 const IO_URING: &str = "io_uring";
@@ -52,12 +53,16 @@ fn kernel(system: &System, selected: Option<Engine>) -> Finding {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
-    let Some(version) = numbers.next().zip(numbers.next()) else {
+    let Some((major, minor)) = numbers.next().zip(numbers.next()) else {
         return Finding::not_readable(KERNEL, format!("cannot parse kernel release `{release}`"));
     };
 
-    let (required, recommended) = selected.unwrap_or(Engine::DEFAULT).kernels();
-    let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
+    let version = Release { major, minor };
+    let KernelVersions {
+        required,
+        recommended,
+    } = selected.unwrap_or(Engine::DEFAULT).kernels();
+    let newer = |Release { major, minor }| format!("boot Linux {major}.{minor} or newer");
     if version < required {
         let reason = "the engine needs features that older kernels lack";
         match selected {

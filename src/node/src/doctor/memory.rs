@@ -6,7 +6,7 @@
 
 use super::disk::mount_of;
 use super::finding::Finding;
-use super::system::{System, chosen, size};
+use super::system::{System, bracketed_value, size};
 use super::{CheckInputs, Probes};
 
 const MEMORY: &str = "memory";
@@ -77,7 +77,7 @@ fn swap(system: &System) -> Finding {
 fn huge_pages(system: &System) -> Finding {
     const PATH: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
     let text = system.read(PATH);
-    let Some(mode) = text.as_deref().and_then(chosen) else {
+    let Some(mode) = text.as_deref().and_then(bracketed_value) else {
         return Finding::not_readable(PAGES, PATH);
     };
     if mode != "always" {

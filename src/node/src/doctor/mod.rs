@@ -28,6 +28,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::bail;
 use tailwater_server::{Engine, PollMode, ServerConfig};
 use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards as shards;
@@ -102,10 +103,9 @@ pub(crate) fn doctor(
     secure: bool,
     json: bool,
     client: Option<&Path>,
-) -> Result<(), String> {
-    let to_message = |error: tailwater_settings::SettingsError| error.to_string();
-    let settings = boot::settings(line).map_err(to_message)?;
-    let config = boot::server_config(&settings).map_err(to_message)?;
+) -> anyhow::Result<()> {
+    let settings = boot::settings(line)?;
+    let config = boot::server_config(&settings)?;
     for warning in settings.warnings() {
         eprintln!(
             "warning: {}: {}",
@@ -147,7 +147,7 @@ pub(crate) fn doctor(
     let is_problem = |finding: &&Finding| finding.status == CheckStatus::Problem;
     match findings.iter().filter(is_problem).count() {
         0 => Ok(()),
-        count => Err(format!("{} found", counted(count, "problem"))),
+        count => bail!("{} found", counted(count, "problem")),
     }
 }
 
@@ -194,9 +194,9 @@ impl CheckInputs {
 }
 
 /// Fails if `dir` can never be a directory, because it or one of its ancestors is a file.
-fn reject_non_directory(dir: &Path) -> Result<(), String> {
+fn reject_non_directory(dir: &Path) -> anyhow::Result<()> {
     match dir.ancestors().find(|path| path.exists()) {
-        Some(path) if !path.is_dir() => Err(format!("{} is not a directory", path.display())),
+        Some(path) if !path.is_dir() => bail!("{} is not a directory", path.display()),
         _ => Ok(()),
     }
 }

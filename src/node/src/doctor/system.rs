@@ -167,7 +167,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 /// Returns the bracketed item of a list such as `always [madvise] never`.
-pub(crate) fn chosen(text: &str) -> Option<&str> {
+pub(crate) fn bracketed_value(text: &str) -> Option<&str> {
     let (_, rest) = text.split_once('[')?;
     Some(rest.split_once(']')?.0)
 }

@@ -11,11 +11,12 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow};
 use clap::{Arg, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_broker::choose_cluster;
 use tailwater_encryption::{MasterKey, MasterKeys};
 use tailwater_storage::StorageConfig;
-use tailwater_terminal::{counted, to_message};
+use tailwater_terminal::counted;
 use tailwater_tiered::{Bucket, RemoteConfig};
 use uuid::Uuid;
 
@@ -100,8 +101,8 @@ impl KeysCommand {
         })
     }
 
-    /// Runs the command. The error is a message for the user.
-    pub(crate) fn run(self) -> Result<(), String> {
+    /// Runs the command.
+    pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Generate { file } => generate(file.as_deref()),
             Self::Rotate {
@@ -111,7 +112,7 @@ impl KeysCommand {
                 cluster_id,
             } => {
                 let keys = keys.load()?.filter(MasterKeys::has_previous);
-                let keys = keys.ok_or(
+                let keys = keys.context(
                     "pass the new key as --encryption-key and the old one as \
                      --encryption-previous-key",
                 )?;
@@ -135,12 +136,13 @@ impl KeysCommand {
     }
 }
 
-fn generate(file: Option<&Path>) -> Result<(), String> {
+fn generate(file: Option<&Path>) -> anyhow::Result<()> {
     let key = MasterKey::from_bytes(tailwater_security::random_bytes());
     let Some(path) = file else {
-        return writeln!(io::stdout(), "{}", *key.to_base64()).map_err(to_message);
+        writeln!(io::stdout(), "{}", *key.to_base64())?;
+        return Ok(());
     };
-    write_key(path, &key).map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+    write_key(path, &key).map_err(|error| anyhow!("cannot create {}: {error}", path.display()))?;
     println!(
         "wrote master key {} to {}; back it up, because no data can be read without it",
         key.id(),
@@ -170,34 +172,29 @@ fn storage_config(data_dir: &Path, keys: &MasterKeys) -> StorageConfig {
     }
 }
 
-/// Checks that `keys` fit an existing data directory. The error is a message for the user.
-pub(crate) fn check_keys(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
+/// Checks that `keys` fit an existing data directory.
+pub(crate) fn check_keys(data_dir: &Path, keys: &MasterKeys) -> anyhow::Result<()> {
     let config = storage_config(data_dir, keys);
-    run_on_shard(async move || tailwater_storage::check_keys(&config).await)?.map_err(to_message)
+    run_on_shard(async move || tailwater_storage::check_keys(&config).await)??;
+    Ok(())
 }
 
-fn rotate_directory(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
+fn rotate_directory(data_dir: &Path, keys: &MasterKeys) -> anyhow::Result<()> {
     let config = storage_config(data_dir, keys);
-    let rotated = run_on_shard(async move || tailwater_storage::rotate_keys(&config).await)?;
-    print_rotated(
-        data_dir.display(),
-        rotated.map_err(to_message)? as u64,
-        keys,
-    );
+    let rotated = run_on_shard(async move || tailwater_storage::rotate_keys(&config).await)??;
+    print_rotated(data_dir.display(), rotated as u64, keys);
     Ok(())
 }
 
 /// Rotates the keys of one cluster in a bucket. Other clusters under the same prefix are left
 /// alone, because their brokers may not have the new key.
-fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Result<(), String> {
+fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> anyhow::Result<()> {
     let mut config = RemoteConfig::new(crate::remote_storage::open(url)?, url.to_owned());
     config.keys = Some(keys.clone());
     let count = run_on_shard(async move || {
-        let cluster_id = choose_cluster(&config, cluster_id)
-            .await
-            .map_err(to_message)?;
+        let cluster_id = choose_cluster(&config, cluster_id).await?;
         let rotated = Bucket::new(config, cluster_id).rotate_keys().await;
-        rotated.map_err(|error| format!("the rotation is incomplete, so keep both keys: {error}"))
+        rotated.map_err(|error| anyhow!("the rotation is incomplete, so keep both keys: {error}"))
     })??;
     print_rotated(url, count, keys);
     Ok(())

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use tailwater_encryption::{MasterKey, Zeroizing};
+use tailwater_encryption::{EncryptionError, MasterKey, Zeroizing};
 
 /// Limit on the text of a key. Anything after it is not read.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -16,6 +16,21 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// Time after which a key command is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The reason why a master key cannot be loaded. It quotes neither the key nor its source.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeySourceError {
+    #[error("expected file:PATH, env:VARIABLE or command:COMMAND")]
+    UnknownKind,
+    #[error("cannot read the key file: {0}")]
+    File(io::Error),
+    #[error("the environment variable with the key is not set")]
+    MissingVariable,
+    #[error("the key command failed: {0}")]
+    Command(io::Error),
+    #[error(transparent)]
+    InvalidKey(#[from] EncryptionError),
+}
 
 /// The parsed value of `encryption-key`.
 pub(super) enum KeySource<'a> {
@@ -26,27 +41,26 @@ pub(super) enum KeySource<'a> {
 }
 
 impl<'a> KeySource<'a> {
-    pub(super) fn parse(text: &'a str) -> Result<Self, String> {
+    pub(super) fn parse(text: &'a str) -> Result<Self, KeySourceError> {
         match text.split_once(':') {
             Some(("file", path)) => Ok(Self::File(path)),
             Some(("env", name)) => Ok(Self::Environment(name)),
             Some(("command", line)) => Ok(Self::Command(line)),
-            _ => Err("expected file:PATH, env:VARIABLE or command:COMMAND".to_owned()),
+            _ => Err(KeySourceError::UnknownKind),
         }
     }
 
-    pub(super) fn load(&self) -> Result<MasterKey, String> {
+    pub(super) fn load(&self) -> Result<MasterKey, KeySourceError> {
         let text = match self {
             Self::File(path) => std::fs::File::open(path)
                 .and_then(read_text)
-                .map_err(|error| format!("cannot read the key file: {error}"))?,
+                .map_err(KeySourceError::File)?,
             Self::Environment(name) => std::env::var_os(name)
                 .map(|value| Zeroizing::new(value.into_vec()))
-                .ok_or("the environment variable with the key is not set")?,
-            Self::Command(line) => run(line, COMMAND_TIMEOUT)
-                .map_err(|error| format!("the key command failed: {error}"))?,
+                .ok_or(KeySourceError::MissingVariable)?,
+            Self::Command(line) => run(line, COMMAND_TIMEOUT).map_err(KeySourceError::Command)?,
         };
-        MasterKey::parse(&text).map_err(|error| error.to_string())
+        Ok(MasterKey::parse(&text)?)
     }
 }
 

@@ -18,7 +18,6 @@ pub(crate) use self::command::{KeysCommand, check_keys};
 use self::key_source::KeySource;
 use crate::boot;
 use tailwater_settings::{CommandLine, Settings, SettingsError};
-use tailwater_terminal::to_message;
 
 pub(crate) const KEY: &str = "encryption-key";
 const PREVIOUS_KEY: &str = "encryption-previous-key";
@@ -77,9 +76,8 @@ pub fn key_variables(settings: &Settings) -> Vec<String> {
 pub(crate) struct KeyArgs(Vec<(&'static str, String)>);
 
 impl KeyArgs {
-    /// Loads the keys from the flags, or else from their environment variables. The error is a
-    /// message for the user.
-    pub(crate) fn load(&self) -> Result<Option<MasterKeys>, String> {
+    /// Loads the keys from the flags, or else from their environment variables.
+    pub(crate) fn load(&self) -> Result<Option<MasterKeys>, SettingsError> {
         // Load the two keys through `Settings`, so that precedence and errors are the same as for
         // the broker.
         let line = CommandLine {
@@ -88,12 +86,12 @@ impl KeyArgs {
         };
         let variable = |name: &str| Some((name.into(), std::env::var_os(name)?));
         let environment = VARIABLES.into_iter().filter_map(variable);
-        let settings = Settings::load(&line, environment, &boot::KafkaKeys).map_err(to_message)?;
+        let settings = Settings::load(&line, environment, &boot::KafkaKeys)?;
 
         if settings.is_set(KEY) {
             tailwater_settings::secrets::exclude_memory_from_core_dump();
         }
-        master_keys(&settings).map_err(to_message)
+        master_keys(&settings)
     }
 }
 

@@ -12,11 +12,11 @@ use std::io::{self, IsTerminal, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use tailwater_client::{Address, PORT};
 use tailwater_server::Voter;
-use tailwater_settings::{CommandLine, Key, advertised, number, parse_listen_address, words};
+use tailwater_settings::{CommandLine, Key, advertised, keyword, number, parse_listen_address};
 use tailwater_terminal::{TerminalSafe, Usage};
 
 use crate::{ADMIN_DEFAULT, boot, doctor, machine};
@@ -33,6 +33,13 @@ const SECURITY_QUESTION: &str = "How should clients connect?
   tls   with TLS and a password; the first startup generates the certificates and an admin user
   none  without encryption or authentication
 Security";
+
+/// The answers that only a cluster node needs.
+struct ClusterAnswers {
+    membership: Membership,
+    /// This node's host in the list of voters.
+    host: String,
+}
 
 /// Arguments of `quickstart`. Each flag answers one question.
 #[derive(Debug, Args)]
@@ -141,11 +148,11 @@ impl Quickstart {
             given: self.setup.as_deref(),
             default: Some("try"),
         };
-        let setup = questions.ask(&question, |text| words(text, &setups))?;
+        let setup = questions.ask(&question, |text| keyword(text, &setups))?;
 
         let (membership, host) = match setup {
             Setup::Cluster => {
-                let (membership, host) = self.ask_membership(questions)?;
+                let ClusterAnswers { membership, host } = self.ask_membership(questions)?;
                 (Some(membership), host)
             }
             _ if self.voters.is_some() || self.node_id.is_some() => {
@@ -189,7 +196,7 @@ impl Quickstart {
             }),
         };
         let is_secure = questions.ask(&question, |text| {
-            words(text, &[("tls", true), ("none", false)])
+            keyword(text, &[("tls", true), ("none", false)])
         })?;
 
         Ok(Plan {
@@ -203,10 +210,7 @@ impl Quickstart {
     }
 
     /// Asks for the voters and this node's ID. Also returns this node's host.
-    fn ask_membership(
-        &self,
-        questions: &mut Questions<'_>,
-    ) -> anyhow::Result<(Membership, String)> {
+    fn ask_membership(&self, questions: &mut Questions<'_>) -> anyhow::Result<ClusterAnswers> {
         let question = Question {
             flag: "--voters",
             text: "ID and address of each voter, such as 1@h1:9093,2@h2:9093,3@h3:9093",
@@ -228,7 +232,7 @@ impl Quickstart {
         let own = questions.ask(&question, |text| {
             let id = number(text, 0, i32::MAX)?;
             let own = voters.iter().find(|voter| voter.node_id == id);
-            own.ok_or_else(|| "expected the ID of one of the voters".to_owned())
+            own.context("expected the ID of one of the voters")
         })?;
 
         let entry = |voter: &Voter| format!("{}@{}", voter.node_id, voter.address);
@@ -237,23 +241,23 @@ impl Quickstart {
             first_voter: voters[0].node_id,
             node_id: own.node_id,
         };
-        Ok((membership, own.address.host.clone()))
+        let host = own.address.host.clone();
+        Ok(ClusterAnswers { membership, host })
     }
 }
 
-fn parse_address(text: &str) -> Result<Address, String> {
-    match advertised(text)? {
-        (_, 0) => Err("clients need a fixed port".to_owned()),
-        (host, port) => Ok(Address { host, port }),
-    }
+fn parse_address(text: &str) -> anyhow::Result<Address> {
+    let address = advertised(text)?;
+    ensure!(address.port != 0, "clients need a fixed port");
+    Ok(address)
 }
 
 /// Returns the absolute path of a data directory that this user can create or write to.
-fn parse_data_dir(text: &str) -> Result<String, String> {
+fn parse_data_dir(text: &str) -> anyhow::Result<String> {
     if text.starts_with('~') || text.contains(char::is_control) {
-        return Err("expected a path without a leading `~` or control characters".to_owned());
+        bail!("expected a path without a leading `~` or control characters");
     }
-    let path = std::path::absolute(text).map_err(|error| error.to_string())?;
+    let path = std::path::absolute(text)?;
 
     // The broker creates missing directories, so check the nearest one that exists.
     let existing = path
@@ -261,17 +265,17 @@ fn parse_data_dir(text: &str) -> Result<String, String> {
         .find(|above| above.exists())
         .unwrap_or(&path);
     if !existing.is_dir() {
-        return Err(format!("{} is not a directory", existing.display()));
+        bail!("{} is not a directory", existing.display());
     }
     if rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_err() {
-        return Err(format!(
+        bail!(
             "this user cannot write to {}; choose another directory, or first create it for the \
              user who runs the broker",
             existing.display()
-        ));
+        );
     }
 
-    let text = path.to_str().ok_or("the path is not valid UTF-8")?;
+    let text = path.to_str().context("the path is not valid UTF-8")?;
     Ok(text.to_owned())
 }
 

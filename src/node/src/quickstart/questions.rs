@@ -1,6 +1,7 @@
 //! Gets the answer to each question of `tailwater quickstart`: from its flag, or else from the
 //! terminal, or else from its default.
 
+use std::fmt::Display;
 use std::io::{self, BufRead, Write};
 
 use tailwater_terminal::{Usage, one_line};
@@ -23,10 +24,10 @@ pub(super) struct Question<'a> {
 impl Questions<'_> {
     /// Returns the flag's value or else the user's answer, which is requested again until `parse`
     /// accepts it.
-    pub(super) fn ask<T>(
+    pub(super) fn ask<T, E: Display>(
         &mut self,
         question: &Question<'_>,
-        parse: impl Fn(&str) -> Result<T, String>,
+        parse: impl Fn(&str) -> Result<T, E>,
     ) -> anyhow::Result<T> {
         let Question {
             flag,
@@ -64,7 +65,7 @@ impl Questions<'_> {
             let answer = Some(line.trim()).filter(|answer| !answer.is_empty());
             match parse(answer.or(default).unwrap_or_default()) {
                 Ok(value) => return Ok(value),
-                Err(reason) => writeln!(output, "  {}", one_line(&reason))?,
+                Err(reason) => writeln!(output, "  {}", one_line(&reason.to_string()))?,
             }
         }
     }

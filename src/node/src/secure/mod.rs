@@ -16,6 +16,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -27,7 +28,6 @@ use tailwater_server::{FirstUser, ServerConfig};
 use tailwater_settings::secrets::exclude_memory_from_core_dump;
 use tailwater_settings::{Settings, Source, advertised, jaas, properties};
 use tailwater_storage::SECURE_DIR_NAME;
-use tailwater_terminal::to_message;
 
 use crate::{boot, encryption, machine};
 
@@ -36,6 +36,12 @@ const ADMIN: &str = "admin";
 
 /// The file with the secret that the nodes of a cluster share.
 const CLUSTER_SECRET: &str = "cluster.secret";
+
+/// The permissions of a file that only its owner may read.
+const SECRET_MODE: u32 = 0o600;
+
+/// The permissions of a file that everyone may read.
+const PUBLIC_MODE: u32 = 0o644;
 
 /// The location of the generated files, and the broker address used in them.
 pub(crate) struct Secure {
@@ -51,33 +57,32 @@ pub(crate) struct Secure {
 ///
 /// # Errors
 /// A setting conflicts with `--secure`, or a file cannot be written.
-pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
+pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
     let text = |name| settings.value(name).map(|(text, _)| text.to_owned());
 
     // Reject the settings that would be overwritten below.
-    for set in [
+    for key in [
         "tls-cert",
         "first-user",
         "services-user",
         "ssl.keystore.location",
         "authorizer.class.name",
     ] {
-        if text(set).is_some_and(|text| !text.is_empty()) {
-            return Err(format!(
-                "--secure conflicts with {set}, which it sets itself: remove one of them"
-            ));
+        if text(key).is_some_and(|text| !text.is_empty()) {
+            bail!("--secure conflicts with {key}, which it sets itself: remove one of them");
         }
     }
 
     let listen = text("listen").unwrap_or_default();
-    let listen = bare(&listen);
+    let listen = without_protocol(&listen);
     if listen.contains("://") || listen.contains(',') {
-        return Err(format!(
-            "--secure supports only a single SASL_SSL listener, but listen is `{listen}`"
-        ));
+        bail!("--secure supports only a single SASL_SSL listener, but listen is `{listen}`");
     }
 
-    let (host, port) = client_address(text("advertise").as_deref(), listen);
+    let advertise = text("advertise");
+    let advertise = without_protocol(advertise.as_deref().unwrap_or(listen));
+    let host = client_host(advertise);
+    let port = client_port(advertise, listen);
     let dir = directory(settings)?;
     let mut secure = Secure {
         dir,
@@ -90,12 +95,12 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     };
 
     // Generate the files.
-    let cluster_host = secure.join_cluster(settings)?;
+    let cluster_host = secure.use_cluster_files(settings)?;
     secure
         .write_files(&host, cluster_host.as_deref())
-        .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
+        .map_err(|reason| anyhow!("{}: {reason}", secure.dir.display()))?;
     secure.services_user = services::prepare(&secure.dir, settings)
-        .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
+        .map_err(|reason| anyhow!("{}: {reason}", secure.dir.display()))?;
 
     // Point the settings at the files, and add the admin user to the configured super users.
     let file = |name: &str| secure.dir.join(name).display().to_string();
@@ -129,19 +134,15 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
 /// # Errors
 /// The directory is inside an encrypted data directory. Clients and other nodes read the files, so
 /// the files cannot be encrypted.
-pub(crate) fn directory(settings: &Settings) -> Result<PathBuf, String> {
-    let path = |name| {
-        let absolute = settings.parse(name, |text| std::path::absolute(text).map_err(to_message));
-        absolute.map_err(to_message)
-    };
+pub(crate) fn directory(settings: &Settings) -> anyhow::Result<PathBuf> {
+    let path = |name| settings.parse(name, |text| std::path::absolute(text));
     let data_dir = path("data-dir")?.unwrap_or_default();
     let dir = path("secure-dir")?.unwrap_or_else(|| data_dir.join(SECURE_DIR_NAME));
     if settings.is_set(encryption::KEY) && dir.starts_with(data_dir) {
-        return Err(
+        bail!(
             "--secure would leave private keys and passwords unencrypted in the data directory; \
              with --encryption-key, set --secure-dir to a directory that is protected like the \
              master key"
-                .to_owned(),
         );
     }
     Ok(dir)
@@ -180,28 +181,30 @@ pub(crate) fn exclude_secrets_from_core_dump(
 }
 
 /// Strips the optional `SASL_SSL://` prefix.
-fn bare(address: &str) -> &str {
+fn without_protocol(address: &str) -> &str {
     address.strip_prefix("SASL_SSL://").unwrap_or(address)
 }
 
-/// Returns the host and port that clients connect to.
-fn client_address(advertise: Option<&str>, listen: &str) -> (String, String) {
-    let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let client_address = bare(advertise.unwrap_or(listen));
-    // A wildcard address cannot be advertised, so use `localhost`.
-    let host = advertised(client_address).map_or_else(|_| "localhost".to_owned(), |(host, _)| host);
-
-    // An advertised port of 0 stands for the listener's port.
-    let client_port = port(client_address)
-        .filter(|port| port != "0")
-        .or_else(|| port(listen));
-    (host, client_port.unwrap_or_default())
+/// Returns the host that clients connect to. A wildcard address cannot be advertised, so it
+/// becomes `localhost`.
+fn client_host(advertise: &str) -> String {
+    advertised(advertise).map_or_else(|_| "localhost".to_owned(), |address| address.host)
 }
 
-/// Writes a file atomically, with mode 0600 if it is secret.
-fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
+/// Returns the port that clients connect to. An advertised port of 0 stands for the listener's
+/// port.
+fn client_port(advertise: &str, listen: &str) -> String {
+    let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
+    port(advertise)
+        .filter(|port| port != "0")
+        .or_else(|| port(listen))
+        .unwrap_or_default()
+}
+
+/// Writes a file atomically, with the permissions `mode`.
+fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("new");
-    let mode = if is_secret { 0o600 } else { 0o644 };
+
     // Remove what an interrupted write has left, which may have another mode.
     let _ = fs::remove_file(&temporary);
     let mut file = fs::OpenOptions::new()
@@ -232,9 +235,8 @@ impl Secure {
     ///
     /// # Errors
     /// The node would generate a CA that the other nodes do not trust.
-    fn join_cluster(&self, settings: &mut Settings) -> Result<Option<String>, String> {
-        let Some(cluster) = boot::cluster_config(settings).map_err(|error| error.to_string())?
-        else {
+    fn use_cluster_files(&self, settings: &mut Settings) -> anyhow::Result<Option<String>> {
+        let Some(cluster) = boot::cluster_config(settings)? else {
             return Ok(None);
         };
 
@@ -246,11 +248,11 @@ impl Secure {
         let mut shared = ["ca.pem", "ca-key.pem", "admin.password", CLUSTER_SECRET].into_iter();
         if !is_first && let Some(missing) = shared.find(|name| !self.dir.join(name).exists()) {
             let dir = self.dir.display();
-            return Err(format!(
+            bail!(
                 "{dir}/{missing} does not exist. With --secure all nodes share their CA and \
                  secrets: start node {first} first, then copy its `{SECURE_DIR_NAME}` directory \
                  to {dir}"
-            ));
+            );
         }
 
         for (key, name) in [
@@ -272,7 +274,7 @@ impl Secure {
             return Ok(secret.trim_end().to_owned());
         }
         let secret = tailwater_security::base64(&tailwater_security::random_bytes::<24>());
-        write(&path, &format!("{secret}\n"), true)?;
+        write(&path, &format!("{secret}\n"), SECRET_MODE)?;
         Ok(secret)
     }
 
@@ -291,7 +293,7 @@ impl Secure {
 
         let password = self.secret("admin.password")?;
         for (name, text) in self.client_settings(&password) {
-            write(&self.dir.join(name), &text, true)?;
+            write(&self.dir.join(name), &text, SECRET_MODE)?;
         }
         Ok(())
     }
@@ -306,8 +308,8 @@ impl Secure {
         // Write the key last, because a later startup takes it to mean that the CA is complete.
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = ca_params()?.self_signed(&key)?;
-        write(&self.dir.join("ca.pem"), &certificate.pem(), false)?;
-        write(&key_path, &key.serialize_pem(), true)?;
+        write(&self.dir.join("ca.pem"), &certificate.pem(), PUBLIC_MODE)?;
+        write(&key_path, &key.serialize_pem(), SECRET_MODE)?;
         Ok(key)
     }
 
@@ -333,8 +335,16 @@ impl Secure {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let issuer = Issuer::new(ca_params()?, ca_key);
         let certificate = params.signed_by(&key, &issuer)?;
-        write(&self.dir.join("server-key.pem"), &key.serialize_pem(), true)?;
-        write(&self.dir.join("server.pem"), &certificate.pem(), false)?;
+        write(
+            &self.dir.join("server-key.pem"),
+            &key.serialize_pem(),
+            SECRET_MODE,
+        )?;
+        write(
+            &self.dir.join("server.pem"),
+            &certificate.pem(),
+            PUBLIC_MODE,
+        )?;
         Ok(())
     }
 

@@ -115,7 +115,7 @@ pub(super) fn prepare(
     let properties = format!(
         "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );
-    super::write(&file, &properties, true)?;
+    super::write(&file, &properties, super::SECRET_MODE)?;
     for service in &services {
         settings.put(&config_key(service), file.display().to_string(), source());
     }

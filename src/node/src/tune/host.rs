@@ -10,6 +10,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
+
 use crate::doctor::system::{System, cores, list};
 
 const CPUS: &str = "/sys/devices/system/cpu";
@@ -131,7 +133,7 @@ pub(super) fn describe(changes: &[Change]) -> String {
 }
 
 /// Saves the current values to the new file `saved`, and then makes the changes.
-pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> Result<(), String> {
+pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> anyhow::Result<()> {
     let before: BTreeMap<_, _> = changes
         .iter()
         .map(|change| (&change.path, &change.from))
@@ -143,7 +145,7 @@ pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> Result
         )?)
     };
     save().map_err(|error| {
-        format!(
+        anyhow!(
             "cannot create {}: {error}; no host setting was changed",
             saved.display()
         )
@@ -154,7 +156,7 @@ pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> Result
         changes.iter().map(|change| (&change.path, &change.to)),
     )
     .map_err(|error| {
-        format!(
+        anyhow!(
             "{error}\nundo any other changes with `tailwater tune --revert-host {}`",
             saved.display()
         )
@@ -162,10 +164,10 @@ pub(super) fn apply(system: &System, changes: &[Change], saved: &Path) -> Result
 }
 
 /// Restores the values in `saved` and removes that file. Returns their number.
-pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
+pub(super) fn revert(system: &System, saved: &Path) -> anyhow::Result<usize> {
     let load = || io::Result::Ok(serde_json::from_slice(&std::fs::read(saved)?)?);
     let before: BTreeMap<String, String> =
-        load().map_err(|error| format!("cannot read {}: {error}", saved.display()))?;
+        load().map_err(|error| anyhow!("cannot read {}: {error}", saved.display()))?;
 
     // This runs as root, so write only to the files that `plan` can name, whatever `saved`
     // contains.
@@ -173,10 +175,10 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
         !SETTINGS.contains(&path.replace(|c: char| c.is_ascii_digit(), "").as_str())
     };
     if let Some(path) = before.keys().find(is_foreign) {
-        return Err(format!(
+        bail!(
             "{} was not written by --apply-host: it names {path:?}",
             saved.display()
-        ));
+        );
     }
 
     write_all(
@@ -186,7 +188,7 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
             .filter(|(path, value)| system.read(path).as_ref() != Some(value)),
     )?;
     std::fs::remove_file(saved)
-        .map_err(|error| format!("cannot remove {}: {error}", saved.display()))?;
+        .map_err(|error| anyhow!("cannot remove {}: {error}", saved.display()))?;
     Ok(before.len())
 }
 
@@ -194,7 +196,7 @@ pub(super) fn revert(system: &System, saved: &Path) -> Result<usize, String> {
 fn write_all<'a>(
     system: &System,
     values: impl Iterator<Item = (&'a String, &'a String)>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for (path, value) in values {
         let file = File::options()
@@ -209,7 +211,7 @@ fn write_all<'a>(
     if failures.is_empty() {
         Ok(())
     } else {
-        Err(failures.join("\n"))
+        Err(anyhow!(failures.join("\n")))
     }
 }
 
@@ -275,7 +277,7 @@ mod tests {
         assert_eq!(plan(&system, &[1]), []);
         apply(&system, &plan(&system, &[0]), &saved).unwrap_err();
         assert_eq!(values(), FILES.map(|(.., after)| after));
-        assert_eq!(revert(&system, &saved), Ok(4));
+        assert_eq!(revert(&system, &saved).unwrap(), 4);
         assert_eq!(values(), FILES.map(|(_, before, _)| before));
     }
 
@@ -287,6 +289,7 @@ mod tests {
         assert!(
             revert(&system, &saved)
                 .unwrap_err()
+                .to_string()
                 .contains("was not written by")
         );
     }

@@ -21,12 +21,13 @@ use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_server::ServerConfig;
 use tailwater_settings::CommandLine;
 use tailwater_shards::{IoResource, shards_for_iops};
-use tailwater_terminal::{counted, to_message};
+use tailwater_terminal::counted;
 
 use crate::boot;
 use crate::doctor::nearest_existing_dir;
@@ -154,8 +155,8 @@ impl TuneReport<'_> {
 }
 
 impl Tune {
-    /// Runs the command. The error is a message for the user.
-    pub(crate) fn run(&self, line: &CommandLine) -> Result<(), String> {
+    /// Runs the command.
+    pub(crate) fn run(&self, line: &CommandLine) -> anyhow::Result<()> {
         let system = System::this();
         if let Some(saved) = &self.revert_host {
             eprintln!(
@@ -165,13 +166,13 @@ impl Tune {
             return Ok(());
         }
 
-        let settings = boot::settings(line).map_err(to_message)?;
-        let config = boot::server_config(&settings).map_err(to_message)?;
+        let settings = boot::settings(line)?;
+        let config = boot::server_config(&settings)?;
         if is_in_use(&config.data_dir) {
-            return Err(format!(
+            bail!(
                 "a broker is using {}; stop it first, because the measurement saturates its disk",
                 config.data_dir.display()
-            ));
+            );
         }
 
         let measure = |dir| {
@@ -182,7 +183,7 @@ impl Tune {
                 self.seconds
             );
             DiskSpeed::measure(&dir, Duration::from_secs(self.seconds))
-                .map_err(|error| format!("cannot measure the disk of {}: {error}", dir.display()))
+                .map_err(|error| anyhow!("cannot measure the disk of {}: {error}", dir.display()))
         };
         let data = measure(&config.data_dir)?;
         let wal = match config.wal_dir.as_deref() {

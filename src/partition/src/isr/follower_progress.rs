@@ -135,7 +135,7 @@ impl FollowerProgress {
     /// [`JOIN_WAIT_MAX`].
     pub(super) fn measure_lag(&mut self, others_end: i64, inputs: &IsrInputs<'_>) -> bool {
         let now = inputs.now;
-        track(
+        update_lag(
             &mut self.behind_leader,
             self.end_offset,
             inputs.written_end,
@@ -148,7 +148,7 @@ impl FollowerProgress {
         } else {
             self.end_offset
         };
-        let Some(took) = track(&mut self.behind_others, end_offset, others_end, now) else {
+        let Some(took) = update_lag(&mut self.behind_others, end_offset, others_end, now) else {
             return false;
         };
 
@@ -232,8 +232,14 @@ impl FollowerProgress {
 /// `target`. Returns the duration of the lag that ended.
 ///
 /// A lag keeps the target that it began with. If the follower is at 10 when the leader reaches 20,
-/// the lag ends when the follower reaches 20, even if the leader is at 30 by then.
-fn track(lag: &mut Option<Lag>, end_offset: i64, target: i64, now: Duration) -> Option<Duration> {
+/// the lag ends when the follower reaches 20, even if the leader is at 30 by then. Only a `target`
+/// that has fallen, as when a slower follower joins the ISR, ends the lag earlier.
+fn update_lag(
+    lag: &mut Option<Lag>,
+    end_offset: i64,
+    target: i64,
+    now: Duration,
+) -> Option<Duration> {
     let ended = lag.take_if(|lag| end_offset >= lag.target.min(target));
     if lag.is_none() && end_offset < target {
         *lag = Some(Lag { target, since: now });

@@ -85,9 +85,20 @@ pub(crate) struct IsrInputs<'a> {
     pub(crate) active_epoch: &'a dyn Fn(i32) -> Option<i64>,
 }
 
-/// The members of a proposed ISR, as pairs of broker ID and broker epoch. The epoch is -1 for a
-/// broker that is already in the ISR.
-pub(crate) type ProposedIsr = SmallVec<[(i32, i64); 4]>;
+/// The broker epoch that a proposal gives for a broker that is already in the ISR.
+const NO_BROKER_EPOCH: i64 = -1;
+
+/// The members of a proposed ISR.
+pub(crate) type ProposedIsr = SmallVec<[ProposedMember; 4]>;
+
+/// A broker in a proposed ISR.
+#[derive(Debug)]
+pub(crate) struct ProposedMember {
+    /// The broker ID.
+    pub(crate) id: i32,
+    /// The broker epoch, or [`NO_BROKER_EPOCH`] if the broker is already in the ISR.
+    pub(crate) broker_epoch: i64,
+}
 
 /// An ISR change that the controller may still commit.
 #[derive(Debug)]
@@ -344,7 +355,7 @@ impl Isr {
             Membership::Proposed => !mutant::is_injected(Mutant::ProposedIsrMemberIgnored),
             Membership::InSync if mutant::is_injected(Mutant::IsrRemovalCountedEarly) => self
                 .proposal()
-                .is_none_or(|members| members.iter().any(|(id, _)| *id == follower.id)),
+                .is_none_or(|members| members.iter().any(|member| member.id == follower.id)),
             Membership::InSync => true,
         };
 
@@ -407,12 +418,20 @@ impl Isr {
     fn members(&self, is_member: impl Fn(&FollowerProgress) -> bool) -> ProposedIsr {
         let followers = self.followers.iter().filter(|follower| is_member(follower));
         let followers = followers.map(|follower| {
-            if follower.is_in_sync() {
-                (follower.id, -1)
+            let broker_epoch = if follower.is_in_sync() {
+                NO_BROKER_EPOCH
             } else {
-                (follower.id, follower.broker_epoch)
+                follower.broker_epoch
+            };
+            ProposedMember {
+                id: follower.id,
+                broker_epoch,
             }
         });
-        [(self.leader, -1)].into_iter().chain(followers).collect()
+        let leader = ProposedMember {
+            id: self.leader,
+            broker_epoch: NO_BROKER_EPOCH,
+        };
+        [leader].into_iter().chain(followers).collect()
     }
 }

@@ -97,7 +97,7 @@ impl Leader {
 
     fn proposed(&self) -> Vec<i32> {
         let members = self.isr.proposal().into_iter().flatten();
-        members.map(|(id, _)| *id).collect()
+        members.map(|member| member.id).collect()
     }
 
     fn commit(&mut self, isr: &[i32]) -> IsrChanges {

@@ -209,7 +209,7 @@ impl ProducerStates {
     }
 
     /// Records a batch that was rejected with a transient error and will be retried.
-    pub(crate) fn rejected(&mut self, header: &BatchHeader) {
+    pub(crate) fn record_rejection(&mut self, header: &BatchHeader) {
         if !header.has_producer_id() {
             return;
         }
@@ -243,8 +243,9 @@ impl ProducerStates {
     }
 
     /// Returns whether an out-of-order batch can have been in flight behind a
-    /// [rejected](Self::rejected) one. At most four batches can, so each call uses up one of them.
-    pub(crate) fn follows_rejection(&mut self, producer_id: i64) -> bool {
+    /// [rejected](Self::record_rejection) one. At most four batches can, so each call uses up one
+    /// of them.
+    pub(crate) fn take_out_of_order_allowance(&mut self, producer_id: i64) -> bool {
         for producer in &mut self.interrupted {
             if producer.id == producer_id && producer.batches_in_flight > 0 {
                 producer.batches_in_flight -= 1;
@@ -300,7 +301,7 @@ impl ProducerStates {
     /// Adds a batch to its producer's last batches, and drops the oldest at the limit.
     fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) {
         self.save_for_undo(id, appended.last_offset);
-        let producer = self.known(id, epoch, now_ms);
+        let producer = self.get_or_insert(id, epoch, now_ms);
 
         // Forget the earlier batches after a new epoch or a sequence gap. A replay of the log finds
         // such a gap if the producer expired, and then continued at another sequence.
@@ -320,7 +321,7 @@ impl ProducerStates {
     }
 
     /// Returns the producer's state, creating it if necessary.
-    fn known(&mut self, id: i64, epoch: i16, now_ms: i64) -> &mut Producer {
+    fn get_or_insert(&mut self, id: i64, epoch: i16, now_ms: i64) -> &mut Producer {
         self.producers.entry(id).or_insert_with(|| Producer {
             epoch,
             last_used_ms: now_ms,
@@ -336,9 +337,11 @@ impl ProducerStates {
         }
     }
 
-    /// Sweeps expired producers and enforces the limit before producer `id` is added.
+    /// Removes expired producers and enforces the limit before producer `id` is added. Does nothing
+    /// if `id` is already tracked, or until the producer count reaches `sweep_at`.
     fn make_room(&mut self, id: i64, now_ms: i64, expiration_ms: i64) {
-        if self.producers.len() < self.sweep_at.max(SWEEP_MIN) || self.producers.contains_key(&id) {
+        let is_sweep_due = self.producers.len() >= self.sweep_at.max(SWEEP_MIN);
+        if !is_sweep_due || self.producers.contains_key(&id) {
             return;
         }
 
@@ -415,7 +418,7 @@ impl ProducerStates {
             let mut last_marker = LastMarker::default();
             last_marker.offset = from.i64()?;
             last_marker.coordinator_epoch = from.i32()?;
-            states.known(id, epoch, last_used_ms).last_marker = last_marker;
+            states.get_or_insert(id, epoch, last_used_ms).last_marker = last_marker;
 
             for _ in 0..from.u8()? {
                 let appended = Appended {

@@ -11,6 +11,7 @@ use tailwater_storage::{AbortedTransaction, BatchSummary};
 
 use super::{Appended, BATCHES_MAX, LastMarker, Producer, ProducerStates};
 use crate::PartitionError;
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 
 impl ProducerStates {
     /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions
@@ -53,6 +54,9 @@ impl ProducerStates {
         expiration_ms: i64,
     ) -> Option<AbortedTransaction> {
         self.make_room(batch.producer_id, now_ms, expiration_ms);
+
+        // If this replica rejected the producer's first batch while it led, stop waiting for the
+        // retry. The producer now has a sequence to continue.
         self.rejected
             .retain(|rejected| rejected.id != batch.producer_id);
         self.replay(batch, now_ms)
@@ -78,7 +82,8 @@ impl ProducerStates {
     }
 
     /// Drops all state at or above offset `end`. A transaction whose marker is dropped is not
-    /// reopened; that takes a replay from an earlier offset (see [`Self::take_idle`]).
+    /// reopened. To reopen it, a caller uses the undo log or the steps described at
+    /// [`Self::merge_from_before_truncation`].
     pub(crate) fn truncate_to(&mut self, end: i64) {
         self.producers.retain(|_, producer| {
             let had_batches = !producer.batches.is_empty();
@@ -91,13 +96,25 @@ impl ProducerStates {
         self.transactions.truncate_to(end);
     }
 
-    /// Completes a producer state that was replayed from the middle of the log up to the truncation
-    /// offset `end`. The producers and batches that precede the replayed range are copied from
-    /// `before`, the state before the truncation.
-    pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
+    /// Completes this state, which was replayed from only the last part of a truncated log, with
+    /// the older producers and batches from `before`, the state before the truncation to `end`.
+    ///
+    /// ```text
+    ///   log start              replay start         `end`           old log end
+    ///       |-- taken from `before` --|---- `self` ----|--- truncated ---|
+    /// ```
+    ///
+    /// The caller takes three steps:
+    ///
+    /// 1. It [copies](Self::copy) the batches from the replay start up to `end` into an empty
+    ///    state. The replay must include the start of every transaction that is open at `end`.
+    /// 2. It truncates the log.
+    /// 3. It calls this function on the replayed state.
+    pub(crate) fn merge_from_before_truncation(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, mut producer) in before.producers {
             if let Some(replayed) = self.producers.get_mut(&id) {
-                if !replayed.take_earlier_batches(&producer, end) {
+                let is_sequence_known = replayed.prepend_earlier_batches(&producer, end);
+                if !is_sequence_known {
                     self.forget(id);
                 }
                 continue;
@@ -108,10 +125,13 @@ impl ProducerStates {
             let is_untouched = producer.last_offset() < end;
             producer.batches.retain(|batch| batch.last_offset < end);
             producer.open_from = producer.open_from.filter(|first| *first < end);
-            let has_survived =
-                is_untouched || (producer.last_offset() < end && !producer.batches.is_empty());
-            if has_survived {
-                self.make_room(id, now_ms, i64::MAX);
+
+            // `last_offset` also counts the last marker, which was not removed above. A truncated
+            // marker may have bumped the epoch, so the state would be wrong without a replay.
+            let is_marker_truncated = producer.last_offset() >= end;
+            let has_batches_left = !producer.batches.is_empty();
+            if is_untouched || (has_batches_left && !is_marker_truncated) {
+                self.make_room(id, now_ms, NO_PRODUCER_EXPIRATION_MS);
                 if let Some(first) = producer.open_from {
                     self.transactions.open.insert(first, id);
                 }
@@ -122,12 +142,12 @@ impl ProducerStates {
 
     /// Returns an abort marker for each open transaction, with a bumped epoch that fences its
     /// producer.
-    pub(crate) fn aborts(&self) -> Vec<TxnMarker> {
-        self.aborts_below(i64::MAX)
+    pub(crate) fn abort_markers(&self) -> Vec<TxnMarker> {
+        self.abort_markers_below(i64::MAX)
     }
 
-    /// Like [`Self::aborts`], for the transactions that start below `offset`.
-    pub(crate) fn aborts_below(&self, offset: i64) -> Vec<TxnMarker> {
+    /// Like [`Self::abort_markers`], for the transactions that start below `offset`.
+    pub(crate) fn abort_markers_below(&self, offset: i64) -> Vec<TxnMarker> {
         let abort = |(_, id): (&i64, &i64)| {
             let producer = &self.producers[id];
             let record = EndTxnMarker {
@@ -143,12 +163,13 @@ impl ProducerStates {
     /// offset `end`. This cluster can allocate the same producer IDs, and a local producer's batch
     /// could then be mistaken for a duplicate.
     ///
-    /// `aborted` is the number of abort markers that were written from `end` on, to end the other
-    /// cluster's transactions. Those markers are forgotten too.
-    pub(crate) fn forget_mirrored(&mut self, end: i64, aborted: i32) {
+    /// `abort_marker_count` markers were written from `end` on, to end the other cluster's
+    /// transactions. Those markers are forgotten too.
+    pub(crate) fn forget_mirrored(&mut self, end: i64, abort_marker_count: i32) {
         self.producers.retain(|id, producer| {
-            // Keep a producer whose transaction is still open, or whose ID is too low to collide.
-            // Tailwater allocates IDs from `PRODUCER_IDS_PER_GENERATION` up.
+            // Tailwater allocates IDs from `PRODUCER_IDS_PER_GENERATION` up. A lower ID, such as
+            // one from Apache Kafka, cannot collide with a local producer's, so keep it. Also keep
+            // a producer whose copied transaction is still open, because it has yet to be aborted.
             if *id < PRODUCER_IDS_PER_GENERATION
                 || producer.open_from.is_some_and(|first| first < end)
             {
@@ -156,7 +177,7 @@ impl ProducerStates {
             }
 
             producer.batches.retain(|batch| batch.last_offset >= end);
-            if producer.last_marker.offset < end.saturating_add(aborted.into()) {
+            if producer.last_marker.offset < end.saturating_add(abort_marker_count.into()) {
                 producer.last_marker = LastMarker::default();
             }
             producer.last_offset() >= end
@@ -168,9 +189,10 @@ impl Producer {
     /// Completes this producer, which a partial replay has rebuilt, with the older batches from
     /// `before`, its state before the truncation to `end`.
     ///
-    /// Returns `false` if the producer's sequence is unknown: neither state has a batch below
-    /// `end`, and yet the first batch in `before` does not start at sequence 0.
-    fn take_earlier_batches(&mut self, before: &Self, end: i64) -> bool {
+    /// Returns whether the producer's next sequence is known. If not, the caller forgets it.
+    fn prepend_earlier_batches(&mut self, before: &Self, end: i64) -> bool {
+        // Sequences restart in each epoch, so the batches of another epoch add nothing, and the
+        // replayed state stands as it is.
         if before.epoch != self.epoch {
             return true;
         }
@@ -182,7 +204,11 @@ impl Producer {
         let excess = self.batches.len().saturating_sub(BATCHES_MAX);
         self.batches.drain(..excess);
 
+        // A remaining batch gives the next sequence. Without one, the producer is expected to start
+        // at sequence 0. That is right only if `before` had no batch either, or still had the
+        // epoch's first batch, which the truncation has now removed.
         let first = before.batches.first();
-        !self.batches.is_empty() || first.is_none_or(|batch| batch.base_sequence == 0)
+        let starts_at_zero = first.is_none_or(|batch| batch.base_sequence == 0);
+        !self.batches.is_empty() || starts_at_zero
     }
 }

@@ -69,8 +69,8 @@ fn unknown_producer_may_start_at_any_sequence() {
 #[test]
 fn unknown_producer_must_start_with_its_rejected_batch() {
     let mut log = Log::default();
-    log.states.rejected(&header(1, 0, 4, 3));
-    log.states.rejected(&header(1, 0, 7, 2));
+    log.states.record_rejection(&header(1, 0, 4, 3));
+    log.states.record_rejection(&header(1, 0, 7, 2));
     assert!(matches!(
         log.produce(1, 0, 7, 2),
         Err(ProducerError::OutOfOrderSequence {
@@ -87,7 +87,7 @@ fn unknown_producer_must_start_with_its_rejected_batch() {
     assert_eq!(log.produce(1, 0, 4, 3), Ok(SequenceCheck::New));
     assert_eq!(log.produce(1, 0, 7, 2), Ok(SequenceCheck::New));
     // A producer that abandons its rejected batch moves to a new producer epoch or ID.
-    log.states.rejected(&header(3, 0, 4, 3));
+    log.states.record_rejection(&header(3, 0, 4, 3));
     assert_eq!(log.produce(3, 1, 0, 1), Ok(SequenceCheck::New));
     assert_eq!(log.produce(3, 1, 1, 1), Ok(SequenceCheck::New));
 }
@@ -96,7 +96,7 @@ fn unknown_producer_must_start_with_its_rejected_batch() {
 fn rejected_first_batches_are_bounded() {
     let mut log = Log::default();
     for id in 0..1000 {
-        log.states.rejected(&header(id, 0, 0, 1));
+        log.states.record_rejection(&header(id, 0, 0, 1));
         log.states.check_invariants(0);
     }
     assert_eq!(
@@ -295,7 +295,7 @@ fn replayed_truncation_keeps_producers_whose_remaining_batches_precede_the_repla
     // The replay starts at the truncation offset, and so finds no producer.
     log.end = 2;
     let before = std::mem::take(&mut log.states);
-    log.states.take_idle(before, log.end, 0);
+    log.states.merge_from_before_truncation(before, log.end, 0);
     log.states.check_invariants(log.end);
     for (id, offset) in [(1, 0), (2, 1)] {
         let duplicate = SequenceCheck::Duplicate {
@@ -323,7 +323,7 @@ fn replayed_truncation_keeps_the_sequence_of_a_producer_of_which_it_saw_only_a_m
         let before = std::mem::take(&mut log.states);
         log.states.end(&marker, 3, 0);
         log.end = 4;
-        log.states.take_idle(before, log.end, 0);
+        log.states.merge_from_before_truncation(before, log.end, 0);
         let is_duplicate = matches!(
             log.check(&header(1, 0, 0, 3)),
             Ok(SequenceCheck::Duplicate { .. })

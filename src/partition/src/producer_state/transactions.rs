@@ -27,6 +27,7 @@ use tailwater_storage::AbortedTransaction;
 
 use super::{Producer, ProducerStates};
 use crate::ProducerError;
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 
 /// The transaction version from which every commit or abort bumps the producer epoch (KIP-890).
 const EPOCH_BUMP_VERSION: i8 = 2;
@@ -226,9 +227,9 @@ impl ProducerStates {
         // is `i16::MAX` and cannot go higher.
         let is_retry = marker.producer_epoch == producer.epoch
             && (producer.open_from.is_none() || marker.producer_epoch == i16::MAX);
-        if marker.producer_epoch < producer.epoch
-            || (bumps_epoch(marker) && marker.producer_epoch == producer.epoch && !is_retry)
-        {
+        let lacks_bump =
+            bumps_epoch(marker) && marker.producer_epoch == producer.epoch && !is_retry;
+        if marker.producer_epoch < producer.epoch || lacks_bump {
             return Err(ProducerError::InvalidEpoch {
                 producer_id: marker.producer_id,
                 got: marker.producer_epoch,
@@ -282,9 +283,9 @@ impl ProducerStates {
         offset: i64,
         now_ms: i64,
     ) -> Option<AbortedTransaction> {
-        self.make_room(marker.producer_id, now_ms, i64::MAX);
+        self.make_room(marker.producer_id, now_ms, NO_PRODUCER_EXPIRATION_MS);
         self.save_for_undo(marker.producer_id, offset);
-        let producer = self.known(marker.producer_id, marker.producer_epoch, now_ms);
+        let producer = self.get_or_insert(marker.producer_id, marker.producer_epoch, now_ms);
         if producer.epoch != marker.producer_epoch {
             producer.epoch = marker.producer_epoch;
             producer.batches.clear();
@@ -320,27 +321,32 @@ impl ProducerStates {
         self.transactions.open.keys().next().copied()
     }
 
-    /// Returns the last stable offset for the given high watermark, and drops what is no longer
-    /// needed below it.
-    pub(crate) fn stable_end(&mut self, high_watermark: i64) -> i64 {
+    /// Drops what is needed only above the high watermark: the undo entries, and the ended
+    /// transactions whose markers are now visible.
+    #[inline]
+    pub(crate) fn forget_committed(&mut self, high_watermark: i64) {
         if let Some(undo) = &mut self.undo {
             undo.forget_below(high_watermark);
         }
 
-        let transactions = &mut self.transactions;
-        if !transactions.ending.is_empty() {
-            transactions
-                .ending
-                .retain(|_, marker| *marker >= high_watermark);
+        let ending = &mut self.transactions.ending;
+        if !ending.is_empty() {
+            ending.retain(|_, marker| *marker >= high_watermark);
         }
+    }
+
+    /// [Forgets](Self::forget_committed) what the high watermark has passed, and returns the last
+    /// stable offset.
+    pub(crate) fn advance_stable_end(&mut self, high_watermark: i64) -> i64 {
+        self.forget_committed(high_watermark);
         if mutant::is_injected(Mutant::OpenTransactionRead) {
             return high_watermark;
         }
 
         // The last stable offset is the start of the first transaction that is open, or whose
         // marker is not visible yet.
-        let open = transactions.open.keys().next();
-        let ending = transactions.ending.keys().next();
+        let open = self.transactions.open.keys().next();
+        let ending = self.transactions.ending.keys().next();
         let first = open.into_iter().chain(ending).min();
         first.map_or(high_watermark, |first| high_watermark.min(*first))
     }

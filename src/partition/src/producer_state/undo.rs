@@ -178,8 +178,8 @@ mod tests {
             }
             let mut replayed = replica(&[], &batches[..offset as usize / 4]);
             assert_eq!(
-                states.stable_end(offset / 4),
-                replayed.stable_end(offset / 4)
+                states.advance_stable_end(offset / 4),
+                replayed.advance_stable_end(offset / 4)
             );
         }
     }
@@ -189,7 +189,7 @@ mod tests {
         let lowest = |states: &ProducerStates| (0..).find(|at| states.rollback_to(*at).is_some());
         let batches = history(ENTRIES_MAX as i64 + 5);
         let mut states = replica(&[], &batches[..10]);
-        states.stable_end(8);
+        states.advance_stable_end(8);
         assert_eq!(lowest(&states), Some(8));
         assert_eq!(
             lowest(&replica(&states.snapshot(), &batches[10..20])),

@@ -83,7 +83,7 @@ impl Partition {
             return Ok(());
         };
 
-        let aborts = self.producers().aborts_below(end);
+        let aborts = self.producers().abort_markers_below(end);
         if mutant::is_injected(Mutant::UploadAboveStableOffset) {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Partition {
         let reset = self.replica()?.state.reset;
         let reset = reset.filter(|reset| reset.adopts_bucket && self.is_diskless())?;
         let last_epoch = reset.leader_epoch.saturating_sub(1);
-        let (_, end) = self.log().epoch_end(last_epoch, self.log_end())?;
+        let end = self.log().epoch_end(last_epoch, self.log_end())?.end_offset;
         Some(end).filter(|end| *end > self.log_start())
     }
 

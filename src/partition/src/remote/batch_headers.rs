@@ -7,9 +7,15 @@ use bytes::{Buf, Bytes};
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_storage::Read;
 
+/// The part of a batch that producer state depends on.
+pub(super) struct BatchHead {
+    /// The parsed header.
+    pub(super) header: BatchHeader,
+    /// The whole batch if it is a control batch, and otherwise the header's bytes only.
+    pub(super) bytes: smallvec::SmallVec<[u8; 128]>,
+}
+
 /// An iterator over the batch headers in a [`Read`], whose batches have already been validated.
-/// Each header comes with the bytes of the whole batch if it is a control batch, and otherwise with
-/// the header's bytes only.
 pub(super) struct BatchHeaders<'a> {
     current: &'a [u8],
     rest: std::slice::Iter<'a, Bytes>,
@@ -39,7 +45,7 @@ impl<'a> BatchHeaders<'a> {
 }
 
 impl Iterator for BatchHeaders<'_> {
-    type Item = (BatchHeader, smallvec::SmallVec<[u8; 128]>);
+    type Item = BatchHead;
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut bytes = smallvec::SmallVec::new();
@@ -50,6 +56,6 @@ impl Iterator for BatchHeaders<'_> {
                 bytes.extend_from_slice(part);
             }
         })?;
-        Some((header, bytes))
+        Some(BatchHead { header, bytes })
     }
 }

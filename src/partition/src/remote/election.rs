@@ -2,12 +2,11 @@
 //! older of the two. Uploaded records are committed, so a leader normally has them all. If it does
 //! not, it must neither delete the remote records nor reuse their offsets.
 //!
-//! - The *bucket* is the object store of tiered storage.
-//! - The *manifest* is the object that lists the partition's remote segments and leader epochs.
-//! - A *snapshot* is the backup of a compacted topic. A manifest's segments are either a snapshot
-//!   or *tiered*.
-//! - The *unforked end*, `upto` in the code, is the log end offset, or the start of the first epoch
-//!   in which two copies of a cluster wrote different records.
+//! [`Partition::pending_bucket_check`] decides whether a newly elected replica needs the
+//! comparison. If so, the broker calls [`Partition::check_bucket_and_lead`]. That function loads
+//! the *manifest*, which lists the partition's segments and leader epochs in the *bucket* (object
+//! storage). It has three outcomes: the replica leads with its own log, it first replaces its log
+//! with the bucket's records, or it reports a conflict to the controller.
 //!
 //! A log can lack uploaded records for two reasons:
 //!
@@ -17,10 +16,10 @@
 //! - A *conflict*: the cluster runs on a copy of older disks, and another copy of the cluster has
 //!   written to the bucket since.
 //!
-//! [`Partition::pending_bucket_check`] decides whether a newly elected replica needs the
-//! comparison. If so, the broker calls [`Partition::check_bucket_and_lead`], which has three
-//! outcomes: the replica leads with its own log, it first replaces its log with the bucket's
-//! records, or it reports a conflict to the controller.
+//! Two such copies can write different records in the same leader epoch, so the log is compared
+//! only up to its *unforked end*: the start of the first such epoch, or else the log end offset.
+//!
+//! A manifest's segments are either *tiered*, or a *snapshot*: the backup of a compacted topic.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.
@@ -37,6 +36,7 @@ use tailwater_tiered::{Bucket, Manifest, ManifestKind, SegmentReader};
 
 use super::reconcile::common_end;
 use super::{ReplicaVersion, TieringError};
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::role::Replica;
 use crate::{Partition, PartitionError, Truncation};
 
@@ -48,6 +48,14 @@ const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum BucketCheck {
     Optional,
     Required,
+}
+
+/// The bucket's latest manifest, and how far the local log can be compared with it.
+pub(crate) struct ComparedManifest {
+    /// The manifest.
+    pub(crate) manifest: Rc<Manifest>,
+    /// The log's [unforked end](Partition::unforked_end).
+    pub(crate) unforked_end: i64,
 }
 
 impl Partition {
@@ -126,8 +134,11 @@ impl Partition {
 
         // If the bucket is ahead, replace the log with its records.
         let mut aborts = Vec::new();
-        if let Some((manifest, upto)) = manifest
-            && self.must_adopt_bucket(&manifest, upto)?
+        if let Some(ComparedManifest {
+            manifest,
+            unforked_end,
+        }) = manifest
+            && self.must_adopt_bucket(&manifest, unforked_end)?
         {
             if manifest.kind == ManifestKind::Tiered {
                 let log_start = manifest.log_start.max(self.log_start());
@@ -136,7 +147,7 @@ impl Partition {
                 Box::pin(self.download_snapshot(bucket, &manifest)).await?;
                 // Abort the open transactions once this replica leads. Their coordinator was in the
                 // other copy of the cluster, so no marker would end them.
-                aborts = self.producers().aborts();
+                aborts = self.producers().abort_markers();
             }
             count(Counter::RemoteReplicaAttaches);
             tracing::warn!(
@@ -198,8 +209,12 @@ impl Partition {
         let manifest = self.load_for_comparison(bucket).await?;
         self.check_available()?;
         self.is_behind_bucket.set(false);
-        if let Some((manifest, upto)) = manifest {
-            self.check_history(&manifest, upto, self.leader_epoch())?;
+        if let Some(ComparedManifest {
+            manifest,
+            unforked_end,
+        }) = manifest
+        {
+            self.check_history(&manifest, unforked_end, self.leader_epoch())?;
         }
         Ok(())
     }
@@ -208,12 +223,15 @@ impl Partition {
     pub(crate) async fn load_for_comparison(
         &self,
         bucket: &Bucket,
-    ) -> Result<Option<(Rc<Manifest>, i64)>, TieringError> {
+    ) -> Result<Option<ComparedManifest>, TieringError> {
         let Some(manifest) = bucket.load_manifest(self.tp()).await? else {
             return Ok(None);
         };
-        let upto = self.unforked_end(bucket, &manifest, self.log_end()).await?;
-        Ok(Some((manifest, upto)))
+        let unforked_end = self.unforked_end(bucket, &manifest, self.log_end()).await?;
+        Ok(Some(ComparedManifest {
+            manifest,
+            unforked_end,
+        }))
     }
 
     /// Records that the check of `leader_epoch` is done, and begins to lead if this replica is
@@ -229,10 +247,13 @@ impl Partition {
         }
     }
 
-    /// Returns whether the manifest's records must replace the log. `upto` is the [unforked
-    /// end](Self::unforked_end). Fails if the records conflict with the log and the controller has
-    /// yet to record that conflict.
-    fn must_adopt_bucket(&self, manifest: &Manifest, upto: i64) -> Result<bool, TieringError> {
+    /// Returns whether the manifest's records must replace the log. Fails if the records conflict
+    /// with the log and the controller has yet to record that conflict.
+    fn must_adopt_bucket(
+        &self,
+        manifest: &Manifest,
+        unforked_end: i64,
+    ) -> Result<bool, TieringError> {
         let Some(replica) = self.replica() else {
             return Ok(false);
         };
@@ -242,18 +263,21 @@ impl Partition {
 
         // A conflict can be recorded only in a cluster's metadata.
         let is_recordable = image.cluster().is_some();
+
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
         let is_empty = self.log_start() == self.log_end();
 
         // This replica has not led in the current epoch yet, so only an earlier epoch can have
         // written the manifest. Report a new conflict to the caller. If the controller already
         // knows of a conflict, keep the local log.
-        if let Err(conflict) = self.check_history(manifest, upto, self.leader_epoch() - 1) {
+        let writer_epoch_max = self.leader_epoch() - 1;
+        if let Err(conflict) = self.check_history(manifest, unforked_end, writer_epoch_max) {
+            // Without a cluster's metadata, no reset could explain the difference either. Assume
+            // that an empty log was lost, and recover it from an earlier leader's tiered records.
+            if !is_recordable {
+                return Ok(is_tiered && is_empty && manifest.leader_epoch < self.leader_epoch());
+            }
             return match image.settings().bucket_conflict {
-                // Without recorded resets, an empty log counts as a lost one.
-                _ if !is_recordable => {
-                    Ok(is_tiered && is_empty && manifest.leader_epoch < self.leader_epoch())
-                }
                 BucketConflict::None => Err(conflict),
                 BucketConflict::Detected | BucketConflict::Detached => Ok(false),
             };
@@ -261,25 +285,26 @@ impl Partition {
 
         // Tiered records may replace a log that is a prefix of them. Anything else needs a reset
         // that adopts the bucket.
-        let is_prefix = is_empty || self.common_end_with(manifest, upto) == self.log_end();
+        let is_prefix = is_empty || self.common_end_with(manifest, unforked_end) == self.log_end();
         let is_adopted = reset.is_some_and(|reset| {
             reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
         });
         let is_snapshot = manifest.kind == ManifestKind::Snapshot && self.topic().config.compact;
         let may_replace = (is_tiered && (is_prefix || is_adopted)) || (is_snapshot && is_adopted);
-        Ok(self.lacks_records_of(manifest, upto) && may_replace)
+        Ok(self.lacks_records_of(manifest, unforked_end) && may_replace)
     }
 
     /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have
-    /// written the manifest. `upto` is the [unforked end](Self::unforked_end). Returns whether a
-    /// reset has discarded some of its records.
+    /// written the manifest. Returns whether a reset has discarded some of its records.
+    ///
+    /// Also stores the result for [`Self::is_behind_bucket`], whether or not the check passes.
     pub(crate) fn check_history(
         &self,
         manifest: &Manifest,
-        upto: i64,
+        unforked_end: i64,
         writer_epoch_max: i32,
     ) -> Result<bool, TieringError> {
-        let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
+        let last_epoch = manifest.epochs.last().map_or(-1, |last| last.leader_epoch);
         // A log that was restored from a snapshot ends before the snapshot if compaction had
         // removed the last batches. That is no conflict. A restore is recognized by its jump in the
         // leader epoch, of at least `LEADER_EPOCH_GAP`.
@@ -290,9 +315,10 @@ impl Partition {
 
         // A standalone broker is the only writer, so the bucket must never be ahead of it.
         let Some(replica) = self.replica() else {
-            // The snapshot of a topic that is no longer compacted is out of date.
-            let is_behind = (self.topic().config.compact || manifest.kind == ManifestKind::Tiered)
-                && self.lacks_records_of(manifest, upto)
+            // Ignore the snapshot of a topic that is no longer compacted, which is out of date.
+            let is_relevant = self.topic().config.compact || manifest.kind == ManifestKind::Tiered;
+            let is_behind = is_relevant
+                && self.lacks_records_of(manifest, unforked_end)
                 && !is_restored_by(self.leader_epoch());
             self.is_behind_bucket.set(is_behind);
             let number = manifest.number;
@@ -310,7 +336,7 @@ impl Partition {
             .reset
             .is_some_and(|reset| reset.leader_epoch > last_epoch);
         let lacks_records =
-            self.lacks_records_of(manifest, upto) && !is_restored_by(manifest.leader_epoch);
+            self.lacks_records_of(manifest, unforked_end) && !is_restored_by(manifest.leader_epoch);
         let is_behind = lacks_records && !is_reset;
         self.is_behind_bucket.set(is_behind);
         if !is_behind && manifest.leader_epoch <= writer_epoch_max {
@@ -324,12 +350,12 @@ impl Partition {
         })
     }
 
-    /// Returns the offset below which the log, up to `upto`, has the same leader epochs as the
-    /// manifest.
-    fn common_end_with(&self, manifest: &Manifest, upto: i64) -> i64 {
+    /// Returns the offset below which the log, up to `unforked_end`, has the same leader epochs as
+    /// the manifest.
+    fn common_end_with(&self, manifest: &Manifest, unforked_end: i64) -> i64 {
         common_end(
             &self.leader_epochs(),
-            upto,
+            unforked_end,
             &manifest.epochs,
             manifest.end_offset(),
         )
@@ -337,23 +363,30 @@ impl Partition {
 
     /// Returns whether the manifest has records that the log lacks, because the log ends earlier or
     /// diverges from it.
-    fn lacks_records_of(&self, manifest: &Manifest, upto: i64) -> bool {
+    fn lacks_records_of(&self, manifest: &Manifest, unforked_end: i64) -> bool {
         let start = manifest.log_start.max(self.log_start());
         let end = manifest.end_offset();
         let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
-            self.common_end_with(manifest, upto)
+            self.common_end_with(manifest, unforked_end)
         } else {
             // The epoch lists cannot be compared, because a replica of a compacted log does not
             // know the epochs whose records were removed before it copied them. Instead, take the
             // start of the first local epoch that is later than all of the manifest's.
-            let last_epoch = manifest.epochs.last().map_or(i32::MAX, |(epoch, _)| *epoch);
+            let last_epoch = manifest
+                .epochs
+                .last()
+                .map_or(i32::MAX, |last| last.leader_epoch);
             let later = self
                 .leader_epochs()
                 .into_iter()
-                .find(|(epoch, _)| *epoch > last_epoch);
-            later.map_or(end, |(_, start)| start)
+                .find(|entry| entry.leader_epoch > last_epoch);
+            later.map_or(end, |entry| entry.start_offset)
         };
-        end > upto || diverges_at.max(start) < end
+
+        // A divergence among records that either side has already deleted does not matter.
+        let log_ends_earlier = unforked_end < end;
+        let diverges = diverges_at.max(start) < end;
+        log_ends_earlier || diverges
     }
 
     /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so
@@ -385,7 +418,11 @@ impl Partition {
                 for batch in batches(&bytes) {
                     let batch =
                         batch.map_err(|error| PartitionError::Storage(error.to_string()))?;
-                    self.copy_batch(bytes.slice(batch.range), &batch.header, i64::MAX)?;
+                    self.copy_batch(
+                        bytes.slice(batch.range),
+                        &batch.header,
+                        NO_PRODUCER_EXPIRATION_MS,
+                    )?;
                 }
                 self.sync().await?;
             }

@@ -43,14 +43,16 @@ impl FollowerTiering {
         bucket: &Bucket,
     ) -> Result<(), TieringError> {
         let log = partition.log();
-        let offsets = || (log.local_log_start(), log.has_remote_only_records());
+        let local_extent = || (log.local_log_start(), log.has_remote_only_records());
 
         // Read the manifest only if it could let this replica delete something.
         let is_due = match partition.tiering_mode() {
             TieringMode::Copy => {
                 let stable_end = partition.last_stable_offset().0;
-                log.locally_retained_from(partition.local_retention(), stable_end, wall_clock_ms())
-                    > log.local_log_start()
+                let retention = partition.local_retention();
+                let retained_from =
+                    log.locally_retained_from(retention, stable_end, wall_clock_ms());
+                retained_from > log.local_log_start()
             }
             TieringMode::Retain => false,
             TieringMode::Delete | TieringMode::Compacted => log.has_remote_only_records(),
@@ -59,11 +61,11 @@ impl FollowerTiering {
             return Ok(());
         }
 
-        let before = offsets();
+        let before = local_extent();
         Box::pin(follow_manifest(partition, bucket)).await?;
 
         // Read the manifest less and less often while that frees nothing.
-        let wait = if offsets() == before {
+        let wait = if local_extent() == before {
             let interval = Duration::from_millis(bucket.config().task_interval_ms);
             let first = Backoff::new(interval, interval.saturating_mul(WAIT_INTERVALS_MAX));
             self.backoff.get_or_insert(first).next_delay()
@@ -118,9 +120,13 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
 
     // Rely only on a manifest of the current leader. If that leader was elected uncleanly, it may
     // drop segments that an earlier leader's manifest lists.
-    let covers_log =
-        manifest.leader_epoch >= version.leader_epoch && manifest.log_start <= log.log_start();
-    if covers_log
+    let is_of_current_leader = manifest.leader_epoch >= version.leader_epoch;
+
+    // The matching segments must also leave no gap: they reach from the log start offset at least
+    // to the first local record.
+    let covers_log_start = manifest.log_start <= log.log_start();
+    if is_of_current_leader
+        && covers_log_start
         && let Some(end_offset) = matching_end
         && end_offset >= log.local_log_start()
     {

@@ -57,22 +57,24 @@ impl Partition {
 
         // Walk back through the epochs that both sides have, until one is not forked.
         loop {
-            let end = common_end(&epochs, upto, &manifest.epochs, manifest.end_offset());
-            let Some((_, start)) = epochs.iter().rfind(|(_, start)| *start < end) else {
+            let shared_end = common_end(&epochs, upto, &manifest.epochs, manifest.end_offset());
+            let Some(epoch) = epochs.iter().rfind(|entry| entry.start_offset < shared_end) else {
                 return Ok(upto);
             };
 
             // Stop at an epoch that is known to match, or whose last common batch has been deleted
             // on either side.
-            let is_recorded = *start < recorded_end && recorded_end > self.log_start();
-            let is_comparable = end > manifest.log_start.max(self.local_log_start());
-            if is_recorded
-                || !is_comparable
-                || !Box::pin(self.is_forked_before(bucket, manifest, end)).await?
-            {
+            let is_recorded = epoch.start_offset < recorded_end && recorded_end > self.log_start();
+            let is_comparable = shared_end > manifest.log_start.max(self.local_log_start());
+            if is_recorded || !is_comparable {
                 return Ok(upto);
             }
-            upto = *start;
+
+            let is_forked = Box::pin(self.is_forked_before(bucket, manifest, shared_end)).await?;
+            if !is_forked {
+                return Ok(upto);
+            }
+            upto = epoch.start_offset;
         }
     }
 
@@ -141,7 +143,7 @@ impl Partition {
             return Ok(None);
         }
         let read = self.log().read_uncached(offset, self.log_end(), 1).await?;
-        let header = BatchHeaders::new(&read).next().map(|(header, _)| header);
+        let header = BatchHeaders::new(&read).next().map(|batch| batch.header);
         Ok(header.filter(|header| header.base_offset <= offset))
     }
 }
@@ -157,10 +159,11 @@ pub fn batches_differ(local: &BatchHeader, remote: &BatchHeader) -> bool {
         )
     };
 
-    // Compaction changes the CRC, so compare CRCs only if neither batch has been rewritten.
+    // Compaction changes the CRC, so compare CRCs only if neither batch has been rewritten. An
+    // original batch has a record for each of its offsets, and no delete horizon.
     let is_original = |header: &BatchHeader| {
         header.record_count > header.last_offset_delta && !header.attributes.has_delete_horizon()
     };
     identity(local) != identity(remote)
-        || is_original(local) && is_original(remote) && local.crc != remote.crc
+        || (is_original(local) && is_original(remote) && local.crc != remote.crc)
 }

@@ -3,16 +3,19 @@
 //! The broker's tiering task owns one [`LeaderTiering`] for each leader epoch. It calls
 //! [`LeaderTiering::maintain`] periodically, and [`LeaderTiering::upload`] for each closed segment.
 //!
-//! - The *manifest* is the object in the bucket that lists the partition's remote segments. Each
-//!   change *commits* a new version. The local log *records* the last version that it relies on.
-//! - A leader starts a *session* by committing a manifest that *fences* the earlier writers. It
-//!   then *reconciles* the manifest with its log, by dropping the segments that do not match.
-//! - A *sweep* lists the partition's objects and deletes the orphaned ones, such as the remains of
-//!   a failed upload.
+//! The *manifest* is the object in the bucket that lists the partition's remote segments. Each
+//! change *commits* a new version, and the local log *records* the last one that it relies on.
+//!
+//! 1. The first `maintain` starts a *session*: it commits a manifest that *fences* the earlier
+//!    writers, and *reconciles* it with the log by dropping the segments that do not match.
+//! 2. Each `upload` stores one segment, and commits a manifest that lists it.
+//! 3. Each later `maintain` applies local and total retention. Now and then it also *sweeps*: it
+//!    lists the partition's objects and deletes the orphaned ones, such as a failed upload's.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -140,7 +143,11 @@ impl LeaderTiering {
     pub async fn upload(&mut self, producer_expiration_ms: i64) -> Result<(), TieringError> {
         let partition = &self.partition;
         partition.check_version(self.version)?;
-        let Some((from, upto)) = self.next_upload() else {
+        let Some(Range {
+            start: from,
+            end: upto,
+        }) = self.next_upload()
+        else {
             return Ok(());
         };
         let Some(writer) = &mut self.writer else {
@@ -179,7 +186,7 @@ impl LeaderTiering {
     /// Returns the offsets from the end of the remote records to the end of a closed segment, if
     /// they are stable. The start can be inside a local segment, because replicas roll at different
     /// offsets.
-    fn next_upload(&self) -> Option<(i64, i64)> {
+    fn next_upload(&self) -> Option<Range<i64>> {
         let partition = &self.partition;
         let writer = self.writer.as_ref().filter(|writer| writer.is_usable())?;
         let from = writer.manifest().end_offset();
@@ -190,7 +197,12 @@ impl LeaderTiering {
             |_| partition.log_end(),
         );
         let is_copying = self.is_reconciled && partition.tiering_mode() == TieringMode::Copy;
-        (is_copying && from >= partition.log_start() && upto <= stable_end).then_some((from, upto))
+
+        // If records beyond the manifest's end were deleted, wait until `maintain` has committed
+        // the new log start offset.
+        let has_first_record = from >= partition.log_start();
+        let is_stable = upto <= stable_end;
+        (is_copying && has_first_record && is_stable).then_some(from..upto)
     }
 
     /// Returns the writer, after starting a session if necessary. Returns `None` if tiering is
@@ -251,7 +263,8 @@ impl LeaderTiering {
     ) -> Result<(), TieringError> {
         let partition = Rc::clone(&self.partition);
         if mode == TieringMode::Delete {
-            // Drop all segments, by cutting the manifest at offset 0.
+            // Drop all segments, by cutting the manifest at offset 0. Read the mode again, because
+            // tiering may have been enabled while the session was started.
             if writer.manifest().segment_count() > 0 && partition.tiering_mode() == mode {
                 partition
                     .commit_manifest(writer, self.version, Some(0), Vec::new())
@@ -307,6 +320,9 @@ impl LeaderTiering {
             return Ok(0);
         }
 
+        // A segment or page has expired if the log exceeds `retention.bytes` by at least its size,
+        // or if it is older than `retention.ms`. `max(1)` keeps an empty segment from expiring
+        // when there is no excess.
         let is_expired = |bytes: u64, newest_ms: i64| {
             bytes.max(1) <= excess_bytes || expired_before_ms > Some(newest_ms)
         };

@@ -2,16 +2,18 @@
 //! segments to object storage and keeps a list of them there, and replicas then delete their local
 //! copies. This file has the types and the local steps that the submodules share.
 //!
-//! Terms (the design is in docs/decisions/tiered-storage.md):
+//! A segment moves to the *bucket* (object storage) in three steps:
 //!
-//! - The *bucket* is the object store.
-//! - A *manifest* is an object that lists a partition's remote segments. Manifests are numbered,
-//!   and the latest one counts.
-//! - The *recorded* manifest is the one that the local log's checkpoint names and relies on.
-//! - A *snapshot* is the backup of a compacted topic in the bucket. Such a topic is not tiered, and
-//!   a separate task backs it up.
-//! - A *diskless* partition commits new records to a log in the bucket, the *journal*, instead of
-//!   to followers. Its local log is only a cache.
+//! 1. The leader uploads the segment.
+//! 2. The leader writes a *manifest*, an object that lists the partition's remote segments.
+//!    Manifests are numbered, and the latest one counts.
+//! 3. Each replica *records* that manifest in its log's checkpoint. From then on, it may delete its
+//!    local copy.
+//!
+//! Two kinds of partition differ. A compacted one is not tiered; a separate task keeps a backup of
+//! it in the bucket, the *snapshot*. A *diskless* one commits new records to a log in the bucket,
+//! the *journal*, instead of to followers, and its local log is only a cache. The design is in
+//! docs/decisions/tiered-storage.md.
 //!
 //! The submodules are:
 //!
@@ -46,7 +48,9 @@ mod takeover;
 mod upload;
 
 use tailwater_shards::wall_clock_ms;
-use tailwater_storage::{LocalRetention, ReadError, RemoteSummary, StorageError, Timeline};
+use tailwater_storage::{
+    EpochStart, LocalRetention, ReadError, RemoteSummary, StorageError, Timeline,
+};
 use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
 pub use self::follower::FollowerTiering;
@@ -192,7 +196,7 @@ impl Partition {
     }
 
     /// Returns each leader epoch from the log start offset on with its start offset, oldest first.
-    pub fn leader_epochs(&self) -> Vec<(i32, i64)> {
+    pub fn leader_epochs(&self) -> Vec<EpochStart> {
         self.log().epochs()
     }
 

@@ -15,6 +15,7 @@ use tailwater_tiered::{Bucket, Manifest, ManifestKind, RemoteError, RemoteSegmen
 use super::TieringError;
 use super::batch_headers::BatchHeaders;
 use crate::Partition;
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::producer_state::ProducerStates;
 
 impl Partition {
@@ -79,7 +80,7 @@ impl Partition {
                 next: segment.end_offset,
                 ..Read::default()
             };
-            replay(&mut producers, &read, i64::MAX).await;
+            replay(&mut producers, &read, NO_PRODUCER_EXPIRATION_MS).await;
         }
         Ok(producers.snapshot())
     }
@@ -89,13 +90,13 @@ impl Partition {
 pub(super) async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
     let now_ms = wall_clock_ms();
     let mut work = YieldBudget::default();
-    for (header, control_batch) in BatchHeaders::new(read) {
-        if let Some(batch) = BatchSummary::of(&header, &control_batch) {
+    for head in BatchHeaders::new(read) {
+        if let Some(batch) = BatchSummary::of(&head.header, &head.bytes) {
             producers.copy(&batch, now_ms, expiration_ms);
         }
         work.spend(1).await;
     }
 
-    // Call this for its side effect: it forgets the transactions that have ended.
-    producers.stable_end(read.next);
+    // Remote records are committed, so the transactions that have ended need no more tracking.
+    producers.forget_committed(read.next);
 }

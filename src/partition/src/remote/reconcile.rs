@@ -1,17 +1,13 @@
 //! Compares tiered storage with a new leader's log, and makes that leader the only writer.
 //!
-//! - The *bucket* is the object store of tiered storage.
-//! - A partition's *manifests* are numbered objects in the bucket. The latest one lists the remote
-//!   segments.
-//! - The *recorded* manifest is the one that the local log's checkpoint names and relies on.
-//! - A *fence* is a manifest that keeps all earlier writers from committing another.
-//! - A writer's *session* begins with its fence, and is identified by that manifest's number.
-//!
-//! [`Reconciliation::run`] has three steps:
+//! A partition's remote segments are listed by the latest of its *manifests*, which are numbered
+//! objects in the *bucket* (object storage). The local log's checkpoint names the manifest on which
+//! the log relies, the *recorded* one. [`Reconciliation::run`] has three steps:
 //!
 //! 1. It checks, without writing, that this cluster wrote the latest manifest (which is otherwise
 //!    *foreign*), and that no remote records are lost.
-//! 2. It fences the earlier writers.
+//! 2. It commits a *fence*, a manifest that keeps all earlier writers from committing another. The
+//!    fence's number identifies the new writer's *session*.
 //! 3. It repairs the differences, so that the remote segments are a prefix of the log.
 //!
 //! Throughout, `kept_end` is the end of the remote segments that match the log, or `None` if no
@@ -26,7 +22,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count};
-use tailwater_storage::RemoteSummary;
+use tailwater_storage::{EpochStart, RemoteSummary};
 use tailwater_tiered::{
     Bucket, Manifest, ManifestEdit, ManifestKind, ManifestWriter, RemoteSegment,
 };
@@ -37,17 +33,21 @@ use crate::Partition;
 /// Returns the offset below which two logs are identical, given their leader epochs and end
 /// offsets: the end of the latest epoch that both have (KIP-279). Returns 0 if there is none.
 pub(super) fn common_end(
-    ours: &[(i32, i64)],
+    ours: &[EpochStart],
     our_end: i64,
-    theirs: &[(i32, i64)],
+    theirs: &[EpochStart],
     their_end: i64,
 ) -> i64 {
-    let end_of = |epochs: &[(i32, i64)], index: usize| {
-        epochs.get(index + 1).map_or(i64::MAX, |(_, start)| *start)
+    let end_of = |epochs: &[EpochStart], index: usize| {
+        epochs
+            .get(index + 1)
+            .map_or(i64::MAX, |next| next.start_offset)
     };
 
-    for (their_index, (epoch, _)) in theirs.iter().enumerate().rev() {
-        if let Ok(our_index) = ours.binary_search_by_key(epoch, |(epoch, _)| *epoch) {
+    for (their_index, their_entry) in theirs.iter().enumerate().rev() {
+        if let Ok(our_index) =
+            ours.binary_search_by_key(&their_entry.leader_epoch, |entry| entry.leader_epoch)
+        {
             let epoch_end = end_of(ours, our_index).min(end_of(theirs, their_index));
             return epoch_end.min(our_end).min(their_end);
         }
@@ -170,15 +170,15 @@ impl Reconciliation<'_> {
         let recorded = partition.remote_summary();
         let mut kept_end = None;
         if let Some(latest) = &latest {
-            let upto = partition
+            let unforked_end = partition
                 .unforked_end(bucket, latest, partition.log_end())
                 .await?;
-            kept_end = partition.matching_end(bucket, latest, upto).await?;
+            kept_end = partition.matching_end(bucket, latest, unforked_end).await?;
             partition.check_version(version)?;
-            partition.check_history(latest, upto, version.leader_epoch)?;
+            partition.check_history(latest, unforked_end, version.leader_epoch)?;
             self.check_writer(latest, kept_end)?;
             self.check_coverage(latest, kept_end)?;
-            self.record_number(latest.number).await?;
+            self.record_manifest_number(latest.number).await?;
         }
 
         let mut writer = ManifestWriter::fence(
@@ -207,7 +207,7 @@ impl Reconciliation<'_> {
     /// On a standalone broker, durably records a manifest's number before its successor is written.
     /// This keeps the bucket at most one manifest ahead of the checkpoint, also over repeated
     /// crashes.
-    async fn record_number(&self, manifest: u64) -> Result<(), TieringError> {
+    async fn record_manifest_number(&self, manifest: u64) -> Result<(), TieringError> {
         let log = self.partition.log();
         if let Some(recorded) = log
             .remote()
@@ -246,31 +246,41 @@ impl Reconciliation<'_> {
         let is_standalone = self.is_standalone();
         let recorded = self.partition.remote_summary();
         // Another writer has been active if the manifest's session is not this replica's last one.
-        // A manifest that is only a fence (`session == number`) does not count: it may be this
-        // replica's own, after a fence that seemed to fail but took effect.
-        let is_other_session = ![*self.session, latest.number].contains(&latest.session);
+        // A manifest that is only a fence does not count: it may be this replica's own, after a
+        // fence that seemed to fail but took effect.
+        let is_only_fence = latest.session == latest.number;
+        let is_other_session = latest.session != *self.session && !is_only_fence;
+
         // A standalone broker that mirrors another cluster keeps its leader epoch over a restart,
         // so the other session may be its own.
         let is_other_session =
             is_other_session && !(is_standalone && self.partition.is_mirroring());
 
         if latest.leader_epoch > epoch {
-            foreign("its leader epoch is higher than this broker's")
-        } else if latest.kind == ManifestKind::Snapshot {
-            Ok(())
-        } else if latest.leader_epoch == epoch && is_other_session {
-            foreign("another writer uses the same leader epoch")
-        } else if is_standalone
-            && recorded.is_some_and(|summary| latest.number > summary.manifest + 1)
-        {
-            foreign("it is newer than any that this broker has written")
-        } else if is_standalone
-            && (self.diverges(latest, kept_end) || latest.log_start > self.partition.log_end())
-        {
-            foreign("it has records that this broker's log does not have")
-        } else {
-            Ok(())
+            return foreign("its leader epoch is higher than this broker's");
         }
+        // The remaining checks do not apply to the backup from when the topic was compacted.
+        if latest.kind == ManifestKind::Snapshot {
+            return Ok(());
+        }
+        if latest.leader_epoch == epoch && is_other_session {
+            return foreign("another writer uses the same leader epoch");
+        }
+
+        // In a cluster, other leaders may have written any number of manifests and records.
+        if !is_standalone {
+            return Ok(());
+        }
+
+        // A standalone broker is the only writer. A crash between a commit and the checkpoint can
+        // leave the bucket one manifest ahead, but no more.
+        if recorded.is_some_and(|summary| latest.number > summary.manifest + 1) {
+            return foreign("it is newer than any that this broker has written");
+        }
+        if self.diverges(latest, kept_end) || latest.log_start > self.partition.log_end() {
+            return foreign("it has records that this broker's log does not have");
+        }
+        Ok(())
     }
 
     /// Checks that `latest` has the records that are not local, unless another leader can have
@@ -278,8 +288,13 @@ impl Reconciliation<'_> {
     fn check_coverage(&self, latest: &Manifest, kept_end: Option<i64>) -> Result<(), TieringError> {
         let log = self.partition.log();
         let expected = log.remote().map_or(0, |summary| summary.manifest);
-        let lacks_records = log.has_remote_only_records() && kept_end < Some(log.local_log_start());
-        if lacks_records && (self.is_standalone() || latest.number == expected) {
+        let lacks_records =
+            log.has_remote_only_records() && kept_end.is_none_or(|end| end < log.local_log_start());
+
+        // Another leader can have deleted the records only in a cluster, and only by writing a
+        // manifest after the recorded one.
+        let may_be_deleted_by_other = !self.is_standalone() && latest.number != expected;
+        if lacks_records && !may_be_deleted_by_other {
             Err(TieringError::ManifestLost { expected })
         } else {
             Ok(())
@@ -308,8 +323,8 @@ impl Reconciliation<'_> {
         }
 
         // If the remote segments end before the local log starts, there is a gap between them. Keep
-        // them only if they are from the same period of tiering as the manifest that the log relied
-        // on.
+        // them unless tiering was disabled and enabled again since the recorded manifest. In that
+        // case, the remote records on which this log relied were deleted on purpose.
         if kept_end.is_some_and(|end| end < local_start)
             && self.was_replaced_since(&manifest, recorded).await?
         {
@@ -338,7 +353,11 @@ impl Reconciliation<'_> {
                          these offsets"
                     );
                     let gap = writer.begin_segment(end);
-                    append.push(gap.finish(local_start, 0, Vec::new(), Bytes::new()).await?);
+                    let newest_ms = 0;
+                    append.push(
+                        gap.finish(local_start, newest_ms, Vec::new(), Bytes::new())
+                            .await?,
+                    );
                 }
             }
         }
@@ -348,7 +367,7 @@ impl Reconciliation<'_> {
         if is_intact && append.is_empty() && manifest.log_start == partition.log_start() {
             return partition.record_manifest(&manifest, self.version).await;
         }
-        self.record_number(manifest.number).await?;
+        self.record_manifest_number(manifest.number).await?;
         partition
             .commit_manifest(writer, self.version, Some(kept_end.unwrap_or(0)), append)
             .await
@@ -375,14 +394,51 @@ mod tests {
 
     #[test]
     fn logs_match_up_to_the_end_of_their_latest_common_epoch() {
-        let remote = [(1, 0), (3, 40), (4, 70)];
+        let remote = [
+            EpochStart::new(1, 0),
+            EpochStart::new(3, 40),
+            EpochStart::new(4, 70),
+        ];
         assert_eq!(
-            common_end(&[(3, 50), (4, 70), (6, 95)], 99, &remote, 90),
+            common_end(
+                &[
+                    EpochStart::new(3, 50),
+                    EpochStart::new(4, 70),
+                    EpochStart::new(6, 95)
+                ],
+                99,
+                &remote,
+                90
+            ),
             90
         );
-        assert_eq!(common_end(&[(1, 0), (3, 40)], 60, &remote, 90), 60);
-        assert_eq!(common_end(&[(1, 0), (2, 45)], 99, &remote, 90), 40);
-        assert_eq!(common_end(&[(1, 0), (5, 30)], 99, &remote, 90), 30);
-        assert_eq!(common_end(&[(5, 0)], 99, &remote, 90), 0);
+        assert_eq!(
+            common_end(
+                &[EpochStart::new(1, 0), EpochStart::new(3, 40)],
+                60,
+                &remote,
+                90
+            ),
+            60
+        );
+        assert_eq!(
+            common_end(
+                &[EpochStart::new(1, 0), EpochStart::new(2, 45)],
+                99,
+                &remote,
+                90
+            ),
+            40
+        );
+        assert_eq!(
+            common_end(
+                &[EpochStart::new(1, 0), EpochStart::new(5, 30)],
+                99,
+                &remote,
+                90
+            ),
+            30
+        );
+        assert_eq!(common_end(&[EpochStart::new(5, 0)], 99, &remote, 90), 0);
     }
 }

@@ -2,14 +2,11 @@
 //! The leader locks out its predecessor, and loads every record that may have been acknowledged.
 //! That is called a *takeover*; see docs/decisions/diskless.md.
 //!
-//! - The *bucket* is the object store.
-//! - A *diskless* partition keeps its records in the bucket, and its local log is only a cache.
-//! - The latest *manifest* is the object that lists the segments with the older records.
-//! - A *journal* is a log of small objects with the newer records. Earlier leaders uploaded each
-//!   batch to one before they acknowledged it.
-//! - A *fence* is an object that tells a journal's writer that a new leader has taken over.
-//! - The *mark* ([`JournalMark`]), which the controller stores, is the offset up to which records
-//!   may have been acknowledged.
+//! Such a *diskless* partition has its records in two places in the *bucket* (object storage). The
+//! older ones are in segments, which the latest *manifest* lists. The newer ones are in *journals*,
+//! logs of small objects to which earlier leaders uploaded each batch before they acknowledged it.
+//! The controller stores the *mark* ([`JournalMark`]), the offset up to which records may have been
+//! acknowledged. The local log is only a cache.
 //!
 //! The previous leader may still be running and writing. In [`take_over`], the new leader takes
 //! these steps:
@@ -17,8 +14,8 @@
 //! 1. It commits a manifest in its leader epoch, after which no earlier leader can commit one. That
 //!    manifest's number identifies the new leader's *session*.
 //! 2. It replaces its local log with the manifest's segments.
-//! 3. It fences the previous leader's journal, and then replays all journals. The replay must reach
-//!    the mark.
+//! 3. It writes a *fence*, an object that tells the previous leader's journal of the takeover, and
+//!    then replays all journals. The replay must reach the mark.
 //! 4. It commits a second manifest, which closes the old journals where the replay ended, and names
 //!    its own journal.
 //! 5. If the replay did not end exactly at the mark, it has the controller record a new mark. Then
@@ -62,6 +59,7 @@ use tailwater_tiered::{
 };
 
 use super::{ReplicaVersion, TieringError, summary_of};
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::{MarkStore, Partition, PartitionError, Truncation};
 
 /// The most partitions that write their manifests at the same time.
@@ -237,6 +235,7 @@ impl<'a> Takeover<'a> {
                 .update(|end| end.max(committed));
         }
 
+        // A partition that has never had a manifest or a record has nothing to replace.
         if !is_new {
             partition.attach_remote(bucket, writer.manifest()).await?;
         }
@@ -355,6 +354,9 @@ impl<'a> Takeover<'a> {
             .ok_or(PartitionError::WrongRole)?;
 
         let manifest = Rc::clone(self.writer.manifest());
+
+        // Dropping the result skips the wait for the epoch to be durable. After a crash, the log is
+        // loaded from the bucket again.
         drop(partition.log().begin_epoch(manifest.leader_epoch)?);
         partition.log().set_remote(summary_of(&manifest));
 
@@ -401,7 +403,11 @@ impl Partition {
                 result?;
             }
 
-            self.copy_batch(bytes.slice(batch.range), &batch.header, i64::MAX)?;
+            self.copy_batch(
+                bytes.slice(batch.range),
+                &batch.header,
+                NO_PRODUCER_EXPIRATION_MS,
+            )?;
             if contains_start {
                 self.log().advance_log_start(log_start)?;
             }
@@ -438,7 +444,8 @@ impl Partition {
         let recorded = self.remote_summary().map_or(0, |summary| summary.manifest);
         // The summary is durable only after a checkpoint, but any record shows that there was a
         // manifest.
-        let expected = recorded.max((self.log_end() > 0).into());
+        let has_records = self.log_end() > 0;
+        let expected = recorded.max(u64::from(has_records));
         if latest.map_or(0, |manifest| manifest.number) < expected
             && !self.topic().config.unclean_leader_election
         {
@@ -457,7 +464,8 @@ impl Partition {
                 .journals
                 .last()
                 .is_some_and(|entry| entry.id == journal.id());
-        if latest.leader_epoch < leader_epoch || latest.leader_epoch == leader_epoch && may_be_own {
+        let is_own_attempt = latest.leader_epoch == leader_epoch && may_be_own;
+        if latest.leader_epoch < leader_epoch || is_own_attempt {
             return Ok(());
         }
 

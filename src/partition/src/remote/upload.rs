@@ -2,12 +2,10 @@
 //! streams the batches, and stores them with their aborted transactions and the producer state at
 //! their end.
 //!
-//! - The *bucket* is the object store of tiered storage.
-//! - The *manifest* is the object that lists the remote segments.
-//! - To *commit* a segment is to add it to the manifest. The caller does that, and only then is the
-//!   segment part of the log.
-//! - A *sweep* periodically deletes uncommitted objects.
-//! - A *snapshot* is the backup of a compacted topic. The same code uploads it.
+//! The segment becomes part of the log only when the caller *commits* it, by adding it to the
+//! *manifest*, the list of remote segments in the *bucket* (object storage). A periodic *sweep*
+//! deletes the objects that were never committed. The same code uploads the segments of a
+//! *snapshot*, the backup of a compacted topic.
 
 use bytes::Bytes;
 use tailwater_shards::{wall_clock_ms, yield_now};
@@ -16,6 +14,7 @@ use tailwater_tiered::{ManifestKind, ManifestWriter, RemoteError, RemoteSegment}
 use super::TieringError;
 use super::batch_headers::BatchHeaders;
 use super::producers::replay;
+use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
 
@@ -36,7 +35,7 @@ impl Partition {
         from: i64,
         upto: i64,
     ) -> Result<RemoteSegment, TieringError> {
-        Box::pin(self.upload_segment(writer, from, upto, i64::MAX)).await
+        Box::pin(self.upload_segment(writer, from, upto, NO_PRODUCER_EXPIRATION_MS)).await
     }
 
     /// Uploads and commits all records after the manifest's segments. No transaction may be open.
@@ -87,7 +86,7 @@ impl Partition {
         let mut read = log.read_uncached(from, upto, READ_BYTES).await?;
         let first = BatchHeaders::new(&read).next();
         let mut upload =
-            writer.begin_segment(first.map_or(from, |(header, _)| header.base_offset.min(from)));
+            writer.begin_segment(first.map_or(from, |batch| batch.header.base_offset.min(from)));
         while read.bytes > 0 {
             self.check_version(version)?;
             if let Some(producers) = &mut producers {

@@ -151,7 +151,7 @@ struct Shared {
     election_until: Cell<Instant>,
     pending: RefCell<Pending>,
     /// Signals pending changes or `closing`.
-    work: Notify,
+    wake_writer: Notify,
     closing: Cell<bool>,
     /// When the write in progress began.
     writing_since: Cell<Option<Instant>>,
@@ -187,7 +187,7 @@ impl LogStore {
         if snapshot_term > vote_term {
             return Err(corrupt("the snapshot is newer than the log's vote"));
         }
-        let is_log_connected = snapshot_end.is_none_or(|end| {
+        let reaches_snapshot = snapshot_end.is_none_or(|end| {
             let mut at_end = log.range(end.index, end.index + 1);
             log.purged == Some(end) || at_end.any(|entry| entry.log_id == end)
         });
@@ -196,7 +196,7 @@ impl LogStore {
             id,
             log: RefCell::new(log),
             pending: RefCell::default(),
-            work: Notify::new(),
+            wake_writer: Notify::new(),
             closing: Cell::new(false),
             election_until: Cell::new(now()),
             writing_since: Cell::new(None),
@@ -208,7 +208,7 @@ impl LogStore {
         // If the log does not lead up to the snapshot, a crash interrupted the snapshot's
         // installation. Finish it by dropping all entries.
         if let Some(end) = snapshot_end
-            && !is_log_connected
+            && !reaches_snapshot
         {
             store.truncate(0);
             store.purge(end).await?;
@@ -246,7 +246,7 @@ impl LogStore {
     /// Writes the pending changes and closes the file.
     pub(crate) async fn close(&self) {
         self.0.closing.set(true);
-        self.0.work.notify_one();
+        self.0.wake_writer.notify_one();
         if let Some(writer) = self.0.writer.take() {
             // A panic has already been logged.
             writer.await.ok();
@@ -264,7 +264,7 @@ impl LogStore {
     /// Calls `callback` once all changes so far are durable.
     fn flush(&self, callback: IOFlushed<Types>) {
         self.0.pending.borrow_mut().callbacks.push(callback);
-        self.0.work.notify_one();
+        self.0.wake_writer.notify_one();
     }
 
     /// Waits until all changes so far are durable.
@@ -287,7 +287,7 @@ async fn write_changes(shared: Rc<Shared>, mut file: LogFile) {
             if shared.closing.get() {
                 return file.close().await;
             }
-            shared.work.notified().await;
+            shared.wake_writer.notified().await;
             continue;
         }
 

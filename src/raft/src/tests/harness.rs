@@ -14,7 +14,8 @@ use tailwater_shards::sim::{Faults, Process, Simulation};
 use tailwater_shards::{dir, now, random_u64, sleep, timeout};
 
 use crate::{
-    Link, Member, REQUEST_BYTES_MAX, RaftConfig, RaftError, RaftNode, StateMachine, Transport,
+    BoxError, Link, Member, REQUEST_BYTES_MAX, RaftConfig, RaftError, RaftNode, StateMachine,
+    Transport,
 };
 
 pub(super) const fn ms(millis: u64) -> Duration {
@@ -66,7 +67,7 @@ impl StateMachine for Entries {
         Box::pin(std::future::ready(w.into_vec().into()))
     }
 
-    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), String>> {
+    fn restore(&self, snapshot: Bytes) -> LocalBoxFuture<'_, Result<(), BoxError>> {
         let decode = move || -> Result<Vec<Bytes>, DecodeError> {
             let mut r = Reader::new(&snapshot);
             (0..r.count(4)?)
@@ -74,7 +75,7 @@ impl StateMachine for Entries {
                 .collect()
         };
         Box::pin(async move {
-            self.list.replace(decode().map_err(|it| it.to_string())?);
+            self.list.replace(decode()?);
             self.restores.set(self.restores.get() + 1);
             Ok(())
         })
@@ -269,7 +270,7 @@ struct MemoryLink {
 }
 
 impl MemoryLink {
-    async fn exchange(&mut self, request: Bytes) -> Result<Bytes, String> {
+    async fn exchange(&mut self, request: Bytes) -> Result<Bytes, BoxError> {
         assert!(request.len() <= REQUEST_BYTES_MAX);
         let quorum = &self.quorum;
         let to = self.to.id.node_id;
@@ -279,12 +280,12 @@ impl MemoryLink {
         quorum.deliver(self.from, to).await;
         let node = match quorum.running.borrow().get(&to) {
             Some(running) if running.address == self.to.address => running.node.clone(),
-            _ => return Err("connection refused".to_owned()),
+            _ => return Err("connection refused".into()),
         };
         if let Some(captured) = &mut *quorum.captured.borrow_mut() {
             captured.push((to, request.clone()));
         }
-        let response = node.handle(request).await.map_err(|it| it.to_string())?;
+        let response = node.handle(request).await?;
         quorum.deliver(to, self.from).await;
         self.is_connected = true;
         let forged = quorum.forged_response.borrow().clone();
@@ -297,10 +298,10 @@ impl Link for MemoryLink {
         &mut self,
         request: Bytes,
         limit: Duration,
-    ) -> LocalBoxFuture<'_, Result<Bytes, String>> {
+    ) -> LocalBoxFuture<'_, Result<Bytes, BoxError>> {
         Box::pin(async move {
             let response = timeout(limit, self.exchange(request)).await;
-            response.map_err(|it| it.to_string())?
+            response?
         })
     }
 }

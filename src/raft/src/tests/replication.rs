@@ -28,7 +28,7 @@ fn followers_and_learners_apply_an_entry_before_the_next_heartbeat() {
             assert!((1..=4).all(|n| q.entries(n).len() == count));
         }
         let contact = q.node(4).status().last_leader_contact;
-        assert_eq!(contact.unwrap().0, q.node(leader).id());
+        assert_eq!(contact.unwrap().leader, q.node(leader).id());
     });
 }
 
@@ -133,15 +133,15 @@ fn log_keeps_working_on_a_full_disk() {
     run(1, async |q| {
         q.entries_per_snapshot.set(8);
         q.form(3).await;
-        let (free, total) = dir::free_bytes(&dir_of(1)).await.unwrap();
-        q.faults.disk_bytes(total - free);
+        let space = dir::free_bytes(&dir_of(1)).await.unwrap();
+        q.faults.disk_bytes(space.total_bytes - space.free_bytes);
         for _ in 0..30 {
             q.propose("a").await;
         }
         q.stop(1).await;
         q.start(1).await;
         q.caught_up(1).await;
-        q.faults.disk_bytes(total);
+        q.faults.disk_bytes(space.total_bytes);
         sleep(ms(2000)).await;
         assert!(dir::exists(&dir_of(2).join("snapshot")).await.unwrap());
     });

@@ -1,6 +1,8 @@
 //! Tests every codec format variant in `testdata/codec-variants.txt`: each variant accepted from
 //! producers must be readable by every client, and variants already in a log must stay readable.
 
+use std::ops::Range;
+
 use super::{Codec, Decompressor, Limits, Origin};
 use crate::builder::{BatchBuilder, NewRecord};
 use crate::crc::computed_crc;
@@ -10,6 +12,32 @@ use crate::stream::RecordStream;
 use crate::validate::{ValidationRules, validate};
 use crate::workspace::Workspace;
 
+/// The positions of the fields of a batch header that depend on the payload.
+const LENGTH_FIELD: Range<usize> = 8..12;
+const CRC_FIELD: Range<usize> = 17..21;
+/// The low byte of the attributes, which holds the codec.
+const CODEC_BYTE: usize = 22;
+
+/// What this crate does with a variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Accepted,
+    /// Rejected from a producer, but readable from a log.
+    LogOnly,
+    Rejected,
+}
+
+impl Outcome {
+    fn parse(text: &str) -> Self {
+        match text {
+            "accepted" => Self::Accepted,
+            "log-only" => Self::LogOnly,
+            "rejected" => Self::Rejected,
+            _ => panic!("unknown outcome: {text}"),
+        }
+    }
+}
+
 /// A row of the table.
 struct Variant {
     codec: Codec,
@@ -17,8 +45,8 @@ struct Variant {
     /// The initials of the implementations that accept the variant: Kafka, the Java client,
     /// librdkafka, franz-go and aiokafka. `KJLFA` means all of them.
     readers: &'static str,
-    /// What this crate must do with the variant: `accepted`, `log-only` or `rejected`.
-    outcome: &'static str,
+    /// What this crate must do with the variant.
+    outcome: Outcome,
     payload: Vec<u8>,
 }
 
@@ -41,7 +69,7 @@ fn variants() -> impl Iterator<Item = Variant> {
                 .unwrap(),
             name,
             readers,
-            outcome,
+            outcome: Outcome::parse(outcome),
             payload: digits.map(byte).collect(),
         }
     })
@@ -57,10 +85,10 @@ fn batch(codec: Codec, payload: &[u8]) -> Vec<u8> {
     let mut batch = BatchBuilder::new().record(record).build()[..HEADER_BYTES].to_vec();
     batch.extend_from_slice(payload);
     let length = (batch.len() - LENGTH_PREFIX_BYTES) as i32;
-    batch[8..12].copy_from_slice(&length.to_be_bytes());
-    batch[22] = codec.id();
+    batch[LENGTH_FIELD].copy_from_slice(&length.to_be_bytes());
+    batch[CODEC_BYTE] = codec.id();
     let crc = computed_crc(&batch).unwrap();
-    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    batch[CRC_FIELD].copy_from_slice(&crc.to_be_bytes());
     batch
 }
 
@@ -79,7 +107,8 @@ fn read_from_log(batch: &[u8]) -> Result<(), RecordError> {
 
 /// Checks that each variant of `codec` has the outcome that the table gives.
 fn check(codec: Codec) {
-    let mut counts = [0; 3];
+    let mut accepted = 0;
+    let mut rejected = 0;
     for variant in variants().filter(|variant| variant.codec == codec) {
         let name = variant.name;
         let batch = batch(codec, &variant.payload);
@@ -87,15 +116,18 @@ fn check(codec: Codec) {
         let produced = validate(&batch, &ValidationRules::default(), 0, &mut workspace);
         let stored = read_from_log(&batch);
         let outcome = match (&produced, &stored) {
-            (Ok(_), Ok(())) => 0,
-            (Err(error), Ok(())) if error.kind() == ErrorKind::InvalidRecord => 1,
-            (Err(error), Err(_)) if error.kind() == ErrorKind::InvalidRecord => 2,
+            (Ok(_), Ok(())) => Outcome::Accepted,
+            (Err(error), Ok(())) if error.kind() == ErrorKind::InvalidRecord => Outcome::LogOnly,
+            (Err(error), Err(_)) if error.kind() == ErrorKind::InvalidRecord => Outcome::Rejected,
             _ => panic!("{codec}, {name}: {produced:?} from a producer, {stored:?} from a log"),
         };
-        counts[outcome] += 1;
+        match outcome {
+            Outcome::Accepted => accepted += 1,
+            Outcome::LogOnly => {}
+            Outcome::Rejected => rejected += 1,
+        }
         assert_eq!(
-            ["accepted", "log-only", "rejected"][outcome],
-            variant.outcome,
+            outcome, variant.outcome,
             "{codec}, {name}: {produced:?} from a producer, {stored:?} from a log"
         );
         assert!(
@@ -105,7 +137,10 @@ fn check(codec: Codec) {
     }
 
     // Make sure that the table has both accepted and rejected variants of this codec.
-    assert!(counts[0] >= 4 && counts[2] >= 10, "{codec}: {counts:?}");
+    assert!(
+        accepted >= 4 && rejected >= 10,
+        "{codec}: {accepted} accepted, {rejected} rejected"
+    );
 }
 
 #[test]

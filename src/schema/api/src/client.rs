@@ -18,7 +18,8 @@ use crate::cache::ExpiringCache;
 use crate::rest::{RestClient, RestError, authorization, escape};
 use crate::{
     CompatibilityLevel, DEPENDENCIES_MAX, DEPENDENCY_BYTES_MAX, Dependency, Reference,
-    RegisteredSchema, Schema, SchemaError, SchemaSource, UnionStyle, check_limit, split_schema_id,
+    RegisteredSchema, Schema, SchemaError, SchemaPayload, SchemaSource, UnionStyle, check_limit,
+    split_schema_id,
 };
 
 const CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
@@ -105,6 +106,13 @@ pub struct Decoded {
     pub id: i32,
     /// Compact JSON text.
     pub json: String,
+}
+
+/// A schema that has just been fetched and parsed.
+struct LoadedSchema {
+    schema: RegisteredSchema,
+    /// An estimate, which is the schema's weight in the cache.
+    memory_bytes: usize,
 }
 
 /// A blocking registry client. Clones share connections and a bounded cache.
@@ -265,7 +273,7 @@ impl RegistryClient {
         }
 
         let (loaded, weight, lifetime) = match self.load(id) {
-            Ok((schema, weight)) => (Ok(schema), weight, SCHEMA_LIFETIME),
+            Ok(loaded) => (Ok(loaded.schema), loaded.memory_bytes, SCHEMA_LIFETIME),
             Err(error) => (Err(error.clone()), error.to_string().len(), LOOKUP_LIFETIME),
         };
         let now = Instant::now();
@@ -310,7 +318,7 @@ impl RegistryClient {
     /// Converts a key or value to JSON, given its [`schema_id_header`](crate::schema_id_header) if
     /// it has one. Returns `None` if it has no schema id.
     pub fn decode(&self, bytes: &[u8], header: Option<&[u8]>) -> Result<Option<Decoded>> {
-        let Some((id, payload)) = split_schema_id(bytes, header) else {
+        let Some(SchemaPayload { id, payload }) = split_schema_id(bytes, header) else {
             return Ok(None);
         };
         let json = self
@@ -320,8 +328,8 @@ impl RegistryClient {
         Ok(Some(Decoded { id, json }))
     }
 
-    /// Fetches and parses a schema. Also returns an estimate of its memory in bytes.
-    fn load(&self, id: i32) -> Result<(RegisteredSchema, usize)> {
+    /// Fetches and parses a schema.
+    fn load(&self, id: i32) -> Result<LoadedSchema> {
         let source = self.source(id)?;
         let mut closure = ReferenceClosure::default();
         self.resolve(&source.references, &mut closure)?;
@@ -331,9 +339,12 @@ impl RegistryClient {
             .collect();
 
         let schema = Schema::parse(source.schema_type, &source.schema, &dependencies)?;
-        let weight = schema.memory_bytes(source.schema.len() + closure.bytes);
+        let memory_bytes = schema.memory_bytes(source.schema.len() + closure.bytes);
         let schema = Arc::new(schema);
-        Ok((RegisteredSchema { id, schema }, weight))
+        Ok(LoadedSchema {
+            schema: RegisteredSchema { id, schema },
+            memory_bytes,
+        })
     }
 
     /// Fetches referenced schemas depth first. [`DEPENDENCIES_MAX`] also limits the recursion.

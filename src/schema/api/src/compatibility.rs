@@ -100,12 +100,17 @@ impl fmt::Display for CompatibilityLevel {
     }
 }
 
-impl FromStr for CompatibilityLevel {
-    type Err = String;
+/// The error for text that is not the name of a [`CompatibilityLevel`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected one of {}", CompatibilityLevel::ALL.map(CompatibilityLevel::name).join(", "))]
+pub struct UnknownCompatibilityLevel;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for CompatibilityLevel {
+    type Err = UnknownCompatibilityLevel;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = Self::ALL.into_iter();
         all.find(|level| level.name().eq_ignore_ascii_case(text))
-            .ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::name).join(", ")))
+            .ok_or(UnknownCompatibilityLevel)
     }
 }

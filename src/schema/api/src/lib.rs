@@ -24,13 +24,15 @@ mod schema;
 mod wire_format;
 
 pub use client::{Decoded, RegistryClient, RegistryError, SubjectVersion};
-pub use compatibility::CompatibilityLevel;
+pub use compatibility::{CompatibilityLevel, UnknownCompatibilityLevel};
 pub use decoder::RecordDecoder;
 pub use rest::is_confidential;
-pub use schema::{EncodeOptions, Reference, Schema, SchemaSource, SchemaType};
+pub use schema::{EncodeOptions, Reference, Schema, SchemaSource, SchemaType, UnknownSchemaType};
 pub use tailwater_schema_avro::UnionStyle;
 pub use tailwater_schema_format::{
     DEPENDENCIES_MAX, DEPENDENCY_BYTES_MAX, DEPTH_MAX, Dependency, INCOMPATIBILITIES_MAX,
     Incompatibility, Json, RECORD_BYTES_MAX, SCHEMA_BYTES_MAX, SchemaError, ValueType, check_limit,
 };
-pub use wire_format::{RegisteredSchema, schema_id_header, split_schema_id, subject_name};
+pub use wire_format::{
+    RegisteredSchema, SchemaPayload, schema_id_header, split_schema_id, subject_name,
+};

@@ -19,15 +19,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 
 /// A failure of a [`RestClient`].
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RestError {
     /// The URL or the truststore cannot be used.
+    #[error("{0}")]
     InvalidUrl(String),
     /// There was no complete response.
+    #[error("{0}")]
     Unreachable(String),
     /// The status is not 2xx.
+    #[error("HTTP status {0}")]
     Rejected(ureq::http::StatusCode, Vec<u8>),
     /// The body is not the expected JSON.
+    #[error("{0}")]
     InvalidResponse(String),
 }
 
@@ -67,7 +71,8 @@ impl RestClient {
         // With `false`, the agent returns an error status as an ordinary response, so that `send`
         // can read its body.
         Ok(Self {
-            agent: http::agent(REQUEST_TIMEOUT, false, trust).map_err(RestError::InvalidUrl)?,
+            agent: http::agent(REQUEST_TIMEOUT, false, trust)
+                .map_err(|error| RestError::InvalidUrl(error.to_string()))?,
             url: url.trim_end_matches('/').to_owned(),
             content_type,
             authorization: None,

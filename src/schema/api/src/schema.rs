@@ -51,13 +51,18 @@ impl fmt::Display for SchemaType {
     }
 }
 
-impl FromStr for SchemaType {
-    type Err = String;
+/// The error for text that is not the name of a [`SchemaType`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected AVRO, PROTOBUF or JSON")]
+pub struct UnknownSchemaType;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for SchemaType {
+    type Err = UnknownSchemaType;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = Self::ALL.into_iter();
         all.find(|schema_type| schema_type.name().eq_ignore_ascii_case(text))
-            .ok_or_else(|| "expected AVRO, PROTOBUF or JSON".to_owned())
+            .ok_or(UnknownSchemaType)
     }
 }
 

@@ -44,28 +44,45 @@ pub fn schema_id_header(is_key: bool) -> &'static str {
     }
 }
 
+/// A key or value, separated from its schema id.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SchemaPayload<B = Vec<u8>> {
+    /// The schema id, which is positive.
+    pub id: i32,
+    /// The encoded data, without the magic byte and the id.
+    pub payload: B,
+}
+
 /// Returns the schema id and the payload of a key or value, or `None` if it has no schema id.
 /// `header` is the value of the record's [`schema_id_header`], if any.
 ///
 /// A Protobuf payload starts with *message indexes*, which select a message type in the schema. If
 /// the id is in a header, the indexes follow it there, and this function moves them to the front of
 /// the payload.
-pub fn split_schema_id(bytes: &[u8], header: Option<&[u8]>) -> Option<(i32, Vec<u8>)> {
-    if let Some((id, message_indexes)) = header.and_then(split_id_prefix) {
-        return Some((id, [message_indexes, bytes].concat()));
+pub fn split_schema_id(bytes: &[u8], header: Option<&[u8]>) -> Option<SchemaPayload> {
+    if let Some(header) = header.and_then(split_id_prefix) {
+        let message_indexes = header.payload;
+        return Some(SchemaPayload {
+            id: header.id,
+            payload: [message_indexes, bytes].concat(),
+        });
     }
-    let (id, payload) = split_id_prefix(bytes)?;
-    Some((id, payload.to_vec()))
+
+    let prefixed = split_id_prefix(bytes)?;
+    Some(SchemaPayload {
+        id: prefixed.id,
+        payload: prefixed.payload.to_vec(),
+    })
 }
 
 /// Splits the magic byte and the schema id off the start of `bytes`.
-fn split_id_prefix(bytes: &[u8]) -> Option<(i32, &[u8])> {
-    let (id, rest) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
+fn split_id_prefix(bytes: &[u8]) -> Option<SchemaPayload<&[u8]>> {
+    let (id, payload) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
     let id = i32::from_be_bytes(*id);
 
     // Reject the id 0, which no registry assigns. Otherwise a small 64-bit big-endian number, which
     // starts with five zero bytes, would look like a value with a schema id.
-    (id > 0).then_some((id, rest))
+    (id > 0).then_some(SchemaPayload { id, payload })
 }
 
 #[cfg(test)]
@@ -74,10 +91,11 @@ mod tests {
 
     #[test]
     fn reads_the_id_from_the_header_or_else_the_prefix() {
+        let split = |id, payload| Some(SchemaPayload { id, payload });
         let prefixed = [0, 0, 0, 1, 2, 9];
-        assert_eq!(split_schema_id(&prefixed, None), Some((258, vec![9])));
+        assert_eq!(split_schema_id(&prefixed, None), split(258, vec![9]));
         let header = [0, 0, 0, 0, 7, 0];
-        assert_eq!(split_schema_id(&[9], Some(&header)), Some((7, vec![0, 9])));
+        assert_eq!(split_schema_id(&[9], Some(&header)), split(7, vec![0, 9]));
         assert_eq!(split_schema_id(&prefixed[..4], None), None);
         assert_eq!(split_schema_id(&42_i64.to_be_bytes(), None), None);
         assert_eq!(split_schema_id(b"plain text", None), None);

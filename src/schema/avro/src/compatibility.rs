@@ -25,7 +25,11 @@ const LOOKUPS_MAX: usize = 5_000_000;
 const PATH_SEGMENTS_MAX: usize = 100;
 
 /// A reader's type and a writer's type.
-type Pair = (TypeId, TypeId);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Pair {
+    reader: TypeId,
+    writer: TypeId,
+}
 
 /// Returns the reasons why `reader` cannot read all data of `writer`.
 pub(crate) fn check(
@@ -39,7 +43,10 @@ pub(crate) fn check(
         checks: 0,
         lookups: 0,
     };
-    let root = (reader.root, writer.root);
+    let root = Pair {
+        reader: reader.root,
+        writer: writer.root,
+    };
     checker.compare(root)?;
     Ok(checker.report(root))
 }
@@ -177,9 +184,9 @@ impl<'a> Checker<'a> {
     }
 
     /// Returns the conditions under which the reader's type can read the writer's type.
-    fn checks_of(&mut self, (reader_id, writer_id): Pair) -> Vec<Check<'a>> {
-        let reader = &self.reader[reader_id];
-        let writer = &self.writer[writer_id];
+    fn checks_of(&mut self, pair: Pair) -> Vec<Check<'a>> {
+        let reader = &self.reader[pair.reader];
+        let writer = &self.writer[pair.writer];
         let mut checks = Vec::new();
         let is_same_kind = discriminant(&reader.kind) == discriminant(&writer.kind);
         if is_same_kind && !self.names_match(reader, writer) {
@@ -191,16 +198,20 @@ impl<'a> Checker<'a> {
             (_, Kind::Union(branches)) => {
                 let branches = branches.iter().enumerate();
                 checks.extend(branches.map(|(index, &branch)| {
-                    // Both sides are unions if their kinds are the same. The two checks differ only
-                    // in how a failure is reported.
-                    if is_same_kind {
-                        Check::WriterBranch(index, (reader_id, branch))
+                    let nested = Pair {
+                        writer: branch,
+                        ..pair
+                    };
+                    // The two checks differ only in how a failure is reported.
+                    if matches!(reader.kind, Kind::Union(_)) {
+                        Check::WriterBranch(index, nested)
                     } else {
-                        Check::Nested(Segment::Branch(index), (reader_id, branch))
+                        Check::Nested(Segment::Branch(index), nested)
                     }
                 }));
             }
-            // The reader needs one branch that fits. The final failure remains only if none does.
+            // The reader needs one branch that fits. The `NoBranch` check comes last, and is
+            // canceled as soon as a branch fits.
             (Kind::Union(branches), _) => {
                 // Try only the branches whose name and kind match. Otherwise two unions of many
                 // records would compare the fields of every pair of records.
@@ -208,14 +219,19 @@ impl<'a> Checker<'a> {
                     let branch = &self.reader[branch];
                     self.names_match(branch, writer) && kinds_match(&branch.kind, &writer.kind)
                 });
-                checks.extend(candidates.map(|&branch| Check::ReaderBranch((branch, writer_id))));
+                checks.extend(candidates.map(|&branch| {
+                    Check::ReaderBranch(Pair {
+                        reader: branch,
+                        ..pair
+                    })
+                }));
                 checks.push(Check::Fail(Problem::NoBranch));
             }
             (&Kind::Array(reader), &Kind::Array(writer)) => {
-                checks.push(Check::Nested(Segment::Items, (reader, writer)));
+                checks.push(Check::Nested(Segment::Items, Pair { reader, writer }));
             }
             (&Kind::Map(reader), &Kind::Map(writer)) => {
-                checks.push(Check::Nested(Segment::Values, (reader, writer)));
+                checks.push(Check::Nested(Segment::Values, Pair { reader, writer }));
             }
             (&Kind::Fixed(reader), &Kind::Fixed(writer)) if reader != writer => {
                 checks.push(Check::Fail(Problem::Size { reader, writer }));
@@ -243,7 +259,7 @@ impl<'a> Checker<'a> {
         };
 
         self.lookups += reader.aliases.len();
-        split_name(&reader.full).1 == split_name(&writer.full).1
+        split_name(&reader.full).simple == split_name(&writer.full).simple
             || reader.aliases.contains(&writer.full)
     }
 
@@ -274,7 +290,10 @@ impl<'a> Checker<'a> {
             (None, _) if field.default.is_some() => None,
             (None, _) => Some(Check::Fail(Problem::NoDefault(index, field))),
             (Some(&position), None) => {
-                let pair = (field.type_id, writer.fields[position].type_id);
+                let pair = Pair {
+                    reader: field.type_id,
+                    writer: writer.fields[position].type_id,
+                };
                 Some(Check::Nested(Segment::FieldType(index), pair))
             }
             (Some(_), Some(_)) => Some(Check::Fail(Problem::AmbiguousField(index, field))),
@@ -352,9 +371,9 @@ impl<'a> Checker<'a> {
     }
 
     /// Describes a problem of `pair`.
-    fn describe(&self, (reader_id, writer_id): Pair, problem: Problem<'_>) -> Description {
-        let reader = &self.reader[reader_id];
-        let writer = &self.writer[writer_id];
+    fn describe(&self, pair: Pair, problem: Problem<'_>) -> Description {
+        let reader = &self.reader[pair.reader];
+        let writer = &self.writer[pair.writer];
 
         let (kind, path_suffix, message) = match problem {
             Problem::Type => (

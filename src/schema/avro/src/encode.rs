@@ -288,7 +288,8 @@ impl<'a> Encoder<'a> {
             is_tagged: false,
         });
 
-        // Try the tagged form last.
+        // Try the tagged form last. An object such as `{"string":"a"}` may also be a bare map or
+        // record, and the plain style must read that back as it was decoded.
         let mut tagged = None;
         if is_input && let Some((index, inner)) = self.tagged_branch(branches, value) {
             tagged = Some(Candidate {
@@ -309,8 +310,8 @@ impl<'a> Encoder<'a> {
         let [(tag, inner)] = members.as_slice() else {
             return None;
         };
-        let is_tagged = |&id: &TypeId| self.types[id].full_name() == tag;
-        Some((branches.iter().position(is_tagged)?, inner))
+        let is_named_by_tag = |&id: &TypeId| self.types[id].full_name() == tag;
+        Some((branches.iter().position(is_named_by_tag)?, inner))
     }
 
     /// Returns the error for a value that no branch could hold.
@@ -376,6 +377,8 @@ fn fit(kind: &Kind, value: &Json) -> Option<Fit> {
         | (Kind::Map(_) | Kind::Record(_), Json::Object(_)) => Fit::Exact,
         (Kind::Bytes | Kind::Fixed(_), Json::String(_)) => Fit::Converted,
         (Kind::Float | Kind::Double, Json::String(_)) => Fit::Lossy,
+        // A float loses digits if the number would be decoded as another one. `widen` converts as
+        // the decoder does, so 0.1 comes back as 0.1, where `as f64` gives 0.10000000149011612.
         (Kind::Float, Json::Number(number))
             if (number.as_f64()).is_some_and(|double| widen(double as f32) != double) =>
         {

@@ -16,7 +16,8 @@ use serde_json::Number;
 use tailwater_schema_format::{DEPTH_MAX, Json, SchemaError, check_limit};
 
 use crate::types::{
-    Enum, Field, Kind, Properties, Record, Type, TypeId, TypeName, TypeTable, quote, split_name,
+    Enum, Field, Kind, NameParts, Properties, Record, Type, TypeId, TypeName, TypeTable, quote,
+    split_name,
 };
 
 /// Maximum size of a full name, field name, alias or symbol. It bounds the cost of comparing two of
@@ -179,7 +180,7 @@ impl Parser {
     fn parse_name(&mut self, json: &Json, keyword: &str, enclosing: &str) -> Result<TypeName> {
         let namespace = text(json, "namespace").unwrap_or(enclosing);
         let full = self.qualify(required_text(json, "name", keyword)?, namespace)?;
-        let (namespace, simple) = split_name(&full);
+        let NameParts { namespace, simple } = split_name(&full);
         check_identifier(simple, "type name")?;
         if Kind::primitive(&full).is_some() {
             return invalid(format!("the primitive type {full} cannot be redefined"));
@@ -272,7 +273,7 @@ impl Parser {
         let Some(field_type) = json.get("type") else {
             return invalid(format!("field {record}.{name} needs \"type\""));
         };
-        let type_id = self.parse_type(field_type, split_name(record).0, depth + 1)?;
+        let type_id = self.parse_type(field_type, split_name(record).namespace, depth + 1)?;
 
         // Ascending is the default order, and is stored as `None`.
         let order = match json.get("order").map(Json::as_str) {

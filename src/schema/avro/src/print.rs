@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use tailwater_schema_format::{DEPTH_MAX, Json, SCHEMA_BYTES_MAX, SchemaError, check_limit};
 
 use crate::AvroSchema;
-use crate::types::{Field, Kind, Type, TypeId, TypeName, split_name};
+use crate::types::{Field, Kind, NameParts, Type, TypeId, TypeName, split_name};
 
 /// The order of aliases, properties, and the members of objects in properties and defaults.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Printer<'a> {
     schema: &'a AvroSchema,
     order: MemberOrder,
     /// The namespaces and simple names of the types that a dependency or the text so far defines.
-    defined: HashSet<(&'a str, &'a str)>,
+    defined: HashSet<NameParts<'a>>,
     out: String,
 }
 
@@ -54,7 +54,10 @@ impl<'a> Printer<'a> {
             (Some(name), _) => {
                 // A later use is written as a name. A type `T` without a namespace is shadowed if
                 // the current namespace also defines a `T`.
-                let is_shadowed = self.defined.contains(&(namespace, &name.full));
+                let is_shadowed = self.defined.contains(&NameParts {
+                    namespace,
+                    simple: &name.full,
+                });
                 let reference = relative_name(&name.full, namespace, is_shadowed);
                 write_string(&mut self.out, &reference);
             }
@@ -97,7 +100,7 @@ impl<'a> Printer<'a> {
         enclosing: &str,
         depth: usize,
     ) -> Result<(), SchemaError> {
-        let (namespace, simple) = split_name(&name.full);
+        let NameParts { namespace, simple } = split_name(&name.full);
         self.open("type", avro_type.kind.keyword());
         self.attribute("name", Some(simple));
         self.attribute("namespace", (namespace != enclosing).then_some(namespace));
@@ -244,7 +247,7 @@ impl<'a> Printer<'a> {
 /// For example, `T` inside the namespace `a` would mean `a.T`, so it is written as `.T`. Java omits
 /// this dot, which changes the schema's meaning.
 fn relative_name(full: &str, enclosing: &str, is_shadowed: bool) -> String {
-    let (namespace, simple) = split_name(full);
+    let NameParts { namespace, simple } = split_name(full);
     let is_keyword = Kind::primitive(simple).is_some()
         || matches!(
             simple,

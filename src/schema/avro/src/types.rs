@@ -140,9 +140,18 @@ pub(crate) struct TypeName {
     pub(crate) doc: Option<String>,
 }
 
-/// Splits a full name into its namespace, which may be empty, and its simple name.
-pub(crate) fn split_name(full: &str) -> (&str, &str) {
-    full.rsplit_once('.').unwrap_or(("", full))
+/// The parts of a full name.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct NameParts<'a> {
+    /// Empty if the name has no namespace.
+    pub(crate) namespace: &'a str,
+    pub(crate) simple: &'a str,
+}
+
+/// Splits a full name into its namespace and its simple name.
+pub(crate) fn split_name(full: &str) -> NameParts<'_> {
+    let (namespace, simple) = full.rsplit_once('.').unwrap_or(("", full));
+    NameParts { namespace, simple }
 }
 
 /// The structure of a type. Nested types are positions in the same [`TypeTable`].

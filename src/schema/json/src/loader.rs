@@ -71,7 +71,7 @@ pub(crate) fn load(documents: &[(&str, Value)]) -> Result<Graph, SchemaError> {
 
         // Load the document as a subschema, with its name as the base URI.
         loader.path = vec![format!("{}#", excerpt(name))];
-        let name = uri::join("", uri::split_fragment(name).0);
+        let name = uri::join("", uri::split_fragment(name).resource);
         let id = loader.subschema(
             document,
             &Scope {
@@ -201,7 +201,7 @@ impl<'a> Loader<'a> {
             .collect();
 
         if let Some(uri) = text(if draft == Draft::Draft4 { "id" } else { "$id" }) {
-            let (resource, fragment) = uri::split_fragment(uri);
+            let uri::Reference { resource, fragment } = uri::split_fragment(uri);
             if !resource.is_empty() {
                 base = uri::join(&base, resource).into();
                 check_limit("an $id's size in bytes", base.len(), URI_BYTES_MAX)?;
@@ -278,7 +278,8 @@ impl<'a> Loader<'a> {
         let text = serde_json::to_string(&node.keywords).expect("JSON values can be serialized");
         self.keyword_bytes.spend(text.len())?;
 
-        // The keywords have only placeholders for subschemas, so add the children's fingerprints.
+        // Compute the node's fingerprint, a hash of its content. The keywords have only
+        // placeholders for subschemas, so add the children's fingerprints.
         let mut hasher = DefaultHasher::new();
         (text, node.boolean, &scope.base).hash(&mut hasher);
         for child in children.values().flatten() {
@@ -380,7 +381,7 @@ impl<'a> Loader<'a> {
         names: &BTreeMap<String, NodeId>,
     ) -> Result<NodeId, SchemaError> {
         // Find the document: by its absolute URI, or else by the name exactly as written.
-        let (resource, fragment) = uri::split_fragment(reference);
+        let uri::Reference { resource, fragment } = uri::split_fragment(reference);
         let absolute = uri::join(base, resource);
         let mut found = names
             .get(&absolute)

@@ -12,19 +12,23 @@ pub(crate) fn join(base: &str, reference: &str) -> String {
 
     // The reference inherits from the base everything before its own first component. A relative
     // path is also prefixed with the base's directory.
-    let (base_scheme, base_authority, base_path) = split(base);
-    let (scheme, authority, path) = split(reference);
+    let base = split(base);
+    let Components {
+        scheme,
+        authority,
+        path,
+    } = split(reference);
     let (scheme, authority, directory) = if !scheme.is_empty() {
         (scheme, authority, "")
     } else if !authority.is_empty() {
-        (base_scheme, authority, "")
+        (base.scheme, authority, "")
     } else if path.starts_with('/') {
-        (base_scheme, base_authority, "")
-    } else if base_path.is_empty() && !base_authority.is_empty() {
-        (base_scheme, base_authority, "/")
+        (base.scheme, base.authority, "")
+    } else if base.path.is_empty() && !base.authority.is_empty() {
+        (base.scheme, base.authority, "/")
     } else {
-        let end = base_path.rfind('/').map_or(0, |slash| slash + 1);
-        (base_scheme, base_authority, &base_path[..end])
+        let end = base.path.rfind('/').map_or(0, |slash| slash + 1);
+        (base.scheme, base.authority, &base.path[..end])
     };
 
     // Remove `.` and `..` segments. A `..` cannot go above the root.
@@ -41,8 +45,17 @@ pub(crate) fn join(base: &str, reference: &str) -> String {
     format!("{scheme}{authority}{}", segments.join("/"))
 }
 
-/// Splits a URI into `scheme:`, `//authority` and the rest.
-fn split(uri: &str) -> (&str, &str, &str) {
+/// The components of a URI. A missing component is empty.
+struct Components<'a> {
+    /// The scheme, with its trailing `:`.
+    scheme: &'a str,
+    /// The authority, with its leading `//`.
+    authority: &'a str,
+    /// The rest of the URI.
+    path: &'a str,
+}
+
+fn split(uri: &str) -> Components<'_> {
     // A colon ends a scheme only if no slash precedes it.
     let colon = uri
         .find([':', '/'])
@@ -51,11 +64,22 @@ fn split(uri: &str) -> (&str, &str, &str) {
     let end = rest
         .strip_prefix("//")
         .map_or(0, |host| 2 + host.find('/').unwrap_or(host.len()));
-    (scheme, &rest[..end], &rest[end..])
+    Components {
+        scheme,
+        authority: &rest[..end],
+        path: &rest[end..],
+    }
+}
+
+/// The parts of a URI before and after its `#`.
+pub(crate) struct Reference<'a> {
+    pub(crate) resource: &'a str,
+    /// The fragment, percent-decoded.
+    pub(crate) fragment: String,
 }
 
 /// Splits a URI at its `#`, and percent-decodes the fragment.
-pub(crate) fn split_fragment(uri: &str) -> (&str, String) {
+pub(crate) fn split_fragment(uri: &str) -> Reference<'_> {
     let (resource, fragment) = uri.split_once('#').unwrap_or((uri, ""));
 
     // Each `%` starts a part. Keep the `%` if two hex digits do not follow it.
@@ -73,5 +97,8 @@ pub(crate) fn split_fragment(uri: &str) -> (&str, String) {
             bytes.extend(part.bytes());
         }
     }
-    (resource, String::from_utf8_lossy(&bytes).into_owned())
+    Reference {
+        resource,
+        fragment: String::from_utf8_lossy(&bytes).into_owned(),
+    }
 }

@@ -172,15 +172,15 @@ impl Validation<'_> {
         }
     }
 
-    /// Applies a subschema to a member or an item. `step` returns its segment of the path, which is
-    /// prepended to a reported mismatch.
-    fn descend(&mut self, id: NodeId, value: &Value, step: &dyn Fn() -> String) -> Outcome {
+    /// Applies a subschema to a member or an item. `path_segment` returns its part of the path,
+    /// which is prepended to a reported mismatch.
+    fn descend(&mut self, id: NodeId, value: &Value, path_segment: &dyn Fn() -> String) -> Outcome {
         let mut outcome = self.apply(id, value, &mut Evaluated::untracked());
         if self.trials == 0
             && let Err(stop) = &mut outcome
             && let Stop::Mismatch { path, .. } = &mut **stop
         {
-            path.insert_str(0, &step());
+            path.insert_str(0, &path_segment());
         }
         outcome
     }
@@ -382,11 +382,11 @@ impl Validation<'_> {
         // Validate the scalars in a first pass, and objects and arrays in a second. Alternatives
         // often differ in a scalar such as `"kind": "circle"`. A wrong alternative then fails
         // before it descends into nested values.
-        for containers in [false, true] {
+        for is_container_pass in [false, true] {
             self.steps.spend(members.len() / ELEMENTS_PER_STEP)?;
             for (position, (name, value)) in members.iter().enumerate() {
                 let is_container = value.is_object() || value.is_array();
-                if is_container != containers {
+                if is_container != is_container_pass {
                     continue;
                 }
                 if self.member(node, name, value, evaluated.contains(position))? {
@@ -397,9 +397,15 @@ impl Validation<'_> {
         Ok(())
     }
 
-    /// Validates one member, and returns whether a subschema applied to it. `evaluated` says
+    /// Validates one member, and returns whether a subschema applied to it. `was_evaluated` says
     /// whether a subschema under `$ref`, `allOf` or the like has already evaluated the member.
-    fn member(&mut self, node: &Node, name: &str, value: &Value, evaluated: bool) -> Outcome<bool> {
+    fn member(
+        &mut self,
+        node: &Node,
+        name: &str,
+        value: &Value,
+        was_evaluated: bool,
+    ) -> Outcome<bool> {
         self.steps.spend(name.len() / NAME_BYTES_PER_STEP)?;
         if let Some(id) = node.property_names {
             let allowed = self.matches(id, &Value::from(name), &mut Evaluated::untracked())?;
@@ -418,7 +424,7 @@ impl Validation<'_> {
         if schemas.is_empty() {
             if let Some(id) = node.additional_properties {
                 schemas.push(id);
-            } else if !evaluated && let Some(id) = node.unevaluated_properties {
+            } else if !was_evaluated && let Some(id) = node.unevaluated_properties {
                 schemas.push(id);
             }
         }

@@ -54,7 +54,7 @@ pub(crate) fn compare(
         next += 1;
     }
 
-    comparison.report_users_of_incompatible_types();
+    comparison.report_fields_of_incompatible_types();
     Ok(comparison.found)
 }
 
@@ -64,11 +64,11 @@ struct Pair {
     writer: MessageDescriptor,
     is_incompatible: bool,
     /// The pairs that depend on this pair.
-    users: Vec<User>,
+    dependents: Vec<Dependent>,
 }
 
-/// A pair's dependence on another pair.
-struct User {
+/// A pair that depends on another pair.
+struct Dependent {
     /// The position of the dependent pair in [`Comparison::pairs`].
     position: usize,
     /// The reader's field whose type is the other pair, or `None` if the other pair is a nested
@@ -118,12 +118,12 @@ impl Comparison {
                 reader,
                 writer,
                 is_incompatible: false,
-                users: Vec::new(),
+                dependents: Vec::new(),
             });
         }
 
         if let Some(current) = self.current {
-            self.pairs[position].users.push(User {
+            self.pairs[position].dependents.push(Dependent {
                 position: current,
                 field: field.cloned(),
             });
@@ -308,24 +308,24 @@ impl Comparison {
     }
 
     /// Reports the fields whose imported type is incompatible, directly or through its own fields.
-    fn report_users_of_incompatible_types(&mut self) {
+    fn report_fields_of_incompatible_types(&mut self) {
         self.current = None;
         let mut pending: Vec<usize> = (0..self.pairs.len())
             .filter(|&at| self.pairs[at].is_incompatible)
             .collect();
         while let Some(position) = pending.pop() {
-            // Taking the users visits each dependence once, so cycles end.
-            for User {
-                position: user,
+            // Taking the dependents visits each dependence once, so cycles end.
+            for Dependent {
+                position: dependent,
                 field,
-            } in std::mem::take(&mut self.pairs[position].users)
+            } in std::mem::take(&mut self.pairs[position].dependents)
             {
-                pending.push(user);
+                pending.push(dependent);
                 if let Some(field) = field {
                     let name = field.name();
-                    let kind = self.pairs[position].reader.full_name();
+                    let type_name = self.pairs[position].reader.full_name();
                     let description = format!(
-                        "the reader's '{kind}' in the field '{name}' cannot read the writer's"
+                        "the reader's '{type_name}' in the field '{name}' cannot read the writer's"
                     );
                     self.report("FIELD_NAMED_TYPE_CHANGED", &field_path(&field), description);
                 }

@@ -7,6 +7,7 @@
 //! option names and defaults, and collects the counts that the compiler limits.
 
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 
 use prost_reflect::DescriptorPool;
 use prost_reflect::prost_types::field_descriptor_proto::{Label, Type};
@@ -152,11 +153,11 @@ impl<'a> Preparation<'a> {
             let reserved = message
                 .reserved_range
                 .iter()
-                .map(|range| (range.start(), range.end().saturating_sub(1)));
+                .map(|range| range.start()..=range.end().saturating_sub(1));
             let extensions = message
                 .extension_range
                 .iter()
-                .map(|range| (range.start(), range.end().saturating_sub(1)));
+                .map(|range| range.start()..=range.end().saturating_sub(1));
             check_ranges(message.name(), reserved.chain(extensions).collect())?;
 
             if options!(message).any(|option| flag(option, "map_entry") == Some(true)) {
@@ -234,7 +235,7 @@ impl<'a> Preparation<'a> {
             let reserved = enumeration
                 .reserved_range
                 .iter()
-                .map(|range| (range.start(), range.end()));
+                .map(|range| range.start()..=range.end());
             check_ranges(enumeration.name(), reserved.collect())?;
             self.qualify(options!(enumeration));
             for value in &mut enumeration.value {
@@ -257,17 +258,17 @@ fn flag(option: &UninterpretedOption, name: &str) -> Option<bool> {
 }
 
 /// Checks that inclusive ranges are few, not empty, and disjoint.
-fn check_ranges(owner: &str, mut ranges: Vec<(i32, i32)>) -> Result<(), SchemaError> {
+fn check_ranges(owner: &str, mut ranges: Vec<RangeInclusive<i32>>) -> Result<(), SchemaError> {
     check_limit(
         "the number of ranges in a message or enum",
         ranges.len(),
         RANGES_MAX,
     )?;
-    ranges.sort_unstable();
-    let has_empty = ranges.iter().any(|(first, last)| first > last);
+    ranges.sort_unstable_by_key(|range| *range.start());
+    let has_empty = ranges.iter().any(RangeInclusive::is_empty);
     let has_overlap = ranges
         .array_windows()
-        .any(|[(_, last), (next_first, _)]| last >= next_first);
+        .any(|[range, next]| range.end() >= next.start());
     if has_empty || has_overlap {
         return Err(invalid_schema(format!(
             "'{owner}' has empty or overlapping number ranges"

@@ -49,6 +49,13 @@ pub(crate) fn print(file: &DynamicMessage, order: Order) -> Result<String, Schem
     Ok(printer.text)
 }
 
+/// The kind of declaration that has a range of numbers.
+#[derive(Clone, Copy, PartialEq)]
+enum RangeOwner {
+    Message,
+    Enum,
+}
+
 /// A field or an extension.
 #[derive(Clone, Copy)]
 struct Field<'a> {
@@ -228,9 +235,8 @@ fn order_by_message_index(fields: &mut [Field<'_>]) {
         .iter()
         .copied()
         .filter(|field| field.declares.is_some());
-    let ordered = sorted(declaring, true, |field| {
-        field.declares.map(|message| message.index)
-    });
+    let mut ordered: Vec<_> = declaring.collect();
+    ordered.sort_by_key(|field| field.declares.map(|message| message.index));
     for (slot, field) in fields
         .iter_mut()
         .filter(|field| field.declares.is_some())
@@ -499,7 +505,7 @@ impl Printer {
     ) -> Result<(), SchemaError> {
         parent.printed += 1;
         self.open(header, Some(message))?;
-        self.reserved(message, false)?;
+        self.reserved(message, RangeOwner::Message)?;
         self.declarations(
             format!("{}.{}", parent.name, message.name()),
             message,
@@ -509,7 +515,11 @@ impl Printer {
         for node in sorted(message.nodes("extension_range"), self.is_sorted, |range| {
             range.int("start")
         }) {
-            let numbers = range(node.int("start"), node.int("end").saturating_sub(1), false);
+            let numbers = range(
+                node.int("start"),
+                node.int("end").saturating_sub(1),
+                RangeOwner::Message,
+            );
             let options = self.option_list(node, Vec::new())?;
             self.line(&format!("extensions {numbers}{options};"))?;
         }
@@ -583,11 +593,15 @@ impl Printer {
         self.line(&format!("map<{}> {name} {tail};", types.join(", ")))
     }
 
-    fn reserved(&mut self, node: Node<'_>, is_enum: bool) -> Result<(), SchemaError> {
+    fn reserved(&mut self, node: Node<'_>, owner: RangeOwner) -> Result<(), SchemaError> {
         // A message's ranges exclude their end, and an enum's include it.
         let bounds = |range: Node<'_>| {
             let end = range.int("end");
-            let last = if is_enum { end } else { end.saturating_sub(1) };
+            let last = if owner == RangeOwner::Enum {
+                end
+            } else {
+                end.saturating_sub(1)
+            };
             (range.int("start"), last)
         };
         let mut ranges = sorted(
@@ -608,7 +622,7 @@ impl Printer {
         }
 
         for (first, last) in ranges {
-            self.line(&format!("reserved {};", range(first, last, is_enum)))?;
+            self.line(&format!("reserved {};", range(first, last, owner)))?;
         }
         for name in sorted(node.strings("reserved_name"), self.is_sorted, |name| *name) {
             self.line(&format!("reserved {};", quote(name)))?;
@@ -618,7 +632,7 @@ impl Printer {
 
     fn enumeration(&mut self, node: Node<'_>) -> Result<(), SchemaError> {
         self.open(&format!("enum {}", identifier(node.name())?), Some(node))?;
-        self.reserved(node, true)?;
+        self.reserved(node, RangeOwner::Enum)?;
 
         // The first value is the default, so it stays first.
         let others = sorted(node.nodes("value").skip(1), self.is_sorted, |value| {
@@ -665,8 +679,8 @@ impl Printer {
 }
 
 /// Prints an inclusive range.
-fn range(first: i32, last: i32, is_enum: bool) -> String {
-    let is_max = if is_enum {
+fn range(first: i32, last: i32, owner: RangeOwner) -> String {
+    let is_max = if owner == RangeOwner::Enum {
         last == i32::MAX
     } else {
         // A message with `message_set_wire_format` has the higher maximum.

@@ -14,8 +14,15 @@ use tailwater_schema_format::SchemaError;
 use crate::invalid_schema;
 use crate::node::Node;
 
-/// The field numbers and list indexes that lead from a file's descriptor to a definition.
-type DefinitionPath = Vec<(u32, usize)>;
+/// The steps that lead from a file's descriptor to a definition.
+type DefinitionPath = Vec<PathStep>;
+
+/// A step from a descriptor to an element of one of its repeated fields.
+#[derive(Clone, Copy)]
+struct PathStep {
+    field_number: u32,
+    index: usize,
+}
 
 /// The undeclared options that were taken out of a file.
 #[derive(Default)]
@@ -69,7 +76,10 @@ impl UndeclaredOptions {
                 Value::List(children) => {
                     let children = children.iter_mut().filter_map(Value::as_message_mut);
                     for (index, child) in children.enumerate() {
-                        path.push((field.number(), index));
+                        path.push(PathStep {
+                            field_number: field.number(),
+                            index,
+                        });
                         self.take_from(child, names, path);
                         path.pop();
                     }
@@ -82,12 +92,12 @@ impl UndeclaredOptions {
     /// Adds the options to the descriptor of the compiled file, as uninterpreted ones.
     pub(crate) fn restore(&self, file: &mut DynamicMessage) -> Result<(), SchemaError> {
         for TakenOptions { path, encoded } in &self.0 {
-            let definition = path
-                .iter()
-                .try_fold(&mut *file, |parent, &(number, index)| {
-                    let children = parent.get_field_by_number_mut(number)?.as_list_mut()?;
-                    children.get_mut(index)?.as_message_mut()
-                });
+            let definition = path.iter().try_fold(&mut *file, |parent, step| {
+                let children = parent
+                    .get_field_by_number_mut(step.field_number)?
+                    .as_list_mut()?;
+                children.get_mut(step.index)?.as_message_mut()
+            });
             let options = definition
                 .and_then(|definition| {
                     definition

@@ -24,7 +24,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
 
     let mut entries = Entries::default();
     for block in text.split("-BEGIN").skip(1) {
-        let (label, body) = split_block(block).ok_or(StoreError::MalformedPem)?;
+        let Block { label, body } = split_block(block).ok_or(StoreError::MalformedPem)?;
         let plain = |key: PrivateKeyDer<'static>| StoredKey::Plain(key);
 
         // The labels are compared without their white space.
@@ -52,14 +52,25 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     Ok(entries)
 }
 
+/// One PEM block.
+struct Block<'a> {
+    /// The label of the markers without white space, such as `PRIVATEKEY`.
+    label: String,
+    /// The text between the markers.
+    body: &'a str,
+}
+
 /// Splits the text after `-BEGIN` into the label, without white space, and the body.
-fn split_block(block: &str) -> Option<(String, &str)> {
+fn split_block(block: &str) -> Option<Block<'_>> {
     let compact = |label: &str| label.split_whitespace().collect::<String>();
     let (label, rest) = block.split_once('-')?;
     let (body, rest) = rest.split_once("-END")?;
     let (end_label, _) = rest.split_once('-')?;
     let label = compact(label);
-    (label == compact(end_label)).then(|| (label, body.trim_matches('-')))
+    (label == compact(end_label)).then(|| Block {
+        label,
+        body: body.trim_matches('-'),
+    })
 }
 
 /// Decodes a body, skipping `Name: value` header lines.

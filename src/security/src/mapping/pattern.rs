@@ -10,10 +10,11 @@ use std::fmt::Write as _;
 
 use regex::{Regex, RegexBuilder};
 
+use super::error::{Construct, PatternError};
 use super::replacement::Replacement;
 
 /// The limit on the nesting of groups.
-const DEPTH_MAX: usize = 32;
+pub(super) const DEPTH_MAX: usize = 32;
 /// The size limit of a compiled pattern.
 const PROGRAM_BYTES_MAX: usize = 1 << 20;
 /// A class that matches nothing.
@@ -31,7 +32,7 @@ pub(super) struct Pattern {
 impl Pattern {
     /// Translates and compiles a Java pattern. The error says which construct is invalid or
     /// unsupported.
-    pub(super) fn compile(java: &str) -> Result<Self, String> {
+    pub(super) fn compile(java: &str) -> Result<Self, PatternError> {
         let mut translator = Translator {
             rest: java,
             output: String::new(),
@@ -40,14 +41,14 @@ impl Pattern {
         };
         translator.alternation(0)?;
         if !translator.rest.is_empty() {
-            return Err("the pattern has an unmatched `)`".to_owned());
+            return Err(PatternError::UnmatchedParenthesis);
         }
 
         let build = |pattern: &str| {
             let regex = RegexBuilder::new(pattern)
                 .size_limit(PROGRAM_BYTES_MAX)
                 .build();
-            regex.map_err(|_| "the pattern is invalid or too large".to_owned())
+            regex.map_err(|_| PatternError::NotCompiled)
         };
         Ok(Self {
             anchored: build(&format!("^(?:{})$", translator.output))?,
@@ -112,6 +113,22 @@ impl Length {
     }
 }
 
+/// The least and the greatest number of times that a quantifier repeats its atom; `usize::MAX` is
+/// unbounded.
+struct Repetition {
+    min: usize,
+    max: usize,
+}
+
+impl Repetition {
+    fn at_least(min: usize) -> Self {
+        Self {
+            min,
+            max: usize::MAX,
+        }
+    }
+}
+
 /// The meaning of an escape sequence that matches one character.
 enum Escape {
     Literal(char),
@@ -136,10 +153,8 @@ struct Translator<'a> {
     ignores_case: bool,
 }
 
-fn unsupported<T>(construct: &str) -> Result<T, String> {
-    Err(format!(
-        "the pattern uses {construct}, which is not supported"
-    ))
+fn unsupported<T>(construct: Construct) -> Result<T, PatternError> {
+    Err(PatternError::Unsupported(construct))
 }
 
 impl<'a> Translator<'a> {
@@ -152,27 +167,27 @@ impl<'a> Translator<'a> {
         true
     }
 
-    fn next(&mut self) -> Result<char, String> {
+    fn next(&mut self) -> Result<char, PatternError> {
         let character = self
             .rest
             .chars()
             .next()
-            .ok_or("the pattern ends unexpectedly")?;
+            .ok_or(PatternError::UnexpectedEnd)?;
         self.rest = &self.rest[character.len_utf8()..];
         Ok(character)
     }
 
     /// Consumes the text up to and including `end`, and returns it without `end`.
-    fn until(&mut self, end: char) -> Result<&'a str, String> {
+    fn until(&mut self, end: char) -> Result<&'a str, PatternError> {
         let (text, rest) = self
             .rest
             .split_once(end)
-            .ok_or_else(|| format!("the pattern lacks a `{end}`"))?;
+            .ok_or(PatternError::MissingDelimiter(end))?;
         self.rest = rest;
         Ok(text)
     }
 
-    fn alternation(&mut self, depth: usize) -> Result<Length, String> {
+    fn alternation(&mut self, depth: usize) -> Result<Length, PatternError> {
         let mut length = self.sequence(depth)?;
         let has_alternatives = self.rest.starts_with('|');
         while self.eat("|") {
@@ -191,7 +206,7 @@ impl<'a> Translator<'a> {
         Ok(length)
     }
 
-    fn sequence(&mut self, depth: usize) -> Result<Length, String> {
+    fn sequence(&mut self, depth: usize) -> Result<Length, PatternError> {
         let mut total = Length::ZERO;
         while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
             let groups_before = self.group_names.len();
@@ -211,7 +226,7 @@ impl<'a> Translator<'a> {
 
     /// Translates one regex atom. Returns `None` if the atom cannot take a quantifier, and then
     /// adds its length to `total` itself.
-    fn atom(&mut self, depth: usize, total: &mut Length) -> Result<Option<Length>, String> {
+    fn atom(&mut self, depth: usize, total: &mut Length) -> Result<Option<Length>, PatternError> {
         if self.eat("^") || self.eat(r"\A") {
             self.output.push('^');
             return Ok(None);
@@ -237,7 +252,7 @@ impl<'a> Translator<'a> {
             '[' => self.class()?,
             '.' => self.output.push('.'),
             quantifier @ ('*' | '+' | '?' | '{') => {
-                return unsupported(&format!("a possessive or misplaced `{quantifier}`"));
+                return unsupported(Construct::MisplacedQuantifier(quantifier));
             }
             '\\' => match self.escape()? {
                 Escape::Literal(character) => self.push_literal(character),
@@ -250,16 +265,16 @@ impl<'a> Translator<'a> {
 
     /// Translates the quantifier after an atom, if there is one. Returns the length of the two
     /// together.
-    fn quantifier(&mut self, atom: Length, has_inner_groups: bool) -> Result<Length, String> {
+    fn quantifier(&mut self, atom: Length, has_inner_groups: bool) -> Result<Length, PatternError> {
         let is_optional = self.eat("?");
-        let (min, max) = if is_optional {
-            (0, 1)
+        let Repetition { min, max } = if is_optional {
+            Repetition { min: 0, max: 1 }
         } else if self.eat("*") {
-            (0, usize::MAX)
+            Repetition::at_least(0)
         } else if self.eat("+") {
-            (1, usize::MAX)
+            Repetition::at_least(1)
         } else if self.eat("{") {
-            parse_bounds(self.until('}')?).ok_or("the pattern has an invalid `{n,m}`")?
+            parse_bounds(self.until('}')?).ok_or(PatternError::InvalidRepetition)?
         } else {
             return Ok(atom);
         };
@@ -268,10 +283,10 @@ impl<'a> Translator<'a> {
         // Examples are `(a*)+`, which repeats a group that can be empty, and `(?:(a)b)+`, which
         // repeats a group of fixed length with a capturing group inside.
         if !is_optional && atom.min == 0 {
-            return unsupported("a repeated group that can be empty");
+            return unsupported(Construct::RepeatedEmptyGroup);
         }
         if !is_optional && has_inner_groups && atom.min == atom.max {
-            return unsupported("a capturing group inside a repeated group of fixed length");
+            return unsupported(Construct::CaptureInRepeatedGroup);
         }
 
         // Emit every quantifier in the form `{min,max}`.
@@ -290,15 +305,15 @@ impl<'a> Translator<'a> {
 
     /// Translates what follows `(`. Returns `None` for inline flags, which last until the enclosing
     /// group ends.
-    fn group(&mut self, depth: usize) -> Result<Option<Length>, String> {
+    fn group(&mut self, depth: usize) -> Result<Option<Length>, PatternError> {
         if depth == DEPTH_MAX {
-            return unsupported(&format!("more than {DEPTH_MAX} nested groups"));
+            return unsupported(Construct::DeepNesting);
         }
         if ["?=", "?!", "?<=", "?<!", "?>"]
             .iter()
             .any(|start| self.rest.starts_with(start))
         {
-            return unsupported("lookaround or an atomic group");
+            return unsupported(Construct::Lookaround);
         }
 
         // Translate the opening: a named group, flags with or without a non-capturing group, or a
@@ -314,7 +329,7 @@ impl<'a> Translator<'a> {
                 .flatten()
                 .any(|other| *other == name);
             if !is_valid || is_repeated {
-                return Err(format!("the group name `{name}` is invalid or repeated"));
+                return Err(PatternError::InvalidGroupName(name));
             }
             self.group_names.push(Some(name));
             self.output.push('(');
@@ -328,7 +343,7 @@ impl<'a> Translator<'a> {
                     'i' => self.ignores_case = enables,
                     // These flags only affect line terminators, which the input never contains.
                     's' | 'd' => {}
-                    flag => return unsupported(&format!("the flag `{flag}`")),
+                    flag => return unsupported(Construct::Flag(flag)),
                 }
             }
             self.output.push_str("(?:");
@@ -346,7 +361,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates what follows `[`.
-    fn class(&mut self) -> Result<(), String> {
+    fn class(&mut self) -> Result<(), PatternError> {
         let opening = if self.eat("^") { "[^" } else { "[" };
         self.output.push_str(opening);
         // Read a member before looking for the end, because a `]` in the first position is a
@@ -358,7 +373,7 @@ impl<'a> Translator<'a> {
                 Escape::Literal(first) if !self.rest.starts_with("-]") && self.eat("-") => {
                     match self.class_member()? {
                         Escape::Literal(last) if first <= last => self.push_range(first, last),
-                        _ => return Err("the pattern has an invalid character range".to_owned()),
+                        _ => return Err(PatternError::InvalidRange),
                     }
                 }
                 Escape::Literal(character) => self.push_range(character, character),
@@ -370,9 +385,9 @@ impl<'a> Translator<'a> {
         }
     }
 
-    fn class_member(&mut self) -> Result<Escape, String> {
+    fn class_member(&mut self) -> Result<Escape, PatternError> {
         if self.rest.starts_with('[') || self.rest.starts_with("&&") {
-            return unsupported("a nested character class or `&&`");
+            return unsupported(Construct::NestedClass);
         }
         match self.next()? {
             '\\' => self.escape(),
@@ -381,7 +396,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Parses what follows a backslash.
-    fn escape(&mut self) -> Result<Escape, String> {
+    fn escape(&mut self) -> Result<Escape, PatternError> {
         let letter = self.next()?;
         let members = match letter {
             'd' | 'D' => "[:digit:]".to_owned(),
@@ -396,7 +411,7 @@ impl<'a> Translator<'a> {
 
     /// Parses an escape that stands for one character. `letter` is the character after the
     /// backslash.
-    fn escaped_literal(&mut self, letter: char) -> Result<char, String> {
+    fn escaped_literal(&mut self, letter: char) -> Result<char, PatternError> {
         let digits = match letter {
             't' => return Ok('\t'),
             'n' => return Ok('\n'),
@@ -409,12 +424,12 @@ impl<'a> Translator<'a> {
                 self.rest = rest;
                 digits
             }
-            _ if letter.is_ascii_alphanumeric() => return unsupported(&format!("`\\{letter}`")),
+            _ if letter.is_ascii_alphanumeric() => return unsupported(Construct::Escape(letter)),
             _ => return Ok(letter),
         };
 
         // Rust's parser accepts a leading `+`, and Java's does not.
-        let invalid = || format!("the pattern has an invalid `\\{letter}` escape");
+        let invalid = || PatternError::InvalidEscape(letter);
         if digits.starts_with('+') {
             return Err(invalid());
         }
@@ -426,7 +441,7 @@ impl<'a> Translator<'a> {
 
     /// Translates what follows `\p`: a POSIX class, which is ASCII-only, or a Unicode general
     /// category.
-    fn property(&mut self) -> Result<String, String> {
+    fn property(&mut self) -> Result<String, PatternError> {
         const POSIX: &str =
             "Lower Upper ASCII Alpha Digit Alnum Punct Graph Print Blank Cntrl XDigit Space";
         const CATEGORIES: &str =
@@ -439,13 +454,13 @@ impl<'a> Translator<'a> {
 
         let is_in = |names: &str| names.split(' ').any(|known| known == name);
         if self.ignores_case && is_in("Lower Upper Lu Ll Lt") {
-            unsupported(&format!("`\\p{{{name}}}` with `(?i)`"))
+            unsupported(Construct::PropertyIgnoringCase(name))
         } else if is_in(POSIX) {
             Ok(format!("[:{}:]", name.to_lowercase()))
         } else if is_in(CATEGORIES) {
             Ok(format!(r"\p{{{name}}}"))
         } else {
-            unsupported(&format!("`\\p{{{name}}}`"))
+            unsupported(Construct::Property(name))
         }
     }
 
@@ -474,7 +489,7 @@ impl<'a> Translator<'a> {
 }
 
 /// Parses `n`, `n,` or `n,m`.
-fn parse_bounds(text: &str) -> Option<(usize, usize)> {
+fn parse_bounds(text: &str) -> Option<Repetition> {
     let number = |digits: &str| {
         if digits.starts_with('+') {
             return None;
@@ -486,5 +501,5 @@ fn parse_bounds(text: &str) -> Option<(usize, usize)> {
         Some((min, "")) => (number(min)?, usize::MAX),
         Some((min, max)) => (number(min)?, number(max)?),
     };
-    (min <= max).then_some((min, max))
+    (min <= max).then_some(Repetition { min, max })
 }

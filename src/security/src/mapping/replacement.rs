@@ -9,6 +9,8 @@
 
 use regex::Captures;
 
+use super::error::ReplacementError;
+
 /// A parsed replacement.
 #[derive(Clone, Debug)]
 pub(super) struct Replacement(Vec<Piece>);
@@ -25,7 +27,7 @@ impl Replacement {
     ///
     /// A replacement that would make Kafka throw when the rule matches is rejected here, at parse
     /// time.
-    pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, ReplacementError> {
         let mut pieces = Vec::new();
         // Kafka treats a reference to a nonexistent group as literal text, but only once per
         // replacement, and only if the pattern has capturing groups. With one group, `$1-$2` keeps
@@ -37,15 +39,14 @@ impl Replacement {
                 '\\' => take_escaped(&mut rest, groups.len())?,
                 '$' if rest.starts_with('{') => take_named_group(&mut rest, groups)?,
                 '$' => {
-                    let digit = first_digit(rest)?
-                        .ok_or("a literal `$` in the replacement must be written `\\$`")?;
+                    let digit = first_digit(rest)?.ok_or(ReplacementError::UnescapedDollar)?;
                     if digit <= groups.len() {
                         Piece::Group(take_group_number(&mut rest, groups.len()))
                     } else if allows_missing {
                         allows_missing = false;
                         Piece::Literal('$')
                     } else {
-                        return Err(missing_group(&digit.to_string()));
+                        return Err(ReplacementError::MissingGroup(digit));
                     }
                 }
                 other => Piece::Literal(other),
@@ -68,35 +69,31 @@ impl Replacement {
     }
 }
 
-fn missing_group(group: &str) -> String {
-    format!("the replacement refers to the missing group {group}")
-}
-
 /// Consumes the character after a backslash.
-fn take_escaped(rest: &mut &str, group_count: usize) -> Result<Piece, String> {
-    let escaped = take_char(rest).ok_or("the replacement ends with a backslash")?;
+fn take_escaped(rest: &mut &str, group_count: usize) -> Result<Piece, ReplacementError> {
+    let escaped = take_char(rest).ok_or(ReplacementError::TrailingBackslash)?;
     // Reject an escaped reference to a nonexistent group, such as `\$2` with only one group. Kafka
     // would add a second backslash, and Java would then read `\\$2` as a backslash and a reference.
     if escaped == '$'
         && group_count > 0
         && first_digit(rest)?.is_some_and(|digit| digit > group_count)
     {
-        return Err(missing_group("after `\\$`"));
+        return Err(ReplacementError::MissingGroupAfterEscape);
     }
     Ok(Piece::Literal(escaped))
 }
 
 /// Consumes the `{NAME}` after a `$`.
-fn take_named_group(rest: &mut &str, groups: &[Option<String>]) -> Result<Piece, String> {
+fn take_named_group(rest: &mut &str, groups: &[Option<String>]) -> Result<Piece, ReplacementError> {
     let (name, after) = rest[1..]
         .split_once('}')
-        .ok_or("the replacement has an unclosed `${`")?;
+        .ok_or(ReplacementError::UnclosedName)?;
     *rest = after;
 
     let index = groups
         .iter()
         .position(|group| group.as_deref() == Some(name));
-    let index = index.ok_or_else(|| missing_group(name))?;
+    let index = index.ok_or_else(|| ReplacementError::MissingNamedGroup(name.to_owned()))?;
     // Groups are numbered from 1.
     Ok(Piece::Group(index + 1))
 }
@@ -110,10 +107,10 @@ fn take_char(rest: &mut &str) -> Option<char> {
 
 /// Returns the first digit of the number at the start of `text`. Kafka parses the whole number as
 /// an `int`.
-fn first_digit(text: &str) -> Result<Option<usize>, &'static str> {
+fn first_digit(text: &str) -> Result<Option<usize>, ReplacementError> {
     let digits = &text[..text.bytes().take_while(u8::is_ascii_digit).count()];
     if !digits.is_empty() && digits.parse::<i32>().is_err() {
-        return Err("a group number in the replacement is too large");
+        return Err(ReplacementError::GroupNumberTooLarge);
     }
     Ok(digits.bytes().next().map(|digit| usize::from(digit - b'0')))
 }

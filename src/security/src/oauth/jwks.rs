@@ -13,8 +13,8 @@ use ring::signature::{
 };
 use serde_json::Value;
 
-use super::InvalidToken;
 use super::jwt::{Fields, decode_base64};
+use super::{InvalidToken, JwksError};
 
 /// The names of the certificate thumbprints, in a key and in a token's header.
 const THUMBPRINTS: [&str; 2] = ["x5t", "x5t#S256"];
@@ -187,12 +187,11 @@ pub(super) struct KeySet(Vec<Key>);
 
 impl KeySet {
     /// Parses a JWKS, skipping the keys that cannot be used (RFC 7517, section 5).
-    pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(json: &[u8]) -> Result<Self, JwksError> {
         // Parsing into a `Value` reports a position and never quotes the input.
-        let document: Value = serde_json::from_slice(json)
-            .map_err(|error| format!("the JWKS is not valid JSON: {error}"))?;
+        let document: Value = serde_json::from_slice(json).map_err(JwksError::InvalidJson)?;
         let keys = document.get("keys").and_then(Value::as_array);
-        let keys = keys.ok_or("the JWKS has no \"keys\" array")?;
+        let keys = keys.ok_or(JwksError::NoKeysArray)?;
         Ok(Self(keys.iter().filter_map(Key::parse).collect()))
     }
 

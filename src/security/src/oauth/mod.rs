@@ -20,6 +20,20 @@ use crate::principal::Principal;
 use jwks::{Algorithm, KeySet};
 use jwt::Jwt;
 
+/// The reason why a JWKS provides no keys. No variant quotes the document.
+#[derive(Debug, thiserror::Error)]
+pub enum JwksError {
+    /// The document is not JSON.
+    #[error("the JWKS is not valid JSON: {0}")]
+    InvalidJson(serde_json::Error),
+    /// The document is JSON, but not a JWKS.
+    #[error("the JWKS has no \"keys\" array")]
+    NoKeysArray,
+    /// None of the keys is a signing key of a supported type.
+    #[error("the JWKS has no RSA, P-256, P-384 or Ed25519 signing key")]
+    NoUsableKey,
+}
+
 /// The requirements that a token must meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expected {
@@ -79,12 +93,12 @@ impl Validator {
     /// # Errors
     /// If the document is not a JWKS, the old keys stay in use. If it is a JWKS without a usable
     /// key, the old keys are revoked.
-    pub fn replace_keys(&self, json: &[u8]) -> Result<usize, String> {
+    pub fn replace_keys(&self, json: &[u8]) -> Result<usize, JwksError> {
         let keys = KeySet::parse(json)?;
         let usable = keys.len();
         *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
         match usable {
-            0 => Err("the JWKS has no RSA, P-256, P-384 or Ed25519 signing key".to_owned()),
+            0 => Err(JwksError::NoUsableKey),
             usable => Ok(usable),
         }
     }

@@ -27,7 +27,10 @@ impl Provider {
         let secret = json!({"kty": "oct", "kid": "k1", "k": "c2VjcmV0"});
         let keys = json!({"keys": [7, secret, {"kty": "EC", "crv": "P-384", "x": x, "y": y}]});
         let validator = Validator::new(expected);
-        assert_eq!(validator.replace_keys(keys.to_string().as_bytes()), Ok(1));
+        assert_eq!(
+            validator.replace_keys(keys.to_string().as_bytes()).unwrap(),
+            1
+        );
         validator
     }
 
@@ -137,6 +140,7 @@ fn an_empty_jwks_revokes_the_keys_and_a_corrupt_one_keeps_them() {
     let token = provider.token(&claims());
     for corrupt in [r#""hunter2""#, r#"{"keys":"hunter2"}"#, "hunter2"] {
         let error = validator.replace_keys(corrupt.as_bytes()).unwrap_err();
+        let error = format!("{error} {error:?}");
         assert!(!error.contains("hunter2"), "{error}");
         assert!(validator.verify(&token, NOW_MS).is_ok());
     }

@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::public_key::PublicKey;
 
-use super::parse_certificate;
+use super::{TlsError, parse_certificate};
 use crate::asn1::{self, BIT_STRING, EXPLICIT_1, INTEGER, OCTET_STRING, SEQUENCE, encode};
 use crate::keystore::{Keystore, Secret};
 
@@ -42,7 +42,7 @@ impl Identities {
         key_store: &Keystore,
         key_password: Option<&Secret>,
         crypto: &CryptoProvider,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, TlsError> {
         let entries = key_store.entries()?;
 
         // Collect the certificates for keys that have no chain of their own.
@@ -56,7 +56,7 @@ impl Identities {
         };
         let has_chain = is_one_store && entries.keys.iter().any(|entry| !entry.chain.is_empty());
         if certificates.is_empty() && !has_chain {
-            return Err(format!("there is no certificate in {}", chain_store.name()));
+            return Err(TlsError::NoCertificate(chain_store.name()));
         }
 
         // Pair each key with its certificate. An unusable key is an error only if no key is usable.
@@ -68,7 +68,8 @@ impl Identities {
             } else {
                 &certificates
             };
-            let identity = key_store.private_key(entry, key_password).and_then(|key| {
+            let key = key_store.private_key(entry, key_password);
+            let identity = key.map_err(TlsError::from).and_then(|key| {
                 certify(&key, chain, crypto)
                     .ok_or_else(|| explain_unusable(chain, chain_store, key_store))
             });
@@ -78,8 +79,7 @@ impl Identities {
             }
         }
         if identities.is_empty() {
-            return Err(first_error
-                .unwrap_or_else(|| format!("there is no private key in {}", key_store.name())));
+            return Err(first_error.unwrap_or_else(|| TlsError::NoPrivateKey(key_store.name())));
         }
 
         // Sort CA keys last: a keystore may also hold the key of the CA that signed the other
@@ -194,23 +194,19 @@ fn explain_unusable(
     chain: &[CertificateDer<'_>],
     chain_store: &Keystore,
     key_store: &Keystore,
-) -> String {
-    let chain_name = chain_store.name();
-    let key_name = key_store.name();
+) -> TlsError {
     let Some(certificate) = chain.first().and_then(|der| parse_certificate(der)) else {
-        return format!("the certificate in {chain_name} is missing or malformed");
+        return TlsError::MalformedCertificate(chain_store.name());
     };
     match unsupported_key_type(&certificate) {
-        Some(kind) => format!(
-            "the certificate in {chain_name} has an unsupported key ({kind}); supported are RSA \
-             with 2048, 3072 or 4096 bits, ECDSA P-256 and P-384, and Ed25519. A key cannot be \
-             converted: request a new certificate with `openssl req -new -newkey rsa:2048 -nodes \
-             -subj /CN=NAME -keyout new-key.pem -out new.csr`"
-        ),
-        None => format!(
-            "the private key in {key_name} is corrupt or does not match the certificate in \
-             {chain_name}"
-        ),
+        Some(kind) => TlsError::UnsupportedKey {
+            chain_store: chain_store.name(),
+            kind,
+        },
+        None => TlsError::KeyMismatch {
+            key_store: key_store.name(),
+            chain_store: chain_store.name(),
+        },
     }
 }
 

@@ -178,7 +178,8 @@ fn truststore_with_a_private_key_trusts_its_trusted_entries_and_not_the_keys_ca(
     for (bytes, password) in [(&bytes, "hunter2"), (&tampered, "secret")] {
         let error = file(&dir, bytes, password)
             .trusted_certificates()
-            .unwrap_err();
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("integrity check") && !error.contains(password),
             "{error}"
@@ -339,7 +340,8 @@ fn errors_and_debug_output_omit_key_material() {
             },
             server(&identity, Some(store.clone())),
         ] {
-            let output = format!("{} {tls:?}", tls.load().unwrap_err());
+            let error = tls.load().unwrap_err();
+            let output = format!("{error} {error:?} {tls:?}");
             assert!(!output.contains(data) && output.len() < 700, "{output}");
         }
     }
@@ -351,6 +353,7 @@ fn rejects_oversized_files_and_forged_jks_lengths() {
         Keystore::file("/dev/zero")
             .trusted_certificates()
             .unwrap_err()
+            .to_string()
             .contains("larger than")
     );
     let dir = tempfile::tempdir().unwrap();
@@ -365,6 +368,7 @@ fn rejects_oversized_files_and_forged_jks_lengths() {
             store
                 .trusted_certificates()
                 .unwrap_err()
+                .to_string()
                 .contains("corrupt")
         );
     }
@@ -376,7 +380,10 @@ fn names_the_setting_that_cannot_be_honoured() {
     let error = |change: &dyn Fn(&mut ServerTls)| {
         let mut tls = server(&identity, None);
         change(&mut tls);
-        tls.load().err().unwrap_or_default()
+        tls.load()
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
     };
     let list = |names: &str| names.split(',').map(str::to_owned).collect();
     assert!(error(&|tls| tls.client_auth = ClientAuth::Required).contains("tls-client-ca"));

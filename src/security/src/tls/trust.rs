@@ -14,8 +14,8 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
 use x509_parser::public_key::PublicKey;
 
-use super::parse_certificate;
 use super::v1::EndEntity;
+use super::{TlsError, parse_certificate};
 use crate::keystore::Keystore;
 
 /// The certificates that peers are verified against.
@@ -39,12 +39,12 @@ pub(super) struct Verified {
 
 impl Trust {
     /// Loads a configured truststore, in which every certificate must be well-formed.
-    pub(super) fn load(store: &Keystore) -> Result<Self, String> {
+    pub(super) fn load(store: &Keystore) -> Result<Self, TlsError> {
         let mut trust = Self::default();
         for der in store.trusted_certificates()? {
             trust
                 .add(der)
-                .ok_or_else(|| format!("a certificate in {} is malformed", store.name()))?;
+                .ok_or_else(|| TlsError::MalformedTrustedCertificate(store.name()))?;
         }
         Ok(trust)
     }

@@ -381,9 +381,9 @@ pub(crate) mod tests {
     #[test]
     fn described_request_size_reflects_memory_limit() {
         let small = config(64 << 20, None);
-        let advertised_listeners = small.broker_pairs();
+        let described = small.broker_pairs();
         assert_eq!(
-            advertised_listeners.get(REQUEST_BYTES_MAX),
+            described.get(REQUEST_BYTES_MAX),
             Some(&(7 << 20).to_string())
         );
         let large = config(4 << 30, None);

@@ -170,7 +170,7 @@ pub(crate) async fn create(
     }
 
     // The valid ACLs are created in one call, so they share its outcome.
-    let parsed: Vec<Result<Acl, String>> = request
+    let parsed: Vec<Result<Acl, InvalidAcl>> = request
         .creations
         .iter()
         .map(read_acl)
@@ -184,50 +184,67 @@ pub(crate) async fn create(
 
     let results = parsed.into_iter().map(|acl| match acl {
         Ok(_) => outcome.clone(),
-        Err(error_message) => result(INVALID_REQUEST, error_message),
+        Err(error) => result(INVALID_REQUEST, error.to_string()),
     });
     response(results.collect_yielding().await)
 }
 
-/// Validates an ACL with Kafka's checks, in the same order and with the same messages.
-fn read_acl(creation: &AclCreation) -> Result<Acl, String> {
-    let invalid_name = |code: i8| if code == ANY_CODE { "ANY" } else { "UNKNOWN" };
+/// Why an ACL cannot be created, with Kafka's message. A number is the code in the request.
+#[derive(Debug, thiserror::Error)]
+enum InvalidAcl {
+    #[error("The only valid name for the CLUSTER resource is kafka-cluster")]
+    ClusterName,
+    #[error("Invalid empty resource name")]
+    EmptyName,
+    #[error("Invalid resourceType {}", invalid_name(*.0))]
+    ResourceType(i8),
+    #[error("Invalid patternType {}", invalid_pattern_name(*.0))]
+    PatternType(i8),
+    #[error("Invalid operation {}", invalid_name(*.0))]
+    Operation(i8),
+    #[error("Invalid permissionType {}", invalid_name(*.0))]
+    Permission(i8),
+    #[error(
+        "Could not parse principal from `{0}` (no colon is present separating the principal type \
+         from the principal name)"
+    )]
+    Principal(String),
+}
+
+/// Returns Kafka's name for a code that is not valid in an ACL.
+fn invalid_name(code: i8) -> &'static str {
+    if code == ANY_CODE { "ANY" } else { "UNKNOWN" }
+}
+
+/// Returns Kafka's name for a pattern type that is not valid in an ACL.
+fn invalid_pattern_name(code: i8) -> &'static str {
+    if code == MATCH_CODE {
+        "MATCH"
+    } else {
+        invalid_name(code)
+    }
+}
+
+/// Validates an ACL with Kafka's checks, in the same order.
+fn read_acl(creation: &AclCreation) -> Result<Acl, InvalidAcl> {
     let resource = ResourceType::from_code(creation.resource_type);
     if resource == Some(ResourceType::Cluster) && *creation.resource_name != *"kafka-cluster" {
-        return Err("The only valid name for the CLUSTER resource is kafka-cluster".to_owned());
+        return Err(InvalidAcl::ClusterName);
     }
     if creation.resource_name.is_empty() {
-        return Err("Invalid empty resource name".to_owned());
+        return Err(InvalidAcl::EmptyName);
     }
 
-    let resource = resource.ok_or_else(|| {
-        format!(
-            "Invalid resourceType {}",
-            invalid_name(creation.resource_type)
-        )
-    })?;
-    let pattern = NamePattern::from_code(creation.resource_pattern_type).ok_or_else(|| {
-        let name = match creation.resource_pattern_type {
-            MATCH_CODE => "MATCH",
-            code => invalid_name(code),
-        };
-        format!("Invalid patternType {name}")
-    })?;
+    let resource = resource.ok_or(InvalidAcl::ResourceType(creation.resource_type))?;
+    let pattern = NamePattern::from_code(creation.resource_pattern_type)
+        .ok_or(InvalidAcl::PatternType(creation.resource_pattern_type))?;
     let operation = Operation::from_code(creation.operation)
-        .ok_or_else(|| format!("Invalid operation {}", invalid_name(creation.operation)))?;
-    let permission = Permission::from_code(creation.permission_type).ok_or_else(|| {
-        format!(
-            "Invalid permissionType {}",
-            invalid_name(creation.permission_type)
-        )
-    })?;
+        .ok_or(InvalidAcl::Operation(creation.operation))?;
+    let permission = Permission::from_code(creation.permission_type)
+        .ok_or(InvalidAcl::Permission(creation.permission_type))?;
 
     if !creation.principal.contains(':') {
-        return Err(format!(
-            "Could not parse principal from `{}` (no colon is present separating the principal \
-             type from the principal name)",
-            &*creation.principal
-        ));
+        return Err(InvalidAcl::Principal(creation.principal.to_string()));
     }
 
     Ok(Acl {

@@ -6,13 +6,12 @@
 //! broker, which stores them in the metadata.
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::ConfigOutcome;
 use tailwater_broker::code_of;
 use tailwater_broker::share::encode_owner;
 use tailwater_metadata::MetadataError;
 use tailwater_metadata::config::{
-    Alteration, ConfigChange, DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_OWNER_CONFIG,
-    DEAD_LETTER_TOPIC_CONFIG, DELETE, ResourceKind, SET,
+    Alteration, ConfigChange, ConfigOperation, ConfigResource, DEAD_LETTER_COPY_CONFIG,
+    DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_TOPIC_CONFIG, DELETE, ResourceKind, SET,
 };
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
@@ -70,7 +69,11 @@ pub(crate) async fn change(
     let changes = request.resources.into_iter().map(|requested| {
         let operations = requested.configs.into_iter().map(|config| {
             let value = config.value.map(|value| value.to_string());
-            (config.name.to_string(), config.config_operation, value)
+            ConfigOperation {
+                name: config.name.to_string(),
+                operation: config.config_operation,
+                value,
+            }
         });
         ConfigChange {
             resource: config_resource(requested.resource_type, &requested.resource_name),
@@ -96,7 +99,7 @@ async fn alter(
     context: &RequestContext,
     changes: impl Iterator<Item = ConfigChange>,
     validate_only: bool,
-) -> impl Iterator<Item = ConfigOutcome> {
+) -> impl Iterator<Item = (ConfigResource, Result<(), BrokerError>)> {
     let authorizer = context.authorizer(shard);
 
     // Sort the changes into those that go to the broker's metadata and those whose outcome is
@@ -215,7 +218,11 @@ async fn authorize_dead_letters(
         }
         Alteration::Operations(operations) => {
             let operation = if owner.is_some() { SET } else { DELETE };
-            operations.push((key, operation, owner));
+            operations.push(ConfigOperation {
+                name: key,
+                operation,
+                value: owner,
+            });
         }
     }
     Ok(())

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use tailwater_broker::BrokerError;
 use tailwater_metadata::MetadataError::{self, InvalidConfig, InvalidRequest};
 use tailwater_metadata::config::{
-    Alteration, ConfigChange, ConfigEntry, ConfigQuery, ConfigSource, ConfigType, DELETE, SET,
+    Alteration, ConfigChange, ConfigEntry, ConfigOperation, ConfigQuery, ConfigSource, ConfigType,
+    DELETE, SET,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -54,7 +55,12 @@ pub(super) fn alter(
     // Validate every operation before any level is set.
     let known = loggers.list();
     let mut levels = BTreeMap::new();
-    for (logger, operation, value) in operations {
+    for ConfigOperation {
+        name: logger,
+        operation,
+        value,
+    } in operations
+    {
         if !known.contains_key(logger) {
             return Err(InvalidConfig(format!("Logger {logger:.255} does not exist!")).into());
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tailwater_broker::BrokerError;
+use tailwater_metadata::QuotaAlteration;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, UNSUPPORTED_VERSION,
 };
@@ -222,7 +223,8 @@ pub(crate) async fn alter(
             return Err(Rejection::denied());
         }
 
-        let entity = read_entity(&entry.entity).map_err(Rejection::invalid)?;
+        let entity =
+            read_entity(&entry.entity).map_err(|error| Rejection::invalid(error.to_string()))?;
         let mut seen_keys = BTreeSet::new();
         if let Some(duplicate) = entry.ops.iter().find(|op| !seen_keys.insert(&*op.key)) {
             return Err(Rejection::invalid(format!(
@@ -238,7 +240,10 @@ pub(crate) async fn alter(
             let new_value = if op.remove { None } else { Some(op.value) };
             (op.key.to_string(), new_value)
         });
-        alterations.push((entity, ops.collect()));
+        alterations.push(QuotaAlteration {
+            entity,
+            quotas: ops.collect(),
+        });
         Ok(())
     });
     let validations: Vec<Result<(), Rejection>> = validations.collect_yielding().await;
@@ -287,10 +292,30 @@ pub(crate) async fn alter(
     Response::AlterClientQuotas(response.with_entries(entries.collect_yielding().await))
 }
 
-/// Validates an entity with Kafka's checks, in the same order and with the same messages.
-fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
+/// Why a quota entity is invalid, with Kafka's message.
+#[derive(Debug, thiserror::Error)]
+enum InvalidEntity {
+    #[error("Invalid empty client quota entity")]
+    Empty,
+    #[error("Unhandled client quota entity type: {0}")]
+    UnknownType(String),
+    #[error("Empty {0} not supported")]
+    EmptyName(String),
+    #[error("Invalid client quota entity, duplicate entity entry {0}")]
+    DuplicateType(String),
+    // Kafka's message lacks the space in "shouldnot" too.
+    #[error(
+        "Invalid quota entity combination, IP entity shouldnot be combined with User or ClientId"
+    )]
+    IpCombined,
+    #[error("{0} is not a valid IP or resolvable host.")]
+    InvalidIp(Arc<str>),
+}
+
+/// Validates an entity with Kafka's checks, in the same order.
+fn read_entity(parts: &[AlteredPart]) -> Result<Entity, InvalidEntity> {
     if parts.is_empty() {
-        return Err("Invalid empty client quota entity".to_owned());
+        return Err(InvalidEntity::Empty);
     }
 
     let mut entity = Entity::default();
@@ -300,33 +325,26 @@ fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
             "user" => &mut entity.user,
             "client-id" => &mut entity.client,
             "ip" => &mut entity.ip,
-            _ => return Err(format!("Unhandled client quota entity type: {kind}")),
+            _ => return Err(InvalidEntity::UnknownType(kind.to_owned())),
         };
         let name = match &part.entity_name {
             None => EntityName::Default,
-            Some(name) if name.is_empty() => return Err(format!("Empty {kind} not supported")),
+            Some(name) if name.is_empty() => return Err(InvalidEntity::EmptyName(kind.to_owned())),
             Some(name) => EntityName::One(Arc::from(&**name)),
         };
         if slot.replace(name).is_some() {
-            return Err(format!(
-                "Invalid client quota entity, duplicate entity entry {kind}"
-            ));
+            return Err(InvalidEntity::DuplicateType(kind.to_owned()));
         }
     }
 
     if let Some(ip) = &entity.ip {
         if entity.user.is_some() || entity.client.is_some() {
-            // The message is Kafka's, including the missing space in "shouldnot".
-            return Err(
-                "Invalid quota entity combination, IP entity shouldnot be combined with User or \
-                 ClientId"
-                    .to_owned(),
-            );
+            return Err(InvalidEntity::IpCombined);
         }
         if let EntityName::One(ip) = ip
             && ip.parse::<std::net::IpAddr>().is_err()
         {
-            return Err(format!("{ip} is not a valid IP or resolvable host."));
+            return Err(InvalidEntity::InvalidIp(Arc::clone(ip)));
         }
     }
     Ok(entity)

@@ -17,8 +17,8 @@ use crate::observability::request_stages::Stages;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// Handles a request, which may take seconds. Small requests and responses on shard 0 never wait
-/// for other requests.
+/// Handles a request, which may take seconds. On shard 0, a small request with a small response
+/// waits here for neither a permit nor memory, so other requests cannot hold it up.
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -27,8 +27,9 @@ pub(crate) async fn handle(
 ) -> Reply {
     if context.frame_bytes > SMALL_FRAME_BYTES_MAX {
         // Move this request's memory reservation from the pool for large requests to the pool for
-        // waiting requests. This request may wait for Raft entries, and those entries may need the
-        // first pool to arrive.
+        // waiting requests. This request may wait for Raft entries, and receiving those entries may
+        // need memory from the pool for large requests. If the pool for waiting requests is full,
+        // the request proceeds with the reservation that it has.
         context
             .admission
             .borrow_mut()
@@ -50,10 +51,16 @@ pub(crate) async fn handle(
     drop(permit);
     stages.stamp_done();
 
-    // Reserve memory for a large response until it is sent. `false` selects the pool for peers that
-    // read promptly.
+    // Reserve memory for a large response until it is sent. A peer is never treated as a slow
+    // reader.
     let reservation = if response.len() > SMALL_FRAME_BYTES_MAX {
-        Some(shard.replies.reserve(response.len() as u64, false).await)
+        let uses_lagging_half = false;
+        Some(
+            shard
+                .replies
+                .reserve(response.len() as u64, uses_lagging_half)
+                .await,
+        )
     } else {
         None
     };

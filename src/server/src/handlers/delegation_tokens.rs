@@ -64,10 +64,22 @@ fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
     })
 }
 
+/// A principal as responses carry it.
+#[derive(Default)]
+struct PrincipalFields {
+    /// The principal type, such as `User`.
+    kind: StrBytes,
+    /// The name without the type.
+    name: StrBytes,
+}
+
 /// Splits `User:NAME` into principal type and name.
-fn fields(principal: &str) -> (StrBytes, StrBytes) {
+fn fields(principal: &str) -> PrincipalFields {
     let (kind, name) = principal.split_once(':').unwrap_or(("User", principal));
-    (text(kind), text(name))
+    PrincipalFields {
+        kind: text(kind),
+        name: text(name),
+    }
 }
 
 /// Handles CreateDelegationToken.
@@ -91,13 +103,13 @@ pub(crate) async fn create(
     };
 
     // Error responses name the owner and the requester too.
-    let (owner_kind, owner_name) = fields(&owner);
-    let (requester_kind, requester_name) = requester_fields(context, &requester);
+    let owner_parts = fields(&owner);
+    let requester_parts = requester_fields(context, &requester);
     let response = CreateDelegationTokenResponse::default()
-        .with_principal_type(owner_kind)
-        .with_principal_name(owner_name)
-        .with_token_requester_principal_type(requester_kind)
-        .with_token_requester_principal_name(requester_name)
+        .with_principal_type(owner_parts.kind)
+        .with_principal_name(owner_parts.name)
+        .with_token_requester_principal_type(requester_parts.kind)
+        .with_token_requester_principal_name(requester_parts.name)
         .with_issue_timestamp_ms(NO_TIME)
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
@@ -159,16 +171,19 @@ fn new_token(
     owner: Arc<str>,
     requester: Arc<str>,
 ) -> Token {
-    // These are `delegation.token.expiry.time.ms` and `delegation.token.max.lifetime.ms`.
-    let [renewed_ms, life_ms, _] = shard.broker.image().settings().token_times_ms;
-    let life_ms = if request.max_lifetime_ms > 0 {
-        life_ms.min(request.max_lifetime_ms)
+    // A token expires after `delegation.token.expiry.time.ms` unless it is renewed.
+    let renewal_period_ms = shard.broker.image().settings().token_expiry_ms;
+
+    // Renewals cannot extend its life beyond `delegation.token.max.lifetime.ms`.
+    let lifetime_ms_max = shard.broker.image().settings().token_lifetime_max_ms;
+    let lifetime_ms = if request.max_lifetime_ms > 0 {
+        lifetime_ms_max.min(request.max_lifetime_ms)
     } else {
-        life_ms
+        lifetime_ms_max
     };
 
     let now_ms = wall_clock_ms();
-    let max_ms = now_ms.saturating_add(life_ms);
+    let max_ms = now_ms.saturating_add(lifetime_ms);
     let renewers = request.renewers.iter();
     Token {
         id: new_token_id(random_uuid),
@@ -176,7 +191,7 @@ fn new_token(
             .map(|principal| Arc::from(format!("User:{}", &*principal.principal_name)))
             .collect(),
         issued_ms: now_ms,
-        expires_ms: max_ms.min(now_ms.saturating_add(renewed_ms)),
+        expires_ms: max_ms.min(now_ms.saturating_add(renewal_period_ms)),
         max_ms,
         owner,
         requester,
@@ -235,8 +250,7 @@ pub(crate) async fn renew(
     context: &RequestContext,
     request: RenewDelegationTokenRequest,
 ) -> Response {
-    // The first value is `delegation.token.expiry.time.ms`.
-    let [period_ms_max, ..] = shard.broker.image().settings().token_times_ms;
+    let period_ms_max = shard.broker.image().settings().token_expiry_ms;
     let period_ms = if request.renew_period_ms > 0 {
         period_ms_max.min(request.renew_period_ms)
     } else {
@@ -304,7 +318,7 @@ pub(crate) async fn describe(
             .as_ref()
             .is_none_or(|owners| owners.contains(&*token.owner));
         is_requested
-            && (token.is_of(&requester)
+            && (token.is_owner_or_renewer(&requester)
                 || token.requester == requester
                 || authorizer.is_allowed(
                     Operation::Describe,
@@ -334,11 +348,11 @@ pub(crate) async fn describe(
 
 /// Returns the requester's principal type and name, or empty strings in versions without these
 /// fields.
-fn requester_fields(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
+fn requester_fields(context: &RequestContext, requester: &str) -> PrincipalFields {
     if context.header.version >= REQUESTER_FROM {
         fields(requester)
     } else {
-        Default::default()
+        PrincipalFields::default()
     }
 }
 
@@ -347,19 +361,19 @@ fn described(
     token: &Arc<Token>,
     secret: &str,
 ) -> DescribedDelegationToken {
-    let (owner_kind, owner_name) = fields(&token.owner);
-    let (requester_kind, requester_name) = requester_fields(context, &token.requester);
+    let owner_parts = fields(&token.owner);
+    let requester_parts = requester_fields(context, &token.requester);
     let renewers = token.renewers.iter().map(|renewer| {
-        let (kind, name) = fields(renewer);
+        let PrincipalFields { kind, name } = fields(renewer);
         DescribedDelegationTokenRenewer::default()
             .with_principal_type(kind)
             .with_principal_name(name)
     });
     DescribedDelegationToken::default()
-        .with_principal_type(owner_kind)
-        .with_principal_name(owner_name)
-        .with_token_requester_principal_type(requester_kind)
-        .with_token_requester_principal_name(requester_name)
+        .with_principal_type(owner_parts.kind)
+        .with_principal_name(owner_parts.name)
+        .with_token_requester_principal_type(requester_parts.kind)
+        .with_token_requester_principal_name(requester_parts.name)
         .with_issue_timestamp(token.issued_ms)
         .with_expiry_timestamp(token.expires_ms)
         .with_max_timestamp(token.max_ms)

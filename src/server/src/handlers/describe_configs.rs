@@ -255,11 +255,11 @@ fn split(mut entry: ConfigEntry) -> Vec<ConfigEntry> {
 }
 
 fn entry(entry: ConfigEntry) -> DescribeConfigsResourceResult {
-    let synonyms = entry.synonyms.into_iter().map(|(name, value, source)| {
+    let synonyms = entry.synonyms.into_iter().map(|synonym| {
         DescribeConfigsSynonym::default()
-            .with_name(text(name))
-            .with_value(value.map(text))
-            .with_source(source as i8)
+            .with_name(text(synonym.name))
+            .with_value(synonym.value.map(text))
+            .with_source(synonym.source as i8)
     });
     DescribeConfigsResourceResult::default()
         .with_name(text(entry.name))

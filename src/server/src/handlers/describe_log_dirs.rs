@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::offsets::LogDir;
+use tailwater_broker::offsets::{LogDir, PartitionSize, TopicSizes};
 use tailwater_metadata::config::CORDON_CONFIG;
 use tailwater_metadata::error_code;
 use tailwater_partition::RemoteStats;
@@ -86,14 +86,14 @@ async fn traffic(shard: &Shard, dir: &LogDir) -> Result<Vec<PartitionTraffic>, B
     let image = shard.broker.image();
 
     let mut all = Vec::new();
-    for (name, partitions) in &dir.topics {
+    for TopicSizes { name, partitions } in &dir.topics {
         let of_topic = image.topic(name).and_then(|topic| rates.get(&topic.id));
-        for (index, _) in partitions {
+        for PartitionSize { index, .. } in partitions {
             let rates = of_topic.and_then(|partition_rates| partition_rates.get(index));
-            let (in_bytes_per_s, out_bytes_per_s) = rates.copied().unwrap_or_default();
+            let rates = rates.copied().unwrap_or_default();
             all.push(PartitionTraffic {
-                in_bytes_per_s,
-                out_bytes_per_s,
+                in_bytes_per_s: rates.written_bytes_per_s,
+                out_bytes_per_s: rates.read_bytes_per_s,
             });
         }
     }
@@ -111,18 +111,18 @@ fn remote_status(stats: &RemoteStats) -> RemoteStatus {
 }
 
 fn reply(dir: LogDir) -> DescribeLogDirsResult {
-    let topics = dir.topics.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().map(|(index, bytes)| {
+    let topics = dir.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|size| {
             let partition = DescribeLogDirsPartition::default()
-                .with_partition_index(index)
-                .with_partition_size(bytes);
-            match dir.remote.get(&(Arc::clone(&name), index)) {
+                .with_partition_index(size.index)
+                .with_partition_size(size.bytes);
+            match dir.remote.get(&(Arc::clone(&topic.name), size.index)) {
                 Some(stats) => remote_status(stats).add_to(partition),
                 None => partition,
             }
         });
         DescribeLogDirsTopic::default()
-            .with_name(topic_name(&name))
+            .with_name(topic_name(&topic.name))
             .with_partitions(partitions.collect())
     });
     DescribeLogDirsResult::default()

@@ -40,9 +40,9 @@ pub(crate) async fn handle(
         new_producer_id: -1,
     };
     Response::EndTxn(match shard.broker.end_transaction(end_request).await {
-        Ok((id, epoch)) => response
-            .with_producer_id(ProducerId::from(id))
-            .with_producer_epoch(epoch),
+        Ok(producer) => response
+            .with_producer_id(ProducerId::from(producer.id))
+            .with_producer_epoch(producer.epoch),
         Err(error) => rejected(response, code(error, version, FENCED_FROM)),
     })
 }

@@ -59,9 +59,9 @@ pub(crate) async fn handle(
 ) -> Reply {
     let header = &context.header;
     let accepts_followers = shard.serves_peers && header.version >= REPLICA_EPOCH_FROM;
-    if let Some(error_code) = rejection(&request, accepts_followers) {
+    if let Some(error_code) = rejection_code(&request, accepts_followers) {
         stages.stamp_done();
-        let rejected = Response::Fetch(rejected(request, error_code));
+        let rejected = Response::Fetch(rejected_response(request, error_code));
         shard.errors.count_response(&rejected);
         return context.reply(encode(header, rejected), None);
     }
@@ -77,7 +77,7 @@ pub(crate) async fn handle(
     // one second of its quota. For other clients, the limit stays as it is.
     request.max_bytes = context.limit_site_fetch(shard, request.max_bytes);
 
-    // Each stage below takes time proportional to the number of partitions, so yield periodically.
+    // Each step below takes time proportional to the number of partitions, so yield periodically.
     let mut work = YieldBudget::default();
     work.spend(request.partitions.len()).await;
     let denied = match remove_denied(shard, context, &mut request) {
@@ -203,7 +203,7 @@ fn remove_denied(
         TopicKey::Name(name) => authorizer.authorize_topic(Operation::Read, name),
         TopicKey::Id(id) => {
             let topic = image.topic_by_id(*id);
-            // The broker reports an unknown topic ID.
+            // Let an unknown topic ID pass, because the broker reports it.
             topic.is_none_or(|topic| authorizer.authorize_topic(Operation::Read, &topic.name))
         }
     };
@@ -227,7 +227,7 @@ fn remove_denied(
 
 /// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a
 /// follower's fetch unless `accepts_followers`.
-fn rejection(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
+fn rejection_code(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
     }
@@ -238,7 +238,7 @@ fn rejection(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
 }
 
 /// Builds the response to a rejected request, with `error_code` on every requested partition.
-fn rejected(request: WireRequest, error_code: i16) -> FetchResponse {
+fn rejected_response(request: WireRequest, error_code: i16) -> FetchResponse {
     let topics = request.topics.into_iter().map(|topic| FetchTopicResponse {
         partitions: topic
             .partitions
@@ -376,9 +376,10 @@ fn partition_response(
         log_start_offset: fetched.log_start_offset,
         aborted: aborted(isolation, error_code, &fetched.aborted),
         records: std::mem::take(&mut fetched.records),
-        diverging_epoch: fetched
-            .diverging_epoch
-            .map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
+        diverging_epoch: fetched.diverging_epoch.map(|end| DivergingEpoch {
+            epoch: end.leader_epoch,
+            end_offset: end.end_offset,
+        }),
         current_leader: leader,
         preferred_read_replica: fetched.preferred_read_replica.unwrap_or(-1),
         ..FetchPartitionResponse::with_error(fetched.partition, error_code)

@@ -91,12 +91,20 @@ pub(super) fn names(
         .collect()
 }
 
+/// The fields in which a response reports an error.
+pub(super) struct ErrorFields {
+    /// Kafka's error code, or `NONE`.
+    pub(super) error_code: i16,
+    /// The message, if there is an error.
+    pub(super) error_message: Option<Arc<str>>,
+}
+
 /// Returns the error code and the error message of a result.
-pub(super) fn error_fields<T>(result: &Result<T, GroupError>) -> (i16, Option<Arc<str>>) {
-    (
-        code_of(result),
-        result.as_ref().err().map(|error| error.to_string().into()),
-    )
+pub(super) fn error_fields<T>(result: &Result<T, GroupError>) -> ErrorFields {
+    ErrorFields {
+        error_code: code_of(result),
+        error_message: result.as_ref().err().map(|error| error.to_string().into()),
+    }
 }
 
 /// Checks that the feature for a kind of group, such as share groups, is enabled. A feature is

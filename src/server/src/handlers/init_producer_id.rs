@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tailwater_broker::transaction::ProducerIdAndEpoch;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };
@@ -44,7 +45,9 @@ pub(crate) async fn handle(
             }
 
             let allocated = shard.broker.allocate_producer_id().await;
-            allocated.map(|id| (id, 0)).map_err(|error| error.code())
+            allocated
+                .map(|id| ProducerIdAndEpoch::new(id, 0))
+                .map_err(|error| error.code())
         }
         // A transactional producer gets its ID and epoch from the transaction coordinator.
         Some(id) => {
@@ -52,7 +55,8 @@ pub(crate) async fn handle(
                 return rejected(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
             }
 
-            let expected = has_id.then_some((request.producer_id.0, request.producer_epoch));
+            let current = ProducerIdAndEpoch::new(request.producer_id.0, request.producer_epoch);
+            let expected = has_id.then_some(current);
             let timeout_ms = request.transaction_timeout_ms;
             let id = Arc::from(&**id);
             let initialized = shard
@@ -64,10 +68,10 @@ pub(crate) async fn handle(
     };
 
     match result {
-        Ok((id, epoch)) => Response::InitProducerId(
+        Ok(producer) => Response::InitProducerId(
             InitProducerIdResponse::default()
-                .with_producer_id(ProducerId::from(id))
-                .with_producer_epoch(epoch),
+                .with_producer_id(ProducerId::from(producer.id))
+                .with_producer_epoch(producer.epoch),
         ),
         Err(error_code) => rejected(error_code),
     }

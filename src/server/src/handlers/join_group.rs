@@ -54,7 +54,7 @@ pub(crate) async fn handle(
 
     Response::JoinGroup(match response {
         Ok(Reply::Joined(Ok(joined))) => success(joined),
-        Ok(Reply::Joined(Err((error, member)))) => rejected(&error, &member),
+        Ok(Reply::Joined(Err(rejection))) => rejected(&rejection.error, &rejection.member),
         Ok(other) => unexpected_response(&other),
         Err(error) => rejected(&error, &Arc::from("")),
     })

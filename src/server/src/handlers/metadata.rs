@@ -54,7 +54,7 @@ pub(crate) async fn handle(
     request: MetadataRequest,
 ) -> Response {
     let version = context.header.version;
-    let requested = match requested(version, request.topics.as_deref()).await {
+    let requested = match parse_requested_topics(version, request.topics.as_deref()).await {
         Ok(requested) => requested,
         Err(error_code) => return Response::Metadata(rejected(request, error_code)),
     };
@@ -66,7 +66,7 @@ pub(crate) async fn handle(
         authorizer: context.authorizer(shard),
         includes_operations: request.include_topic_authorized_operations,
     };
-    let is_listing = matches!(requested, RequestedTopics::All);
+    let is_for_all_topics = matches!(requested, RequestedTopics::All);
     let topics = match requested {
         RequestedTopics::All => describer.all().await,
         RequestedTopics::Ids(ids) => describer.by_id(&ids).await,
@@ -83,7 +83,7 @@ pub(crate) async fn handle(
     let image = shard.broker.image();
     let live = shard.advertised_nodes(&image);
     let mut recently_fenced = shard.fenced_nodes(&image);
-    recently_fenced.retain(|node| !is_listing && shard.broker.is_recently_fenced(node.id));
+    recently_fenced.retain(|node| !is_for_all_topics && shard.broker.is_recently_fenced(node.id));
 
     let is_requested = request.include_cluster_authorized_operations;
     let cluster_operations = describer.authorizer.cluster_operations(is_requested);
@@ -99,7 +99,7 @@ pub(crate) async fn handle(
 
 /// Returns whether the request may auto-create topics, in which case it waits for them to be
 /// durable.
-pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
+pub(crate) fn may_create_topics(shard: &Shard, request: &MetadataRequest) -> bool {
     let image = shard.broker.image();
     let missing = |topic: &MetadataRequestTopic| {
         topic
@@ -111,7 +111,7 @@ pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
 }
 
 /// Parses the request's topic selection. An error code applies to the whole request.
-async fn requested(
+async fn parse_requested_topics(
     version: i16,
     topics: Option<&[MetadataRequestTopic]>,
 ) -> Result<RequestedTopics, i16> {
@@ -191,7 +191,7 @@ impl TopicDescriber<'_> {
         let entries = visible
             .into_iter()
             .map(|topic| self.describe(&image, topic));
-        entries.collect_weighted(partitions).await
+        entries.collect_weighted(partition_count).await
     }
 
     /// Describes the topics with these IDs. The entry of an unknown or denied topic has no name.
@@ -212,7 +212,10 @@ impl TopicDescriber<'_> {
             }
             self.describe(&image, topic)
         };
-        ids.iter().map(reply).collect_weighted(partitions).await
+        ids.iter()
+            .map(reply)
+            .collect_weighted(partition_count)
+            .await
     }
 
     /// Describes the topics with these names, first auto-creating the missing topics if
@@ -245,8 +248,8 @@ impl TopicDescriber<'_> {
             // was just created and its leaders may not know of it yet.
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
-            let is_listed = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
-            if is_listed && let Some(topic) = image.topic(name) {
+            let may_describe = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
+            if may_describe && let Some(topic) = image.topic(name) {
                 return self.describe(&image, topic);
             }
 
@@ -260,7 +263,11 @@ impl TopicDescriber<'_> {
                 .with_name(Some(TopicName::from(name.clone())))
                 .with_topic_authorized_operations(operations)
         };
-        names.iter().map(reply).collect_weighted(partitions).await
+        names
+            .iter()
+            .map(reply)
+            .collect_weighted(partition_count)
+            .await
     }
 
     /// Auto-creates the `missing` topics that the client may create. Adds an error code to
@@ -302,9 +309,9 @@ impl TopicDescriber<'_> {
         }
     }
 
-    /// Returns the broker to which the client should send a partition's requests, and the
+    /// Returns the broker to which the client should send a partition's requests, or else the
     /// partition's error code.
-    fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
+    fn leader(&self, image: &MetadataImage, state: &PartitionState) -> Result<i32, i16> {
         // If this node has lost both the quorum and the partition's leader, its own replica may
         // serve reads as the *survivor*. Name the survivor as the leader if no other node can have
         // a quorum either. Otherwise this node may merely be cut off, so name the survivor only to
@@ -314,7 +321,7 @@ impl TopicDescriber<'_> {
             && (self.shard.broker.is_quorum_down()
                 || self.context.session.opened_at.elapsed() < SURVIVOR_CONNECTION_AGE_MAX)
         {
-            return (id, NONE);
+            return Ok(id);
         }
 
         if survivor.is_some() || self.shard.broker.is_isolated_leader(state) {
@@ -323,13 +330,12 @@ impl TopicDescriber<'_> {
             // the response, because some clients ask the same broker for as long as they stay
             // connected to it.
             self.context.closes_connection.set(true);
-            return (NO_LEADER, LEADER_NOT_AVAILABLE);
+            return Err(LEADER_NOT_AVAILABLE);
         }
 
         match self.shard.advertised_leader(image, state) {
-            Ok(leader) => (leader, NONE),
-            Err(_) if self.version < LISTENER_NOT_FOUND_FROM => (NO_LEADER, LEADER_NOT_AVAILABLE),
-            Err(error_code) => (NO_LEADER, error_code),
+            Err(_) if self.version < LISTENER_NOT_FOUND_FROM => Err(LEADER_NOT_AVAILABLE),
+            result => result,
         }
     }
 
@@ -337,11 +343,11 @@ impl TopicDescriber<'_> {
     fn describe(&self, image: &MetadataImage, topic: &Topic) -> MetadataResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
-            let (leader, error_code) = self.leader(image, &state);
+            let leader = self.leader(image, &state);
             MetadataResponsePartition::default()
-                .with_error_code(error_code)
+                .with_error_code(leader.err().unwrap_or(NONE))
                 .with_partition_index(index)
-                .with_leader_id(leader.into())
+                .with_leader_id(leader.unwrap_or(NO_LEADER).into())
                 .with_leader_epoch(state.leader_epoch)
                 .with_replica_nodes(broker_ids(&state.replicas))
                 .with_isr_nodes(broker_ids(&state.isr))
@@ -383,7 +389,7 @@ async fn auto_create(
 }
 
 /// Returns the number of partitions in an entry, as a measure of the work to build it.
-fn partitions(topic: &MetadataResponseTopic) -> usize {
+fn partition_count(topic: &MetadataResponseTopic) -> usize {
     topic.partitions.len()
 }
 
@@ -414,7 +420,7 @@ mod tests {
         version: i16,
         topics: Option<&[MetadataRequestTopic]>,
     ) -> Result<RequestedTopics, i16> {
-        let requested = super::requested(version, topics).now_or_never();
+        let requested = super::parse_requested_topics(version, topics).now_or_never();
         requested.expect("a short list is read without yielding")
     }
 

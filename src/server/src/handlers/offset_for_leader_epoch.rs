@@ -22,17 +22,19 @@ pub(crate) async fn handle(
     let image = shard.broker.image();
     let authorizer = context.authorizer(shard);
 
-    // A client with the permission to act as a broker needs no permission on the topics.
+    // A client with the permission to act as a broker needs no permission on the topics. Without
+    // ACLs every client has that permission, but must still go through the topic check, because
+    // that check writes the audit log.
     let is_broker =
         authorizer.has_rules() && authorizer.is_allowed_on_cluster(Operation::ClusterAction);
     let queries = request.topics.iter().flat_map(|topic| {
-        let found = if is_broker {
+        let target = if is_broker {
             image.resolve_name(&topic.topic)
         } else {
             authorizer.topic_named(Operation::Describe, &topic.topic)
         };
         topic.partitions.iter().map(move |partition| EpochQuery {
-            topic: found,
+            topic: target,
             partition: partition.partition,
             current_leader_epoch: partition.current_leader_epoch,
             leader_epoch: partition.leader_epoch,

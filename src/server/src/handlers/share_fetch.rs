@@ -20,7 +20,7 @@ use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::{Flexible, Response, TopicRef};
 
 use super::common::{current_leader, endpoints};
-use super::groups::{SHARE_GROUP_ID_BYTES_MAX, admit, error_fields};
+use super::groups::{ErrorFields, SHARE_GROUP_ID_BYTES_MAX, admit, error_fields};
 use crate::constants::FETCH_WAIT_MAX;
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
@@ -186,7 +186,10 @@ fn respond(
     shard: &Shard,
     result: Result<ShareOutcome, GroupError>,
 ) -> (ShareFetchResponse, Option<ResponseReservation>) {
-    let (error_code, error_message) = error_fields(&result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
     let outcome = result.unwrap_or_default();
     let image = shard.broker.image();
     let mut responses = Vec::<ShareFetchedTopic>::new();

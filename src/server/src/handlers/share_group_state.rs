@@ -11,14 +11,18 @@ use std::sync::Arc;
 
 use tailwater_broker::ResponseBudget;
 use tailwater_codec::messages as m;
-use tailwater_group::{GroupError, Reply, Request, ShareState, StateOperation, StateRequest};
+use tailwater_group::{
+    GroupError, Reply, Request, ShareState, StateOperation, StateRequest, TopicIdPartition,
+};
 use tailwater_metadata::SHARE_FEATURE;
 use tailwater_metadata::error_code::NONE;
 use tailwater_security::Operation;
 use tailwater_wire::{Flexible, Response};
 use uuid::Uuid;
 
-use super::groups::{SHARE_GROUP_ID_BYTES_MAX, check_feature, error_fields, unexpected_response};
+use super::groups::{
+    ErrorFields, SHARE_GROUP_ID_BYTES_MAX, check_feature, error_fields, unexpected_response,
+};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -54,7 +58,7 @@ impl<'a> StateAccess<'a> {
     /// index.
     async fn call(
         &self,
-        partition: (Uuid, i32),
+        partition: TopicIdPartition,
         operation: StateOperation,
     ) -> Result<ShareState, GroupError> {
         // Yield once per partition, because a request may name many.
@@ -81,7 +85,7 @@ impl<'a> StateAccess<'a> {
     /// leader epoch than `leader_epoch`. A negative `leader_epoch` skips that check.
     async fn read(
         &self,
-        partition: (Uuid, i32),
+        partition: TopicIdPartition,
         leader_epoch: i32,
     ) -> Result<ShareState, GroupError> {
         match self.call(partition, StateOperation::Inspect).await {
@@ -119,7 +123,10 @@ fn partition_result(
     partition_index: i32,
     result: &Result<ShareState, GroupError>,
 ) -> m::PartitionResult {
-    let (error_code, error_message) = error_fields(result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(result);
     m::PartitionResult {
         partition_index,
         error_code,
@@ -145,7 +152,7 @@ pub(crate) async fn initialize(
         let state = ShareState::new(requested.state_epoch, requested.start_offset);
         let result = access
             .call(
-                (topic, requested.partition),
+                TopicIdPartition::new(topic, requested.partition),
                 StateOperation::Initialize(state),
             )
             .await;
@@ -174,7 +181,7 @@ pub(crate) async fn write(
     };
     let handle = async |topic, update: m::WriteStatePartition| {
         let index = update.partition;
-        let result = merge((topic, index), update).await;
+        let result = merge(TopicIdPartition::new(topic, index), update).await;
         partition_result(index, &result)
     };
 
@@ -195,7 +202,10 @@ pub(crate) async fn delete(
     let access = StateAccess::new(shard, context, request.group_id);
     let handle = async |topic, requested: m::DeleteStatePartition| {
         let result = access
-            .call((topic, requested.partition), StateOperation::Delete)
+            .call(
+                TopicIdPartition::new(topic, requested.partition),
+                StateOperation::Delete,
+            )
             .await;
         partition_result(requested.partition, &result)
     };
@@ -218,9 +228,15 @@ pub(crate) async fn read(
     let handle = async |topic, requested: m::ReadStatePartition| {
         let partition = requested.partition;
         let result = access
-            .read((topic, partition), requested.leader_epoch)
+            .read(
+                TopicIdPartition::new(topic, partition),
+                requested.leader_epoch,
+            )
             .await;
-        let (error_code, error_message) = error_fields(&result);
+        let ErrorFields {
+            error_code,
+            error_message,
+        } = error_fields(&result);
         let state = result.unwrap_or_default();
         m::PartitionState {
             partition,
@@ -253,9 +269,15 @@ pub(crate) async fn summarize(
     let access = StateAccess::new(shard, context, request.group_id);
     let handle = async |topic, m::ReadStatePartition { partition, .. }| {
         let result = access
-            .call((topic, partition), StateOperation::Inspect)
+            .call(
+                TopicIdPartition::new(topic, partition),
+                StateOperation::Inspect,
+            )
             .await;
-        let (error_code, error_message) = error_fields(&result);
+        let ErrorFields {
+            error_code,
+            error_message,
+        } = error_fields(&result);
         let state = result.unwrap_or_default();
         let delivery_complete_count = if error_code == NONE {
             state.finished().try_into().unwrap_or(i32::MAX)

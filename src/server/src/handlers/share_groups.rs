@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tailwater_broker::ResponseBudget;
 use tailwater_codec::messages as m;
-use tailwater_group::{GroupError, OffsetsChange, Reply, Request, ShareOffset};
+use tailwater_group::{GroupError, OffsetsChange, Reply, Request, ShareOffset, TopicIdPartition};
 use tailwater_metadata::{MetadataImage, SHARE_FEATURE, Topic};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldingIterator as _, now};
@@ -20,8 +20,8 @@ use tailwater_wire::{Flexible, Response};
 use uuid::Uuid;
 
 use super::groups::{
-    SHARE_GROUP_ID_BYTES_MAX, admit, authorize_topics, describe_each, error_fields, identity,
-    unexpected_response,
+    ErrorFields, SHARE_GROUP_ID_BYTES_MAX, admit, authorize_topics, describe_each, error_fields,
+    identity, unexpected_response,
 };
 use crate::request::RequestContext;
 use crate::security::Authorizer;
@@ -37,7 +37,10 @@ pub(crate) async fn heartbeat(
     Flexible(request): Flexible<m::ShareGroupHeartbeatRequest>,
 ) -> Response {
     let result = try_heartbeat(shard, context, request).await;
-    let (error_code, error_message) = error_fields(&result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
     Response::ShareGroupHeartbeat(Flexible(m::ShareGroupHeartbeatResponse {
         error_code,
         error_message,
@@ -99,7 +102,10 @@ pub(crate) async fn describe(
             Ok(group)
         });
 
-        let (error_code, error_message) = error_fields(&result);
+        let ErrorFields {
+            error_code,
+            error_message,
+        } = error_fields(&result);
         m::DescribedShareGroup {
             group_id: outcome.group,
             authorized_operations: outcome.operations,
@@ -143,7 +149,10 @@ pub(crate) async fn describe_offsets(
             deadline - now(),
         ))
         .await;
-        let (error_code, error_message) = error_fields(&result);
+        let ErrorFields {
+            error_code,
+            error_message,
+        } = error_fields(&result);
         groups.push(m::ShareGroupOffsets {
             group_id,
             error_code,
@@ -201,8 +210,8 @@ fn visible_topics(
     authorizer: &Authorizer<'_>,
     stored: &[ShareOffset],
 ) -> Vec<m::TopicNamePartitions> {
-    let topic_id = |offset: &ShareOffset| offset.partition.0;
-    let index = |offset: &ShareOffset| offset.partition.1;
+    let topic_id = |offset: &ShareOffset| offset.partition.topic_id;
+    let index = |offset: &ShareOffset| offset.partition.index;
 
     let mut topics = Vec::new();
     for offsets in stored.chunk_by(|a, b| topic_id(a) == topic_id(b)) {
@@ -223,7 +232,7 @@ fn visible_topics(
 fn topic_offsets(
     authorizer: &Authorizer<'_>,
     image: &MetadataImage,
-    progress: &BTreeMap<(Uuid, i32), m::SharePartitionOffsets>,
+    progress: &BTreeMap<TopicIdPartition, m::SharePartitionOffsets>,
     requested: m::TopicNamePartitions,
 ) -> m::ShareTopicOffsets {
     // A denied or unknown topic gets the nil ID, which matches nothing in `progress`.
@@ -233,7 +242,10 @@ fn topic_offsets(
         _ => Uuid::nil(),
     };
 
-    let (error_code, error_message) = error_fields(&allowed);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&allowed);
     let absent = m::SharePartitionOffsets {
         start_offset: -1,
         lag: -1,
@@ -243,7 +255,7 @@ fn topic_offsets(
     };
     let partitions = requested.partitions.into_iter().map(|partition_index| {
         let offsets = progress
-            .get(&(topic_id, partition_index))
+            .get(&TopicIdPartition::new(topic_id, partition_index))
             .unwrap_or(&absent);
         m::SharePartitionOffsets {
             partition_index,
@@ -302,7 +314,10 @@ pub(crate) async fn alter_offsets(
     Flexible(request): Flexible<m::AlterShareGroupOffsetsRequest>,
 ) -> Response {
     let result = try_alter_offsets(shard, context, request).await;
-    let (error_code, error_message) = error_fields(&result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
     Response::AlterShareGroupOffsets(Flexible(m::AlterShareGroupOffsetsResponse {
         throttle_time_ms: 0,
         error_code,
@@ -335,13 +350,17 @@ async fn try_alter_offsets(
             let partition_index = partition.partition_index;
             let result = match &topic {
                 Ok(topic) if (0..topic.partitions).contains(&partition_index) => {
-                    offsets.insert((topic.id, partition_index), partition.start_offset);
+                    let id = TopicIdPartition::new(topic.id, partition_index);
+                    offsets.insert(id, partition.start_offset);
                     Ok(())
                 }
                 Ok(_) => Err(GroupError::UnknownTopicOrPartition),
                 Err(error) => Err(error.clone()),
             };
-            let (error_code, error_message) = error_fields(&result);
+            let ErrorFields {
+                error_code,
+                error_message,
+            } = error_fields(&result);
             partitions.push(m::PartitionResult {
                 partition_index,
                 error_code,
@@ -368,7 +387,10 @@ pub(crate) async fn delete_offsets(
     Flexible(request): Flexible<m::DeleteShareGroupOffsetsRequest>,
 ) -> Response {
     let result = try_delete_offsets(shard, context, request).await;
-    let (error_code, error_message) = error_fields(&result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
     Response::DeleteShareGroupOffsets(Flexible(m::DeleteShareGroupOffsetsResponse {
         throttle_time_ms: 0,
         error_code,
@@ -401,7 +423,10 @@ async fn try_delete_offsets(
     let before = change_offsets(shard, &request.group_id, change).await?;
 
     // A topic for which the group had no offsets is reported as unknown.
-    let had_offsets: BTreeSet<Uuid> = before.iter().map(|offset| offset.partition.0).collect();
+    let had_offsets: BTreeSet<Uuid> = before
+        .iter()
+        .map(|offset| offset.partition.topic_id)
+        .collect();
     let topics = request
         .topics
         .into_iter()
@@ -411,7 +436,10 @@ async fn try_delete_offsets(
                 Ok(id) if !had_offsets.contains(&id) => Err(GroupError::UnknownTopicOrPartition),
                 result => result,
             };
-            let (error_code, error_message) = error_fields(&result);
+            let ErrorFields {
+                error_code,
+                error_message,
+            } = error_fields(&result);
             m::DeletedShareTopic {
                 topic_name: requested.topic_name,
                 topic_id: result.unwrap_or_default(),

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::code_of;
+use tailwater_broker::{BrokerError, code_of};
 use tailwater_codec::messages as m;
 use tailwater_group::{GroupError, Reply, Request, topology_topics};
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
@@ -22,7 +22,8 @@ use tailwater_wire::{Flexible, Response};
 
 use super::common::QUOTA_EXCEEDED;
 use super::groups::{
-    admit, authorize_topics, describe_each, error_fields, identity, unexpected_response,
+    ErrorFields, admit, authorize_topics, describe_each, error_fields, identity,
+    unexpected_response,
 };
 use crate::request::RequestContext;
 use crate::security::{Authorizer, Change};
@@ -38,7 +39,10 @@ pub(crate) async fn heartbeat(
     Flexible(request): Flexible<m::StreamsGroupHeartbeatRequest>,
 ) -> Response {
     let result = Box::pin(try_heartbeat(shard, context, Box::new(request))).await;
-    let (error_code, error_message) = error_fields(&result);
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
     let mut response = m::StreamsGroupHeartbeatResponse {
         error_code,
         error_message,
@@ -94,26 +98,33 @@ async fn try_heartbeat(
     Ok(reply.response)
 }
 
-/// Creates internal topics with the member's permissions and quota. Returns a message for the
-/// member about the first failure.
+/// Why a topology's internal topics were not created. The member sees the message.
+#[derive(Debug, thiserror::Error)]
+enum InternalTopicError {
+    #[error("The application needs the CREATE permission on {0}.")]
+    Denied(Arc<str>),
+    #[error("{QUOTA_EXCEEDED}")]
+    QuotaExceeded,
+    #[error("Creating {name} failed: {error}")]
+    Failed { name: String, error: BrokerError },
+}
+
+/// Creates internal topics with the member's permissions and quota. Returns the first failure.
 async fn create_internal_topics(
     shard: &Shard,
     context: &RequestContext,
     topics: Vec<m::InternalTopic>,
-) -> Result<(), String> {
+) -> Result<(), InternalTopicError> {
     let authorizer = context.authorizer(shard);
     if let Some(topic) = topics
         .iter()
         .find(|topic| !authorizer.authorize_topic_or_cluster(Operation::Create, &topic.name))
     {
-        return Err(format!(
-            "The application needs the CREATE permission on {}.",
-            topic.name
-        ));
+        return Err(InternalTopicError::Denied(topic.name.clone()));
     }
     let partition_count = topics.iter().map(|topic| topic.partitions as usize).sum();
     if !context.try_charge_mutations(shard, partition_count) {
-        return Err(QUOTA_EXCEEDED.to_owned());
+        return Err(InternalTopicError::QuotaExceeded);
     }
 
     let topics = topics.iter().map(to_create_topic).collect();
@@ -129,7 +140,7 @@ async fn create_internal_topics(
         if let Err(error) = result
             && error.code() != TOPIC_ALREADY_EXISTS
         {
-            first_failure.get_or_insert_with(|| format!("Creating {name} failed: {error}"));
+            first_failure.get_or_insert(InternalTopicError::Failed { name, error });
         }
     }
     first_failure.map_or(Ok(()), Err)
@@ -183,7 +194,10 @@ pub(crate) async fn describe(
             Ok(group)
         });
 
-        let (error_code, error_message) = error_fields(&result);
+        let ErrorFields {
+            error_code,
+            error_message,
+        } = error_fields(&result);
         m::DescribedStreamsGroup {
             group_id: outcome.group,
             authorized_operations: outcome.operations,

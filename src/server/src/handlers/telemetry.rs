@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use super::common::{milliseconds, text};
 use crate::config::advertised_brokers::kafka_uuid;
-use crate::observability::client_metrics::{ClientReport, decode};
+use crate::observability::client_metrics::{ClientReport, DecodedMetrics, decode};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -232,7 +232,7 @@ async fn try_push(
             .iter()
             .any(|prefix| prefix == "*" || name.starts_with(prefix))
     };
-    let (series, omitted) = offload(move || decode(&request.metrics, &is_wanted))
+    let DecodedMetrics { series, omitted } = offload(move || decode(&request.metrics, &is_wanted))
         .await
         .ok_or(INVALID_RECORD)?;
 

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::transaction::ProducerTransaction;
+use tailwater_broker::transaction::{ProducerIdAndEpoch, ProducerTransaction};
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, TopicRef};
 use tailwater_metadata::error_code::{
     COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
@@ -91,7 +91,7 @@ pub(crate) async fn handle(
 
     // The broker first checks that the group's partition of `__consumer_offsets` is part of the
     // transaction, or adds that partition if `adds` is set. It then commits the offsets.
-    let producer = (request.producer_id.0, request.producer_epoch);
+    let producer = ProducerIdAndEpoch::new(request.producer_id.0, request.producer_epoch);
     let codes = offsets.commit(async |offsets| {
         let commit = commit(offsets);
         let count = commit.offsets.len();

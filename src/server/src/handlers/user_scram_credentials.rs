@@ -9,6 +9,7 @@ use tailwater_metadata::Upsertion;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, DUPLICATE_RESOURCE, RESOURCE_NOT_FOUND,
 };
+use tailwater_metadata::security::CredentialKey;
 use tailwater_security::{Operation, same_secret};
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
@@ -61,7 +62,7 @@ pub(crate) async fn describe(
     let image = shard.broker.image();
     let mut known: BTreeMap<&str, Vec<CredentialInfo>> = BTreeMap::new();
     let mut work = YieldBudget::default();
-    for ((user, mechanism), credential) in &image.security().credentials {
+    for (CredentialKey { user, mechanism }, credential) in &image.security().credentials {
         work.spend(1).await;
         let mut info = CredentialInfo::default()
             .with_mechanism(mechanism.code())

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tailwater_broker::transaction::{MarkerTarget, PEER_WAIT_MAX};
 use tailwater_broker::{BrokerError, code_of};
+use tailwater_codec::TopicPartition;
 use tailwater_security::Operation;
 use tailwater_shards::{Instant, now};
 use tailwater_wire::Response;
@@ -54,7 +55,9 @@ async fn write_marker(
     } = writable;
     let partitions = topics.iter().flat_map(|(name, partitions)| {
         let name: Arc<str> = Arc::from(&**name);
-        partitions.iter().map(move |index| (name.clone(), *index))
+        partitions
+            .iter()
+            .map(move |index| TopicPartition::new(name.clone(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
 
@@ -64,9 +67,9 @@ async fn write_marker(
         // Another node may name each partition's leader epoch. A missing epoch is -1.
         let epochs = leader_epochs.into_iter().chain(std::iter::repeat(-1));
         let targets = partitions.into_iter().zip(epochs);
-        let targets = targets.map(|((topic, partition), leader_epoch)| MarkerTarget {
-            topic,
-            partition,
+        let targets = targets.map(|(name, leader_epoch)| MarkerTarget {
+            topic: name.topic,
+            partition: name.partition,
             leader_epoch,
         });
         shard

@@ -21,10 +21,10 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::{Either, FutureExt, join, select, select_all};
 use tailwater_broker::Broker;
 use tailwater_cluster::{
-    ClusterConfig, Node, NodeParams, PeerClients, StorageSettings, connect_transaction_channel,
-    run_replica_fetchers,
+    ClusterConfig, ClusterError, Node, NodeParams, PeerClients, StorageSettings,
+    connect_transaction_channel, run_replica_fetchers,
 };
-use tailwater_metadata::Endpoint;
+use tailwater_metadata::{Endpoint, MetadataError};
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
 
 use super::acceptor::bind;
@@ -39,7 +39,7 @@ use crate::error::StartError;
 use crate::memory::plan::ClusterMemory;
 use crate::net::preamble::accept_peers;
 use crate::observability::cluster_gauges::{self, ClusterGauges};
-use crate::security::{PeerSecurity, refresh};
+use crate::security::{PeerSecurity, PeerSecurityError, refresh};
 use crate::shard::Shard;
 
 /// The status of a cluster node, readable from any thread.
@@ -81,7 +81,10 @@ pub(super) struct ClusterContext {
 impl ClusterContext {
     /// Loads the credentials for traffic between nodes. The error names the invalid setting or
     /// file.
-    pub(super) fn new(server: &ServerConfig, config: &ClusterConfig) -> Result<Self, String> {
+    pub(super) fn new(
+        server: &ServerConfig,
+        config: &ClusterConfig,
+    ) -> Result<Self, PeerSecurityError> {
         Ok(Self {
             config: config.clone(),
             security: PeerSecurity::new(server, config)?,
@@ -93,6 +96,17 @@ impl ClusterContext {
     pub(super) fn lag_client(&self, broker: &Broker) -> PeerClients {
         PeerClients::new(broker, self.security.connector.clone())
     }
+}
+
+/// Why a node that has started cannot continue.
+#[derive(Debug, thiserror::Error)]
+enum NodeFailure {
+    #[error(transparent)]
+    ControlPlane(ClusterError),
+    #[error(transparent)]
+    RemoteStorage(MetadataError),
+    #[error(transparent)]
+    FirstUser(#[from] refresh::FirstUserError),
 }
 
 /// One shard's part of a cluster node: its server for the cluster listener, and its replica
@@ -205,7 +219,7 @@ impl ShardMain {
         // controlled shutdown is complete.
         let node = &running.node;
         let status = &self.cluster().status;
-        let failed = async { Err(node.failed().await.to_string()) };
+        let failed = async { Err(NodeFailure::ControlPlane(node.failed().await)) };
         let stopped = async {
             shutdown.triggered().await;
             node.controlled_shutdown().await;
@@ -225,7 +239,7 @@ impl ShardMain {
         status.is_ready.store(false, Ordering::Relaxed);
         if let Err(reason) = ended {
             tracing::error!(%reason, "the node cannot continue; shutting down");
-            status.failure.get_or_init(|| reason);
+            status.failure.get_or_init(|| reason.to_string());
         }
         Some(running)
     }
@@ -336,13 +350,13 @@ impl ShardMain {
         node: &Node,
         listeners: Vec<Listener>,
         mesh: &Mesh<Message, ShardResponse>,
-    ) -> Result<(), String> {
+    ) -> Result<(), NodeFailure> {
         node.ready().await;
         let broker = self.booted().expect("the broker has started").broker;
         broker
             .image()
             .check_remote_storage()
-            .map_err(|error| error.to_string())?;
+            .map_err(NodeFailure::RemoteStorage)?;
 
         // Create the configured users before any client tries to authenticate.
         if let Some(first) = &self.context.config.security.first_user {
@@ -384,8 +398,8 @@ impl ShardMain {
                 let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
 
                 // Counting visits every partition, so count only when the metadata has changed.
-                // This version ignores the upload positions of diskless partitions (*marks*), which
-                // change several times per second.
+                // This version ignores the journal marks of diskless partitions, which change
+                // several times per second.
                 let version = Some(image.version_without_marks());
                 if version != counted_version {
                     counted_version = version;
@@ -407,7 +421,7 @@ impl ShardMain {
 
 /// Returns the address that the node registers for a client listener.
 fn endpoint(listener: &ListenerConfig, identity: &Identity) -> Endpoint {
-    // A cluster node advertises only one broker, which `controller` returns.
+    // A cluster node advertises only one broker.
     let node = identity.first_broker();
     Endpoint {
         listener: listener.name.clone(),

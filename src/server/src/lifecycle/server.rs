@@ -134,7 +134,7 @@ impl Server {
 struct Directories {
     all: Vec<PathBuf>,
     /// The directories that did not exist before.
-    made: Vec<PathBuf>,
+    created: Vec<PathBuf>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "runs before the shards start")]
@@ -143,7 +143,7 @@ impl Directories {
     fn make(config: &ServerConfig) -> Result<Self, StartError> {
         let mut directories = Self {
             all: Vec::new(),
-            made: Vec::new(),
+            created: Vec::new(),
         };
         for dir in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
             if !dir.exists() {
@@ -153,7 +153,7 @@ impl Directories {
                         dir.display()
                     ))
                 })?;
-                directories.made.push(dir.clone());
+                directories.created.push(dir.clone());
             }
             directories.all.push(dir.clone());
         }
@@ -162,7 +162,7 @@ impl Directories {
 
     /// Keeps the directories, because startup has succeeded.
     fn keep(mut self) {
-        self.made.clear();
+        self.created.clear();
     }
 }
 
@@ -172,7 +172,7 @@ impl Directories {
 )]
 impl Drop for Directories {
     fn drop(&mut self) {
-        for dir in &self.made {
+        for dir in &self.created {
             // A non-empty directory is kept.
             let _removed = std::fs::remove_dir(dir);
         }
@@ -254,14 +254,14 @@ pub struct StartInfo {
 }
 
 impl StartInfo {
-    /// Describes a server from its bound addresses. `staged` is the number of shards that have a
-    /// staging buffer.
+    /// Describes a server from its bound addresses. `shards_with_staging` is the number of shards
+    /// that have a staging buffer.
     pub(crate) fn new(
         config: &ServerConfig,
         addrs: &[SocketAddr],
         shard_addrs: &[Vec<SocketAddr>],
         identities: &[Identity],
-        staged: u16,
+        shards_with_staging: u16,
         recovery: String,
     ) -> Self {
         // `addrs`, `identities` and each shard's addresses are all in the order of the listeners.
@@ -307,7 +307,7 @@ impl StartInfo {
             remote_url: config.remote.as_ref().map(|remote| remote.url.clone()),
             cluster_id: Some(identity.cluster_id.to_string()),
             cluster: None,
-            staging: staging_probe::summary(config, staged),
+            staging: staging_probe::summary(config, shards_with_staging),
             memory: config.memory_plan(),
             recovery,
         }

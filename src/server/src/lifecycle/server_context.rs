@@ -50,7 +50,7 @@ pub struct ServerContext {
     /// Opens at shutdown when every shard has drained its client connections.
     pub(super) drained: Barrier,
     /// Opens at shutdown when every shard has stopped its broker.
-    pub(super) quiet: Barrier,
+    pub(super) brokers_stopped: Barrier,
     /// Opens if every shard of a cluster node has made its records durable at shutdown.
     pub(super) synced: Barrier,
     /// Each shard's end of the mesh for this crate's messages.
@@ -99,21 +99,23 @@ impl ServerContext {
         config.warn_if_request_bytes_clamped();
 
         // Cap the batch size at what both storage and a shard's request memory can hold.
-        let settings = BrokerSettings::from_pairs(&config.broker_pairs())
-            .map_err(|error| StartError::Config(error.to_string()))?;
+        let settings =
+            BrokerSettings::from_pairs(&config.broker_pairs()).map_err(StartError::config)?;
         let storable_bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
         let settings =
             settings.with_batches_up_to(storable_bytes_max.min(config.batch_bytes_max()));
 
         // Load the certificates and secrets, so that an invalid file fails startup.
         let listener_securities = config.listeners.iter().map(ListenerSecurity::new);
-        let listener_securities: Result<Vec<_>, String> = listener_securities.collect();
-        let listener_securities = listener_securities.map_err(StartError::Config)?;
+        let listener_securities: Result<Vec<_>, _> = listener_securities.collect();
+        let listener_securities = listener_securities.map_err(StartError::config)?;
         let cluster = config.cluster.as_ref().map(|cluster| {
-            config.check_cluster(cluster, &settings)?;
-            ClusterContext::new(&config, cluster)
+            config
+                .check_cluster(cluster, &settings)
+                .map_err(StartError::config)?;
+            ClusterContext::new(&config, cluster).map_err(StartError::config)
         });
-        let cluster = cluster.transpose().map_err(StartError::Config)?;
+        let cluster = cluster.transpose()?;
 
         let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
@@ -134,7 +136,7 @@ impl ServerContext {
             cluster,
             opened: Shutdown::new(),
             drained: Barrier::new(shards),
-            quiet: Barrier::new(shards),
+            brokers_stopped: Barrier::new(shards),
             synced: Barrier::new(shards),
             mesh: PerShard::new(tailwater_shards::mesh(shards, MESH_CAPACITY)),
             broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),

@@ -67,7 +67,7 @@ pub(crate) enum ShardResponse {
     /// The result of starting a shard, or the startup error. The flag says whether the shard has a
     /// *staging buffer*: a memory-mapped file that lets acks=1 be acknowledged before the WAL
     /// write.
-    Booted(Result<bool, String>),
+    Booted(Result<bool, StartError>),
     /// The connection is being served, or was dropped.
     Taken,
     /// The bound addresses, or the error for an address that could not be bound.
@@ -180,7 +180,7 @@ impl ShardMain {
             }
             Message::Boot(state) => async move {
                 let booted = this.boot(*state).await;
-                ShardResponse::Booted(booted.map_err(|error| error.to_string()))
+                ShardResponse::Booted(booted)
             }
             .boxed_local(),
             Message::Accepted(accepted, permit, listener) => {
@@ -270,7 +270,7 @@ impl ShardMain {
         let freed_bytes = self.context.config.memory_plan().freed_buffers_bytes;
         set_buffer_cache_limit(BUFFER_CACHE_BYTES_DEFAULT + freed_bytes as usize);
 
-        let is_staged = booted.storage.is_staged();
+        let has_staging_buffer = booted.storage.has_staging_buffer();
         let mut running = RunningShard {
             booted,
             servers: Vec::new(),
@@ -290,7 +290,7 @@ impl ShardMain {
             running.cluster = Some(ClusterShard::start(cluster, clients, memory));
         }
         *self.running.borrow_mut() = Some(running);
-        Ok(is_staged)
+        Ok(has_staging_buffer)
     }
 
     /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts
@@ -388,12 +388,19 @@ impl ShardMain {
         let mut recovery = startup::recover(context).await?;
         let identities = config.identities(&addrs, shard_addrs, recovery.directory);
         let identities = context.identities.get_or_init(|| identities);
-        let staged = self
+        let shards_with_staging = self
             .boot_all(mesh, std::mem::take(&mut recovery.shard_states))
             .await?;
 
         let summary = std::mem::take(&mut recovery.summary);
-        let info = StartInfo::new(config, &addrs, shard_addrs, identities, staged, summary);
+        let info = StartInfo::new(
+            config,
+            &addrs,
+            shard_addrs,
+            identities,
+            shards_with_staging,
+            summary,
+        );
         Ok(StartedShards {
             listeners,
             info,
@@ -421,14 +428,14 @@ impl ShardMain {
                     .await,
             );
         }
-        let mut staged = u16::from(self.boot(local).await?);
+        let mut shards_with_staging = u16::from(self.boot(local).await?);
 
         for other in others {
             match other.await {
-                Ok(ShardResponse::Booted(Ok(is_staged))) => staged += u16::from(is_staged),
-                Ok(ShardResponse::Booted(Err(error_message))) => {
-                    return Err(StartError::Storage(error_message));
+                Ok(ShardResponse::Booted(Ok(has_staging_buffer))) => {
+                    shards_with_staging += u16::from(has_staging_buffer)
                 }
+                Ok(ShardResponse::Booted(Err(error))) => return Err(error),
                 _ => {
                     return Err(StartError::Engine(
                         "a shard exited during startup".to_owned(),
@@ -436,7 +443,7 @@ impl ShardMain {
                 }
             }
         }
-        Ok(staged)
+        Ok(shards_with_staging)
     }
 
     /// Loads the client listeners' current certificates and keys, and keeps them current. Runs on
@@ -578,7 +585,7 @@ impl ShardMain {
         }
 
         // Stop the control plane once all brokers have stopped.
-        self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
+        self.context.brokers_stopped.pass(DRAIN_BARRIER_MAX).await;
         if let Some(node) = node {
             node.stop(self.context.synced.is_open()).await;
         }

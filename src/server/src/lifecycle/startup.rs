@@ -70,8 +70,8 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     // leaves the result in `state`. A cluster node gets its metadata from the control plane later.
     let mut state: Option<MetadataState> = None;
     let known_topics = |replay: &MetadataReplay| {
-        let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
-            .map_err(|error| error.to_string())?;
+        let replayed =
+            MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)?;
         Ok(recovery_topics(state.insert(replayed)))
     };
     let recovered = if is_standalone {

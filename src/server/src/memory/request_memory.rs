@@ -18,6 +18,7 @@
 
 use std::rc::Rc;
 
+use tailwater_broker::response_memory::MemoryWaiters;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
@@ -199,9 +200,12 @@ impl RequestMemory {
     }
 
     /// Returns the number of waiters for `pool` and the total bytes that they need.
-    pub(crate) fn waiters(&self, pool: Pool) -> (usize, u64) {
+    pub(crate) fn waiters(&self, pool: Pool) -> MemoryWaiters {
         let pool = pool as usize;
-        (self.budget.waiters(pool), self.budget.wanted(pool))
+        MemoryWaiters {
+            requests: self.budget.waiters(pool),
+            bytes: self.budget.wanted(pool),
+        }
     }
 
     /// Returns the free bytes in all pools.
@@ -272,11 +276,17 @@ mod tests {
             memory.is_waited_for().await;
             sleep(Duration::from_millis(1)).await;
             assert_eq!(*served.borrow(), ["small"]);
-            assert_eq!(memory.waiters(Pool::Large), (1, 6 * MIB as u64));
+            assert_eq!(
+                memory.waiters(Pool::Large),
+                MemoryWaiters {
+                    requests: 1,
+                    bytes: 6 * MIB as u64
+                }
+            );
             drop(large);
             sleep(Duration::from_millis(1)).await;
             assert_eq!(*served.borrow(), ["small", "large"]);
-            assert_eq!(memory.waiters(Pool::Large), (0, 0));
+            assert_eq!(memory.waiters(Pool::Large), MemoryWaiters::default());
 
             // Small frames can fill every pool except the one for long polls.
             let mut held = Vec::new();

@@ -24,7 +24,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use tailwater_broker::response_memory::ResponseMemory;
+use tailwater_broker::response_memory::{MemoryWaiters, ResponseMemory};
 use tailwater_shards::{Counter, Instant, count, now, sleep, yield_now};
 
 use crate::constants::{
@@ -69,16 +69,20 @@ impl Memory {
         Self::Replies { lags: true },
     ];
 
-    /// Returns the bytes that a connection holds in this pool, and how long its peer has been
-    /// stalled at `at`.
-    fn held(self, usage: &ConnectionUsage, at: Instant) -> (u64, Duration) {
+    /// Returns the bytes that a connection holds in this pool.
+    fn held_bytes(self, usage: &ConnectionUsage) -> u64 {
         match self {
-            Self::Frames(pool) => (usage.held(pool), usage.stalled_for(at)),
-            Self::Replies { lags } => {
-                let stalled = usage.writing.stalled_for(at);
-                let held = usage.replies.get()[usize::from(lags)];
-                (held, stalled.unwrap_or_default())
-            }
+            Self::Frames(pool) => usage.held(pool),
+            Self::Replies { lags } => usage.replies.get()[usize::from(lags)],
+        }
+    }
+
+    /// Returns how long a connection's peer has kept this pool's memory from being freed, as of
+    /// `at`.
+    fn stalled_for(self, usage: &ConnectionUsage, at: Instant) -> Duration {
+        match self {
+            Self::Frames(_) => usage.stalled_for(at),
+            Self::Replies { .. } => usage.writing.stalled_for(at).unwrap_or_default(),
         }
     }
 
@@ -108,7 +112,7 @@ impl SlowClientEvictor {
     async fn evict_once(&self) -> bool {
         let mut has_waiters = false;
         for memory in Memory::ALL {
-            let (waiters, _) = self.waiters(memory);
+            let waiters = self.waiters(memory).requests;
             if waiters == 0 {
                 continue;
             }
@@ -123,14 +127,14 @@ impl SlowClientEvictor {
             repoll_stalled(&self.registry, stall_timeout(waiters)).await;
 
             // Copying may have freed enough, so count the waiters again.
-            let (waiters, needed_bytes) = self.waiters(memory);
-            self.evict(memory, stall_timeout(waiters), needed_bytes);
+            let waiters = self.waiters(memory);
+            self.evict(memory, stall_timeout(waiters.requests), waiters.bytes);
         }
         has_waiters
     }
 
     /// Returns the number of waiters and the total bytes that they need.
-    fn waiters(&self, memory: Memory) -> (usize, u64) {
+    fn waiters(&self, memory: Memory) -> MemoryWaiters {
         match memory {
             Memory::Frames(pool) => self.requests.waiters(pool),
             Memory::Replies { lags } => self.replies.waiters(lags),
@@ -154,7 +158,8 @@ impl SlowClientEvictor {
         let at = now();
         let mut stalled = Vec::new();
         self.registry.each(|control| {
-            let (held_bytes, duration) = memory.held(&control.usage, at);
+            let held_bytes = memory.held_bytes(&control.usage);
+            let duration = memory.stalled_for(&control.usage, at);
             if held_bytes > 0 && duration >= stall_timeout {
                 stalled.push(Stalled {
                     control: Rc::clone(control),

@@ -118,12 +118,12 @@ pub(crate) struct Tls {
 struct Inner {
     records: Records,
     /// Plaintext that has not been read yet.
-    plain: Bytes,
+    unread_plaintext: Bytes,
     /// Ciphertext that the socket has not accepted yet.
     unsent: Bytes,
     /// The plaintext bytes that are encrypted but not yet reported as written. The caller of
     /// `poll_write` passes these bytes again, and they must not be encrypted a second time.
-    promised: usize,
+    unreported_bytes: usize,
     /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
     has_large_step: bool,
 }
@@ -137,6 +137,14 @@ struct Records {
     control: Vec<u8>,
     /// Whether the peer has closed the TLS session.
     has_ended: bool,
+}
+
+/// The result of processing received TLS records.
+struct Processed {
+    /// The number of input bytes that were consumed, even if an error followed.
+    used: usize,
+    /// The resulting state of the session.
+    outcome: Result<TlsProgress, rustls::Error>,
 }
 
 /// The state of a connection after processing the available records.
@@ -174,7 +182,7 @@ fn append_control_message<Data>(message: &mut EncodeTlsData<'_, Data>, control: 
 }
 
 /// Converts a TLS error on an established connection to an I/O error.
-fn broken(error: &rustls::Error) -> io::Error {
+fn to_io_error(error: &rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 
@@ -188,13 +196,9 @@ impl Records {
         })
     }
 
-    /// Processes all complete records at the start of `records`, appending their plaintext to
-    /// `text`. Returns the bytes consumed and the resulting state.
-    fn take(
-        &mut self,
-        records: &mut [u8],
-        text: &mut Vec<u8>,
-    ) -> (usize, Result<TlsProgress, rustls::Error>) {
+    /// Processes all complete records at the start of `records`, appending the decrypted data to
+    /// `plaintext`. Returns the bytes consumed and the resulting state.
+    fn process(&mut self, records: &mut [u8], plaintext: &mut Vec<u8>) -> Processed {
         // Drive rustls's state machine until it has nothing more to do. Each state yields either
         // the outcome, or `None` to continue.
         let mut used = 0;
@@ -211,7 +215,7 @@ impl Records {
                         match record {
                             Ok(record) => {
                                 discard += record.discard;
-                                text.extend_from_slice(record.payload);
+                                plaintext.extend_from_slice(record.payload);
                             }
                             Err(error) => failed = Some(Err(error)),
                         }
@@ -243,21 +247,21 @@ impl Records {
 
             used += discard;
             if let Some(outcome) = outcome {
-                return (used, outcome);
+                return Processed { used, outcome };
             }
         }
     }
 
-    /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete
+    /// Processes newly received bytes like [`Records::process`], and buffers a trailing incomplete
     /// record.
     fn receive(
         &mut self,
         received: &mut [u8],
-        text: &mut Vec<u8>,
+        plaintext: &mut Vec<u8>,
     ) -> Result<TlsProgress, rustls::Error> {
         // Without an incomplete record, the bytes can be decrypted where they are.
         if self.partial.is_empty() {
-            let (used, outcome) = self.take(received, text);
+            let Processed { used, outcome } = self.process(received, plaintext);
             let (_, rest) = received.split_at(used);
             self.partial.extend_from_slice(rest);
             return outcome;
@@ -265,7 +269,7 @@ impl Records {
 
         let mut partial = std::mem::take(&mut self.partial);
         partial.extend_from_slice(received);
-        let (used, outcome) = self.take(&mut partial, text);
+        let Processed { used, outcome } = self.process(&mut partial, plaintext);
         partial.drain(..used);
         if !partial.is_empty() {
             self.partial = partial;
@@ -275,13 +279,13 @@ impl Records {
 
     /// Encrypts up to `step` bytes of `pieces` to the start of `out`, which grows as needed.
     /// `gathered` is a scratch buffer. Plaintext that is received along the way is appended to
-    /// `text`.
+    /// `plaintext`.
     fn encrypt(
         &mut self,
         pieces: &[impl Deref<Target = [u8]>],
         step: usize,
         gathered: &mut Vec<u8>,
-        text: &mut Vec<u8>,
+        plaintext: &mut Vec<u8>,
         out: &mut Vec<u8>,
     ) -> io::Result<Encrypted> {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
@@ -290,7 +294,10 @@ impl Records {
         // Process the buffered input first, because it may produce TLS protocol messages that must
         // precede the data.
         let mut partial = std::mem::take(&mut self.partial);
-        let (used, ready) = self.take(&mut partial, text);
+        let Processed {
+            used,
+            outcome: ready,
+        } = self.process(&mut partial, plaintext);
         partial.drain(..used);
 
         // Size `out` for the worst case, and put those messages at its start.
@@ -300,16 +307,16 @@ impl Records {
         let capacity = sealed + total + records * RECORD_OVERHEAD;
         out.resize(out.len().max(capacity), 0);
         out.split_at_mut(sealed).0.copy_from_slice(&control);
-        ready.map_err(|error| broken(&error))?;
+        ready.map_err(|error| to_io_error(&error))?;
 
         // `seal` encrypts one record and appends it to `out`.
         let status = self.connection.process_tls_records(&mut partial);
         let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
             return Err(io::ErrorKind::ConnectionAborted.into());
         };
-        let mut seal = |text: &[u8]| {
+        let mut seal = |plaintext: &[u8]| {
             let (_, capacity) = out.split_at_mut(sealed);
-            let written = traffic.encrypt(text, capacity);
+            let written = traffic.encrypt(plaintext, capacity);
             sealed += written.map_err(|error| io::Error::other(error.to_string()))?;
             io::Result::Ok(())
         };
@@ -364,17 +371,17 @@ impl TlsRecords {
         Self(Records::new(config).expect("the TLS configuration is valid"))
     }
 
-    /// Processes received bytes, appends their plaintext to `text`, and returns the bytes to send
-    /// back.
+    /// Processes received bytes, appends the decrypted data to `plaintext`, and returns the bytes
+    /// to send back.
     ///
     /// # Errors
     /// A TLS error, which ends the connection.
     pub fn receive(
         &mut self,
         received: &mut [u8],
-        text: &mut Vec<u8>,
+        plaintext: &mut Vec<u8>,
     ) -> Result<Vec<u8>, rustls::Error> {
-        self.0.receive(received, text)?;
+        self.0.receive(received, plaintext)?;
         Ok(std::mem::take(&mut self.0.control))
     }
 }
@@ -388,7 +395,7 @@ impl Tls {
     ) -> Result<Self, HandshakeError> {
         let rejected = |error: rustls::Error| HandshakeError::Rejected(error.to_string());
         let mut records = Records::new(config).map_err(rejected)?;
-        let mut text = Vec::new();
+        let mut plaintext = Vec::new();
         let mut handshake_bytes = 0;
         loop {
             let mut received = vec![0; HANDSHAKE_READ_BYTES];
@@ -416,15 +423,15 @@ impl Tls {
 
             // Process the bytes on a worker thread. The state moves there and back.
             let outcome;
-            (records, text, outcome) = {
+            (records, plaintext, outcome) = {
                 let _permit = shared.handshake_permits.acquire(1).await;
                 spawn_blocking(move || {
-                    let outcome = records.receive(&mut received, &mut text);
+                    let outcome = records.receive(&mut received, &mut plaintext);
                     if outcome.is_err() {
                         // Queue the alert that reports the error to the client.
-                        let _sent = records.take(&mut [], &mut text);
+                        let _sent = records.process(&mut [], &mut plaintext);
                     }
-                    (records, text, outcome)
+                    (records, plaintext, outcome)
                 })
                 .await
             };
@@ -446,9 +453,9 @@ impl Tls {
         Ok(Self {
             inner: RefCell::new(Inner {
                 records,
-                plain: Bytes::from(text),
+                unread_plaintext: Bytes::from(plaintext),
                 unsent: Bytes::new(),
-                promised: 0,
+                unreported_bytes: 0,
                 has_large_step: false,
             }),
             shared,
@@ -475,19 +482,19 @@ impl Tls {
         let inner = &mut *inner;
         let mut scratch = self.shared.scratch.borrow_mut();
 
-        // Flush leftover TLS protocol messages. If `promised` is nonzero, `unsent` holds
+        // Flush leftover TLS protocol messages. If `unreported_bytes` is nonzero, `unsent` holds
         // application data, which only `poll_write` may send because it reports the progress.
-        if inner.promised == 0
+        if inner.unreported_bytes == 0
             && let Poll::Ready(Err(error)) = self.poll_flush(inner, stream, cx)
         {
             return Poll::Ready(Err(error));
         }
 
         loop {
-            if !inner.plain.is_empty() {
-                let count = inner.plain.len().min(bytes_max);
-                deliver(inner.plain.split_at(count).0);
-                inner.plain.advance(count);
+            if !inner.unread_plaintext.is_empty() {
+                let count = inner.unread_plaintext.len().min(bytes_max);
+                deliver(inner.unread_plaintext.split_at(count).0);
+                inner.unread_plaintext.advance(count);
                 return Poll::Ready(Ok(count));
             }
 
@@ -504,11 +511,11 @@ impl Tls {
             };
 
             let (received, _) = scratch.split_at_mut(count);
-            let mut text = Vec::new();
-            let outcome = inner.records.receive(received, &mut text);
-            inner.plain = Bytes::from(text);
+            let mut plaintext = Vec::new();
+            let outcome = inner.records.receive(received, &mut plaintext);
+            inner.unread_plaintext = Bytes::from(plaintext);
             if let Err(error) = outcome {
-                return Poll::Ready(Err(broken(&error)));
+                return Poll::Ready(Err(to_io_error(&error)));
             }
 
             // Respond to a key update even if there is no application data to send.
@@ -531,7 +538,7 @@ impl Tls {
         let inner = &mut *inner;
 
         // Encrypt a new step only when all of the previous step has been reported as written.
-        if inner.promised == 0 {
+        if inner.unreported_bytes == 0 {
             ready!(self.poll_flush(inner, stream, cx))?;
             self.write_step(inner, stream, cx, pieces)?;
         }
@@ -541,8 +548,8 @@ impl Tls {
         // 300 bytes of ciphertext are still unsent, report 700 now and the rest in later calls.
         // Ciphertext is longer than its plaintext, so this never reports more than the socket has
         // accepted.
-        let written = inner.promised.saturating_sub(inner.unsent.len());
-        inner.promised -= written;
+        let written = inner.unreported_bytes.saturating_sub(inner.unsent.len());
+        inner.unreported_bytes -= written;
         if written > 0 || flushed.is_ready() {
             Poll::Ready(Ok(written))
         } else {
@@ -568,16 +575,16 @@ impl Tls {
 
         let mut gathered = self.shared.gathered.borrow_mut();
         let mut ciphertext = self.shared.ciphertext.borrow_mut();
-        let mut text = Vec::new();
+        let mut plaintext = Vec::new();
         let encrypted =
             inner
                 .records
-                .encrypt(pieces, step, &mut gathered, &mut text, &mut ciphertext)?;
+                .encrypt(pieces, step, &mut gathered, &mut plaintext, &mut ciphertext)?;
 
         // Keep any plaintext that was received meanwhile for the next read.
-        if !text.is_empty() {
-            let before = std::mem::take(&mut inner.plain);
-            inner.plain = Bytes::from([&before[..], &text].concat());
+        if !plaintext.is_empty() {
+            let before = std::mem::take(&mut inner.unread_plaintext);
+            inner.unread_plaintext = Bytes::from([&before[..], &plaintext].concat());
         }
 
         let (sealed, _) = ciphertext.split_at(encrypted.ciphertext_bytes);
@@ -587,7 +594,7 @@ impl Tls {
             Poll::Ready(Err(_)) | Poll::Pending => 0,
         };
         inner.unsent = Bytes::copy_from_slice(sealed.split_at(sent).1);
-        inner.promised = encrypted.plaintext_bytes;
+        inner.unreported_bytes = encrypted.plaintext_bytes;
         Ok(())
     }
 

@@ -42,10 +42,18 @@ const WIRE_FIXED32: u64 = 5;
 /// The longest encoding of a varint.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// A client's values, keyed by the attributes and the metric's name, such as `("node_id=1",
-/// "request.latency.avg")`. Series without attributes sort first, so they are the last to be
+/// The identity of a series. Series without attributes sort first, so they are the last to be
 /// dropped at the limit.
-pub type ClientSeries = BTreeMap<(String, String), f64>;
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeriesKey {
+    /// The attributes, such as `node_id=1`.
+    pub attributes: String,
+    /// The metric's name, such as `request.latency.avg`.
+    pub name: String,
+}
+
+/// A client's values, by series.
+pub type ClientSeries = BTreeMap<SeriesKey, f64>;
 
 /// One client's latest push.
 #[derive(Debug)]
@@ -110,21 +118,27 @@ impl ClientMetrics {
     }
 }
 
+/// The contents of one push.
+pub(crate) struct DecodedMetrics {
+    /// The wanted gauges and sums.
+    pub(crate) series: ClientSeries,
+    /// The number of series that were dropped because they exceeded a limit.
+    pub(crate) omitted: usize,
+}
+
 /// Reads the wanted gauges and sums of an OTLP `MetricsData` message, and counts the series that
 /// exceed the limits. Returns `None` if the message is malformed. Unlike a generated decoder, this
 /// function allocates nothing for the parts that it skips.
-pub(crate) fn decode(
-    message: &[u8],
-    is_wanted: &dyn Fn(&str) -> bool,
-) -> Option<(ClientSeries, usize)> {
+pub(crate) fn decode(message: &[u8], is_wanted: &dyn Fn(&str) -> bool) -> Option<DecodedMetrics> {
     let mut series = ClientSeries::new();
     let mut omitted = 0;
     let mut add_point = |name: &str, point: &[u8]| {
-        let (attributes, value) = decode_point(point)?;
+        let DataPoint { attributes, value } = decode_point(point)?;
         if name.len() + attributes.len() > NAME_BYTES_MAX {
             omitted += 1;
         } else if value.is_finite() {
-            series.insert((attributes, name.to_owned()), value);
+            let name = name.to_owned();
+            series.insert(SeriesKey { attributes, name }, value);
             if series.len() > SERIES_MAX {
                 series.pop_last();
                 omitted += 1;
@@ -141,12 +155,19 @@ pub(crate) fn decode(
         }
         Some(())
     })?;
-    Some((series, omitted))
+    Some(DecodedMetrics { series, omitted })
 }
 
-/// Returns a data point's attributes, as `KEY=VALUE,KEY=VALUE`, and its value. The value is NaN if
-/// the point has none.
-fn decode_point(point: &[u8]) -> Option<(String, f64)> {
+/// One data point of a gauge or a sum.
+struct DataPoint {
+    /// The attributes, as `KEY=VALUE,KEY=VALUE`.
+    attributes: String,
+    /// The value, or NaN if the point has none.
+    value: f64,
+}
+
+/// Reads a data point. Returns `None` if it is malformed.
+fn decode_point(point: &[u8]) -> Option<DataPoint> {
     let mut value = f64::NAN;
     visit(point, POINT_DOUBLE, &mut |bytes| {
         value = f64::from_le_bytes(bytes.try_into().ok()?);
@@ -172,7 +193,7 @@ fn decode_point(point: &[u8]) -> Option<(String, f64)> {
             Some(())
         })
     })?;
-    Some((attributes, value))
+    Some(DataPoint { attributes, value })
 }
 
 /// Returns the last string at `path`, or an empty string if there is none.
@@ -254,12 +275,15 @@ mod tests {
             )
         };
         let message = Vec::from_iter((0..300).flat_map(metric));
-        let (series, omitted) = decode(&message, &|name| name >= "m100").unwrap();
+        let DecodedMetrics { series, omitted } = decode(&message, &|name| name >= "m100").unwrap();
         assert_eq!(
             (
                 series.len(),
                 omitted,
-                series[&(String::new(), "m107".into())]
+                series[&SeriesKey {
+                    attributes: String::new(),
+                    name: "m107".into()
+                }]
             ),
             (SERIES_MAX, 72, 107.0)
         );

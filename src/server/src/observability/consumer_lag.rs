@@ -24,6 +24,8 @@ use tailwater_partition::BatchTime;
 use tailwater_shards::{now, timeout, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
+use super::share_progress::ShareReport;
+
 /// The most committed offsets in one round. The lag of further groups and topics is unknown.
 const OFFSETS_MAX: usize = 100_000;
 /// The time in which leaders may read batches for their timestamps. The next round continues with
@@ -92,8 +94,17 @@ pub(crate) struct LagReport {
     pub(super) skipped: usize,
 }
 
+/// The position from which a group reads a partition next.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CommittedPosition {
+    /// The partition.
+    tp: TopicPartition,
+    /// The committed offset.
+    offset: i64,
+}
+
 /// The oldest unread batch, by partition and committed offset.
-type OldestBatches = BTreeMap<(TopicPartition, i64), BatchTime>;
+type OldestBatches = BTreeMap<CommittedPosition, BatchTime>;
 
 /// A query to a leader, and the [`GroupLag`] to which its result is added.
 struct PlannedQuery {
@@ -133,7 +144,7 @@ impl LagCollector {
         let lookups = by_leader
             .iter()
             .map(|(leader, queries)| self.ask_leader(*leader, queries));
-        let (results, (shares, unknown)) = join(
+        let (results, ShareReport { shares, unknown }) = join(
             join_all(lookups),
             super::share_progress::collect(&self.broker),
         )
@@ -148,7 +159,10 @@ impl LagCollector {
                 let lag = lags.next().flatten();
                 groups[*group_index].add(lag, now_ms);
                 if let Some(batch) = lag.and_then(|lag| lag.oldest) {
-                    let key = (query.tp, query.offset);
+                    let key = CommittedPosition {
+                        tp: query.tp,
+                        offset: query.offset,
+                    };
                     self.oldest.borrow_mut().insert(key, batch);
                 }
                 work.spend(1).await;
@@ -178,7 +192,7 @@ impl LagCollector {
             };
             for (partition, offset) in entry.offsets {
                 let tp = TopicPartition::new(topic.id, partition);
-                let oldest = oldest.get(&(tp, offset)).copied();
+                let oldest = oldest.get(&CommittedPosition { tp, offset }).copied();
                 let leader = topic
                     .state(partition)
                     .map_or(self.node_id, |state| state.leader);

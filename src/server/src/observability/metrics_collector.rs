@@ -16,7 +16,9 @@ use uuid::Uuid;
 
 use super::consumer_lag::{GroupLag, LOOKUP_TIME_MAX, LagReport};
 use super::request_errors::ErrorCounts;
-use super::series_limits::{GroupSelection, SeriesLimits, TopicSelection, TopicSeries};
+use super::series_limits::{
+    GroupSelection, GroupSeries, SeriesLimits, TopicSelection, TopicSeries,
+};
 use super::shard_query::ShardQuery;
 use super::shard_report::{DiskSpace, ShardReport};
 use crate::config::ServerConfig;
@@ -275,7 +277,10 @@ impl MetricsCollector {
         }
 
         let (report, _) = self.lag.as_ref()?;
-        let (groups, omitted) = self
+        let GroupSeries {
+            series: groups,
+            omitted,
+        } = self
             .group_selection
             .update(&report.groups, self.limits.groups_max);
         let without_age = report.groups.iter().filter(|lag| lag.age.is_none());

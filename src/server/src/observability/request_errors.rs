@@ -11,9 +11,18 @@ use tailwater_client::kafka_protocol::ResponseError;
 use tailwater_metadata::error_code::NONE;
 use tailwater_wire::{ApiKey, Response};
 
+/// An error code in the responses of one API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ApiError {
+    /// The API.
+    pub api: ApiKey,
+    /// Kafka's error code.
+    pub code: i16,
+}
+
 /// The number of occurrences of each API and error code. The broker chooses the codes, so the size
 /// is bounded.
-pub type ErrorCounts = BTreeMap<(ApiKey, i16), u64>;
+pub type ErrorCounts = BTreeMap<ApiError, u64>;
 
 /// One shard's error counters.
 #[derive(Debug, Default)]
@@ -30,7 +39,11 @@ impl RequestErrors {
 
     #[cold]
     fn increment(&self, api: ApiKey, code: i16) {
-        *self.0.borrow_mut().entry((api, code)).or_default() += 1;
+        *self
+            .0
+            .borrow_mut()
+            .entry(ApiError { api, code })
+            .or_default() += 1;
     }
 
     /// Counts every error code in `response`. As in Kafka, each failed partition, topic or group
@@ -195,7 +208,11 @@ mod tests {
         let errors = RequestErrors::default();
         let response = MetadataResponse::default().with_topics(topics);
         errors.count_response(&Response::Metadata(response));
-        let expected = [((ApiKey::Metadata, 3), 1), ((ApiKey::Metadata, 5), 2)];
+        let error = |code| ApiError {
+            api: ApiKey::Metadata,
+            code,
+        };
+        let expected = [(error(3), 1), (error(5), 2)];
         assert_eq!(errors.counts(), ErrorCounts::from(expected));
     }
 

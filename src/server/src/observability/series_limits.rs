@@ -175,13 +175,18 @@ pub(super) struct GroupSelection {
     selected: BTreeSet<(Arc<str>, Arc<str>)>,
 }
 
+/// The consumer lag that one scrape exports.
+#[derive(Debug, PartialEq)]
+pub(super) struct GroupSeries {
+    /// The series to export.
+    pub(super) series: Vec<GroupLag>,
+    /// The number of known lags that went into [`OTHER`].
+    pub(super) omitted: usize,
+}
+
 impl GroupSelection {
-    /// Returns the series to export, and the number of known lags that went into [`OTHER`].
-    pub(super) fn update(
-        &mut self,
-        lags: &[GroupLag],
-        groups_max: usize,
-    ) -> (Vec<GroupLag>, usize) {
+    /// Returns the series to export.
+    pub(super) fn update(&mut self, lags: &[GroupLag], groups_max: usize) -> GroupSeries {
         // Free the places of the pairs that no longer exist.
         let pair = |lag: &GroupLag| (Arc::clone(&lag.group), Arc::clone(&lag.topic));
         let existing = lags.iter().map(pair);
@@ -219,7 +224,7 @@ impl GroupSelection {
         if omitted > 0 {
             series.push(other);
         }
-        (series, omitted)
+        GroupSeries { series, omitted }
     }
 }
 
@@ -270,7 +275,7 @@ mod tests {
     #[test]
     fn group_keeps_its_series_while_it_exists() {
         let mut selection = GroupSelection::default();
-        let mut first = |lags: &[GroupLag]| selection.update(lags, 1).0[0].group.to_string();
+        let mut first = |lags: &[GroupLag]| selection.update(lags, 1).series[0].group.to_string();
         assert_eq!(first(&[lag("old", Some(1))]), "old");
         assert_eq!(first(&[lag("old", None), lag("new", Some(9))]), OTHER);
         assert_eq!(first(&[lag("old", Some(0)), lag("new", Some(9))]), "old");
@@ -293,7 +298,10 @@ mod tests {
         };
         assert_eq!(
             GroupSelection::default().update(&lags, 1),
-            (vec![lags[1].clone(), other], 3)
+            GroupSeries {
+                series: vec![lags[1].clone(), other],
+                omitted: 3
+            }
         );
     }
 }

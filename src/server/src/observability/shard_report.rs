@@ -54,12 +54,11 @@ impl ShardReport {
     ) -> Self {
         let mut disk = None;
         if shard() == ShardId(0)
-            && let Ok(Ok((free_bytes, size_bytes))) =
-                timeout(DISK_TIMEOUT, dir::free_bytes(&config.data_dir)).await
+            && let Ok(Ok(space)) = timeout(DISK_TIMEOUT, dir::free_bytes(&config.data_dir)).await
         {
             disk = Some(DiskSpace {
-                size_bytes,
-                free_bytes,
+                size_bytes: space.total_bytes,
+                free_bytes: space.free_bytes,
             });
         }
 

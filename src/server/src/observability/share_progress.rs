@@ -29,9 +29,16 @@ pub struct ShareProgress {
     pub pending_dead_letters: u64,
 }
 
-/// Returns the progress by group and topic, with the largest lag first. Also returns the number of
-/// groups or topics whose coordinator or leaders did not respond in time.
-pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
+/// The progress of all share groups.
+pub(super) struct ShareReport {
+    /// The progress by group and topic, with the largest lag first.
+    pub(super) shares: Vec<ShareProgress>,
+    /// The number of groups or topics whose coordinator or leaders did not respond in time.
+    pub(super) unknown: usize,
+}
+
+/// Asks the coordinators and the partition leaders for the progress of all share groups.
+pub(super) async fn collect(broker: &Broker) -> ShareReport {
     let deadline = now() + LOOKUP_TIME_MAX;
     let image = broker.image();
     let mut all = Vec::new();
@@ -52,8 +59,8 @@ pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
         };
 
         // The offsets are keyed by topic ID and partition. Sum them up by topic.
-        for offsets in offsets.chunk_by(|a, b| a.partition.0 == b.partition.0) {
-            let Some(topic) = image.topic_by_id(offsets[0].partition.0) else {
+        for offsets in offsets.chunk_by(|a, b| a.partition.topic_id == b.partition.topic_id) {
+            let Some(topic) = image.topic_by_id(offsets[0].partition.topic_id) else {
                 continue;
             };
             match topic_progress(broker, &group, &topic.name, offsets, deadline).await {
@@ -64,7 +71,10 @@ pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
     }
 
     all.sort_by_key(|progress| std::cmp::Reverse(progress.lag));
-    (all, unknown)
+    ShareReport {
+        shares: all,
+        unknown,
+    }
 }
 
 /// Asks the leaders of one topic's partitions for a group's progress. Returns the sum, or `None` if

@@ -98,7 +98,7 @@ impl Service for Router {
             (sasl_authenticate::BARE, None)
         } else {
             let decoded = RequestFrame::decode(&bytes)?;
-            self.admit(decoded.header.api)?;
+            self.check_served(decoded.header.api)?;
             session.sasl.admit(decoded.header.api)?;
             let header = decoded.header;
             let client_id = session.client_id(decoded.client_id);
@@ -230,7 +230,7 @@ fn stage_of_handler<'a>(
 
 impl Router {
     /// Rejects an API that this listener does not serve, with the same error as for an unknown API.
-    fn admit(&self, api: ApiKey) -> Result<(), WireError> {
+    fn check_served(&self, api: ApiKey) -> Result<(), WireError> {
         let is_served = if self.shard.serves_peers {
             PEER_APIS.contains(&api)
         } else {
@@ -323,7 +323,7 @@ impl Router {
     /// runs.
     fn response_class(&self, context: &RequestContext, request: &Request) -> ResponseClass {
         match request {
-            Request::Metadata(request) if metadata::creates(&self.shard, request) => {
+            Request::Metadata(request) if metadata::may_create_topics(&self.shard, request) => {
                 ResponseClass::FromOthers
             }
             // Regex matching may take seconds, so the handler acquires the large-response permit

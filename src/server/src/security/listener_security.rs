@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tailwater_security::oauth::Validator;
-use tailwater_security::tls::ServerTls;
-use tailwater_security::{Account, Mapping, Principal};
+use tailwater_security::tls::{ServerTls, TlsError};
+use tailwater_security::{Account, Mapping, MappingError, Principal};
 use tailwater_shards::Instant;
 
 use crate::config::{ListenerConfig, Mechanism, Protocol, Sasl};
@@ -47,6 +47,21 @@ struct Certificates {
     current: RwLock<Arc<rustls::ServerConfig>>,
     /// The metadata of the files when they were last loaded.
     stamp: Mutex<Stamp>,
+}
+
+/// An invalid security setting or file of a listener.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ListenerError {
+    #[error("listener {listener}: {error}")]
+    Tls {
+        listener: String,
+        error: Box<TlsError>,
+    },
+    #[error("listener {listener}: {error}")]
+    Mapping {
+        listener: String,
+        error: MappingError,
+    },
 }
 
 /// An attempt to load the identity provider's keys (JWKS).
@@ -96,13 +111,21 @@ impl ListenerSecurity {
     /// Loads the listener's certificates and keys.
     ///
     /// # Errors
-    /// A message that names the listener and the invalid setting or file.
-    pub(crate) fn new(config: &ListenerConfig) -> Result<Self, String> {
-        let in_listener = |reason: String| format!("listener {}: {reason}", config.name);
+    /// A setting or a file is invalid.
+    pub(crate) fn new(config: &ListenerConfig) -> Result<Self, ListenerError> {
+        let invalid_tls = |error| ListenerError::Tls {
+            listener: config.name.clone(),
+            error: Box::new(error),
+        };
+        let invalid_mapping = |error| ListenerError::Mapping {
+            listener: config.name.clone(),
+            error,
+        };
+
         let tls = match &config.tls {
             Some(source) => Some(Certificates {
                 stamp: Mutex::new(stamp(source)),
-                current: RwLock::new(source.load().map_err(in_listener)?),
+                current: RwLock::new(source.load().map_err(invalid_tls)?),
                 source: source.clone(),
             }),
             None => None,
@@ -123,7 +146,7 @@ impl ListenerSecurity {
             peer_accounts: Vec::new(),
             tokens,
             last_key_load: Mutex::default(),
-            mapping: Mapping::parse(&config.principal_mapping).map_err(in_listener)?,
+            mapping: Mapping::parse(&config.principal_mapping).map_err(invalid_mapping)?,
         })
     }
 
@@ -150,7 +173,7 @@ impl ListenerSecurity {
     ///
     /// # Errors
     /// The keystore is unreadable or invalid.
-    pub(crate) fn try_keystore(&self, file: &str) -> Result<(), String> {
+    pub(crate) fn try_keystore(&self, file: &str) -> Result<(), TlsError> {
         let Some(certificates) = &self.tls else {
             return Ok(());
         };
@@ -163,7 +186,7 @@ impl ListenerSecurity {
     ///
     /// # Errors
     /// Loading failed. The previous certificates stay in use.
-    pub(crate) fn renew(&self, file: Option<&str>) -> Result<bool, String> {
+    pub(crate) fn renew(&self, file: Option<&str>) -> Result<bool, TlsError> {
         let Some(certificates) = &self.tls else {
             return Ok(false);
         };

@@ -17,7 +17,7 @@ mod shard_security;
 pub(crate) use access::{AUTHORIZED_OPERATIONS_OMITTED, Access, Authorizer};
 pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
 pub(crate) use listener_security::ListenerSecurity;
-pub(crate) use peer_security::PeerSecurity;
+pub(crate) use peer_security::{PeerSecurity, PeerSecurityError};
 pub(crate) use quota_tracker::QuotaTracker;
 pub(crate) use sasl::{AuthFailure, SaslAuthenticator, Step};
 pub(crate) use shard_security::ShardSecurity;

@@ -16,13 +16,16 @@ use std::sync::Arc;
 
 use tailwater_client::SaslCredentials;
 use tailwater_cluster::{ClusterConfig, PeerConnector};
-use tailwater_security::tls::{ClientAuth, ClientTls, Secret, ServerTls, check_handshake};
+use tailwater_security::tls::{
+    ClientAuth, ClientTls, Secret, ServerTls, TlsError, check_handshake,
+};
 use tailwater_security::{
     Account, Credential, ITERATIONS_DEFAULT, Principal, SaltedPassword, Scram,
 };
 use tailwater_shards::{sleep, spawn_blocking_io};
 
 use super::ListenerSecurity;
+use super::listener_security::ListenerError;
 use crate::config::{CLUSTER_LISTENER, ListenerConfig, Mechanism, OAuth, Sasl, ServerConfig};
 use crate::constants::SECURITY_REFRESH_INTERVAL;
 
@@ -44,12 +47,29 @@ pub(crate) struct PeerSecurity {
     client_tls: Option<ClientTls>,
 }
 
+/// An invalid setting or file for the traffic between nodes.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerSecurityError {
+    #[error(transparent)]
+    Listener(#[from] ListenerError),
+    #[error(transparent)]
+    ClientTls(#[from] TlsError),
+    #[error(
+        "other nodes would reject this node's TLS certificate: {error}; it must be valid for \
+         {host}, and its CA must be in --cluster-ca"
+    )]
+    Handshake { host: String, error: Box<TlsError> },
+}
+
 impl PeerSecurity {
     /// Derives the peers' credential and loads the certificates.
     ///
     /// # Errors
-    /// A message that names the invalid setting or file.
-    pub(crate) fn new(config: &ServerConfig, cluster: &ClusterConfig) -> Result<Self, String> {
+    /// A setting or a file is invalid.
+    pub(crate) fn new(
+        config: &ServerConfig,
+        cluster: &ClusterConfig,
+    ) -> Result<Self, PeerSecurityError> {
         // Derive the keys from the secrets. The secondary secret is only accepted, and never used
         // to connect.
         let secret = config.security.cluster_secret.as_ref();
@@ -113,11 +133,11 @@ impl PeerSecurity {
         {
             let client = client.load()?;
             let host = &cluster.advertise.host;
-            check_handshake(Arc::clone(&client), server, host).map_err(|reason| {
-                format!(
-                    "other nodes would reject this node's TLS certificate: {reason}; it must be \
-                     valid for {host}, and its CA must be in --cluster-ca"
-                )
+            check_handshake(Arc::clone(&client), server, host).map_err(|error| {
+                PeerSecurityError::Handshake {
+                    host: host.to_string(),
+                    error: Box::new(error),
+                }
             })?;
             connector.set_tls(client);
         }
@@ -155,7 +175,7 @@ impl PeerSecurity {
 
     /// Reloads both directions' TLS configuration if the listener's files have changed. Returns
     /// whether they had changed.
-    fn renew(&self) -> Result<bool, String> {
+    fn renew(&self) -> Result<bool, TlsError> {
         // `None` ignores any keystore that was configured dynamically.
         let is_renewed = self.listener.renew(None)?;
         if is_renewed && let Some(tls) = &self.client_tls {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tailwater_metadata::MetadataImage;
 use tailwater_security::site::site_of_user;
-use tailwater_security::{Bucket, QuotaKey};
+use tailwater_security::{AppliedQuota, Bucket, QuotaKey};
 use tailwater_shards::{Counter, count, now};
 use tailwater_wire::ApiKey;
 
@@ -73,7 +73,8 @@ impl QuotaTracker {
             let client = context.client_id.as_deref().unwrap_or_default();
             let table = &image.security().quotas;
             let quotas = QuotaKey::ALL.map(|key| {
-                let (sharing, rate) = table.of_client(key, principal.name(), client)?;
+                let AppliedQuota { sharing, rate } =
+                    table.of_client(key, principal.name(), client)?;
                 let at = now().as_nanos();
                 let bucket = shard.security.buckets.of(key, &sharing, rate, at);
                 Some(Quota { bucket, rate })

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::{MetadataError, Upsertion};
+use tailwater_security::http::HttpError;
+use tailwater_security::oauth::JwksError;
 use tailwater_security::{Account, Acl, Decoy, ITERATIONS_DEFAULT, Scram, Shape, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
@@ -23,6 +25,23 @@ const KEYSTORE: &str = "ssl.keystore.location";
 
 /// The size of the first user's random salts.
 const SALT_BYTES: usize = 24;
+
+/// A failure to store the credentials of a configured user.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot create the first user {name}: {error}")]
+pub(crate) struct FirstUserError {
+    name: String,
+    error: BrokerError,
+}
+
+impl FirstUserError {
+    fn new(user: &FirstUser, error: BrokerError) -> Self {
+        Self {
+            name: user.name.clone(),
+            error,
+        }
+    }
+}
 
 /// Creates the first user's SCRAM credentials, unless the user already exists.
 ///
@@ -44,7 +63,7 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
         let stored = store_credential(broker, user, scram, salt).await;
         stored
             .flatten()
-            .map_err(|error| StartError::Config(first_user_error(user, &error)))?;
+            .map_err(|error| StartError::config(FirstUserError::new(user, error)))?;
     }
     Ok(())
 }
@@ -58,11 +77,11 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
 /// which has the derived salt, from a user whose password an operator has changed.
 ///
 /// # Errors
-/// A message that says why the name or password is invalid.
+/// The name or password is invalid.
 pub(crate) async fn create_first_user_in_cluster(
     broker: &Broker,
     user: &FirstUser,
-) -> Result<(), String> {
+) -> Result<(), FirstUserError> {
     // `Decoy` is used here only to derive a salt from the user's name and the cluster ID.
     let cluster_id = broker.cluster_id();
     let salt = |scram| Decoy::new(scram, &user.name, cluster_id.as_bytes(), &Shape::default()).salt;
@@ -85,7 +104,7 @@ pub(crate) async fn create_first_user_in_cluster(
         while is_missing(scram) {
             match store_credential(broker, user, scram, salt(scram).to_vec()).await {
                 Ok(stored) => {
-                    stored.map_err(|error| first_user_error(user, &error))?;
+                    stored.map_err(|error| FirstUserError::new(user, error))?;
                     break;
                 }
                 Err(error) => tracing::warn!(%error, "failed to create the first user; retrying"),
@@ -143,10 +162,6 @@ async fn store_credential(
     Ok(outcome.map_err(BrokerError::from))
 }
 
-fn first_user_error(user: &FirstUser, error: &BrokerError) -> String {
-    format!("cannot create the first user {}: {error}", user.name)
-}
-
 /// Returns the prefix of a listener's config keys.
 fn prefix(listener_security: &ListenerSecurity) -> String {
     format!("listener.name.{}.", listener_security.name.to_lowercase())
@@ -189,6 +204,18 @@ pub(crate) async fn renew_certificates(
     }
 }
 
+/// A failure to load an identity provider's keys.
+#[derive(Debug, thiserror::Error)]
+enum KeyLoadError {
+    #[error(transparent)]
+    Fetch(#[from] HttpError),
+    #[error("{redacted_url}: {error}")]
+    Invalid {
+        redacted_url: String,
+        error: JwksError,
+    },
+}
+
 /// Reloads the JWKS of each listener whose keys are due. May wait for a slow identity provider.
 pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
     for listener_security in listener_securities {
@@ -205,9 +232,12 @@ pub(crate) async fn renew_keys(listener_securities: &[Arc<ListenerSecurity>]) {
             .and_then(|sasl| sasl.oauth.keys_trust.clone());
         let read = move || {
             let keys = tailwater_security::http::keys(&url, trust.as_ref())?;
-            tokens.replace_keys(&keys).map_err(|reason| {
-                format!("{}: {reason}", tailwater_security::http::redact_url(&url))
-            })
+            tokens
+                .replace_keys(&keys)
+                .map_err(|error| KeyLoadError::Invalid {
+                    redacted_url: tailwater_security::http::redact_url(&url),
+                    error,
+                })
         };
 
         let loaded = spawn_blocking_io(read).await;
@@ -268,8 +298,7 @@ pub(crate) async fn refresh_periodically(
 async fn delete_expired_tokens(broker: &Broker, swept: &mut Instant) {
     let image = broker.image();
 
-    // The third value is `delegation.token.expiry.check.interval.ms`.
-    let [_, _, interval_ms] = image.settings().token_times_ms;
+    let interval_ms = image.settings().token_expiry_check_interval_ms;
     let is_due = i64::try_from((now() - *swept).as_millis()).is_ok_and(|past| past >= interval_ms);
     if !is_due {
         return;

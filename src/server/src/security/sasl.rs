@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_security::{
-    Account, ClientFirst, Principal, Scram, ServerExchange, Token, parse_bearer,
+    Account, Authenticated, ClientFirst, Principal, Scram, ServerExchange, Token, parse_bearer,
 };
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_wire::ApiKey;
@@ -37,11 +37,59 @@ use crate::shard::Shard;
 /// The longest name of a SASL mechanism (RFC 4422, section 3.1).
 const MECHANISM_CHARS_MAX: usize = 20;
 
-/// Reasons for a failure, which appear only in the broker's log and the audit log.
-const MALFORMED: &str = "the SASL message is malformed";
-const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
-const WRONG_CLUSTER_SECRET: &str = "the peer has a different cluster secret";
-const REVOKED: &str = "the credential was changed or revoked during the exchange";
+/// Why a step of the exchange failed. It appears only in the broker's log and the audit log.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("{}", self.reason())]
+enum SaslError {
+    TooLarge,
+    Malformed,
+    InvalidScramStart,
+    ForeignAuthzid,
+    InvalidCredentials,
+    WrongClusterSecret,
+    Revoked,
+}
+
+impl SaslError {
+    /// Returns the message as a static string, so that auditing a failure does not allocate it.
+    fn reason(self) -> &'static str {
+        match self {
+            Self::TooLarge => "the SASL message is too large",
+            Self::Malformed => "the SASL message is malformed",
+            Self::InvalidScramStart => {
+                "the SASL message is malformed, or its authzid is another user"
+            }
+            Self::ForeignAuthzid => "the authzid is another user",
+            Self::InvalidCredentials => "unknown user or wrong password",
+            Self::WrongClusterSecret => "the peer has a different cluster secret",
+            Self::Revoked => "the credential was changed or revoked during the exchange",
+        }
+    }
+}
+
+/// An attempt to change a connection's identity by re-authenticating. The client sees the message.
+#[derive(Debug, thiserror::Error)]
+enum ReauthenticationError {
+    #[error(
+        "SASL mechanism '{}' requested by client is not supported for re-authentication of \
+         mechanism '{}'",
+        requested.name(),
+        previous.name()
+    )]
+    Mechanism {
+        requested: Mechanism,
+        previous: Mechanism,
+    },
+    #[error(
+        "Cannot change principals during re-authentication from {}: {}",
+        previous.full(),
+        requested.full()
+    )]
+    Principal {
+        requested: Principal,
+        previous: Principal,
+    },
+}
 
 /// A failed authentication.
 #[derive(Debug)]
@@ -101,6 +149,14 @@ struct Identity {
     principal: Principal,
     /// When the credential expires, as Unix time in ms.
     expires_ms: Option<i64>,
+}
+
+/// The result of a valid SCRAM proof.
+struct VerifiedProof {
+    /// The client that sent the proof.
+    identity: Identity,
+    /// The server's last message, with its signature.
+    last_message: Vec<u8>,
 }
 
 /// The authentication state of a connection.
@@ -233,23 +289,26 @@ impl SaslAuthenticator {
         // fails authentication.
         let previous = self.phase.replace(Phase::Rejected(mechanism));
         let step = match (previous, mechanism) {
-            (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
+            (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(
+                self.invalid_credentials_message(mechanism),
+            )),
             // The size limit below is only for SCRAM and PLAIN, because a bearer token can be
             // longer.
             (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
-            _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
+            _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err(SaslError::TooLarge),
             (Phase::AwaitingProof(exchange, source), _) => {
-                finish_scram(shard, &self.listener, &exchange, source, message)
-                    .map(|(identity, last)| self.complete(access, mechanism, identity, last))
+                finish_scram(shard, &self.listener, &exchange, source, message).map(|proof| {
+                    self.complete(access, mechanism, proof.identity, proof.last_message)
+                })
             }
             (_, Mechanism::Scram(scram)) => self.begin_scram(shard, scram, message).await,
             (_, Mechanism::Plain) => self.verify_plain(shard, access, message).await,
         };
-        step.unwrap_or_else(|reason| Step::Failed(self.failure(mechanism, reason)))
+        step.unwrap_or_else(|error| Step::Failed(self.failure(mechanism, error.reason())))
     }
 
     /// Returns the error message for invalid credentials, which is the same whatever the cause.
-    fn invalid(&self, mechanism: Mechanism) -> String {
+    fn invalid_credentials_message(&self, mechanism: Mechanism) -> String {
         let again = if self.is_authenticated() { "re-" } else { "" };
         format!(
             "Authentication failed during {again}authentication due to invalid credentials with \
@@ -259,7 +318,7 @@ impl SaslAuthenticator {
     }
 
     fn failure(&self, mechanism: Mechanism, reason: &'static str) -> AuthFailure {
-        let message = self.invalid(mechanism);
+        let message = self.invalid_credentials_message(mechanism);
         AuthFailure { message, reason }
     }
 
@@ -270,9 +329,8 @@ impl SaslAuthenticator {
         shard: &Shard,
         scram: Scram,
         message: &[u8],
-    ) -> Result<Step, &'static str> {
-        let first = ClientFirst::parse(message)
-            .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
+    ) -> Result<Step, SaslError> {
+        let first = ClientFirst::parse(message).map_err(|_| SaslError::InvalidScramStart)?;
         let name = &*first.name;
         self.attempt.borrow_mut().name = Box::from(name);
 
@@ -301,16 +359,16 @@ impl SaslAuthenticator {
         shard: &Shard,
         access: &Access,
         message: &[u8],
-    ) -> Result<Step, &'static str> {
-        let message = std::str::from_utf8(message).map_err(|_| MALFORMED)?;
+    ) -> Result<Step, SaslError> {
+        let message = std::str::from_utf8(message).map_err(|_| SaslError::Malformed)?;
         let [authzid, user, password] = message.split('\0').collect::<Vec<_>>()[..] else {
-            return Err(MALFORMED);
+            return Err(SaslError::Malformed);
         };
         if user.is_empty() || password.is_empty() {
-            return Err(MALFORMED);
+            return Err(SaslError::Malformed);
         }
         if !authzid.is_empty() && authzid != user {
-            return Err("the authzid is another user");
+            return Err(SaslError::ForeignAuthzid);
         }
 
         // Record the name only after validating the message: in a malformed one, the second field
@@ -328,7 +386,7 @@ impl SaslAuthenticator {
             .security
             .verify(verify)
             .await
-            .ok_or(INVALID_CREDENTIALS)?;
+            .ok_or(SaslError::InvalidCredentials)?;
 
         let identity = Identity {
             principal,
@@ -343,9 +401,9 @@ impl SaslAuthenticator {
         shard: &Shard,
         access: &Access,
         message: &[u8],
-    ) -> Result<Step, &'static str> {
+    ) -> Result<Step, SaslError> {
         let mechanism = Mechanism::OAuthBearer;
-        let bearer = parse_bearer(message).ok_or(MALFORMED)?;
+        let bearer = parse_bearer(message).ok_or(SaslError::Malformed)?;
 
         let validator = self.listener.tokens.clone();
         let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
@@ -359,7 +417,7 @@ impl SaslAuthenticator {
         let name = verified.principal.name();
         self.attempt.borrow_mut().name = Box::from(name);
         if bearer.authzid.is_some_and(|authzid| authzid != name) {
-            return Err("the authzid is another user");
+            return Err(SaslError::ForeignAuthzid);
         }
 
         let identity = Identity {
@@ -384,7 +442,8 @@ impl SaslAuthenticator {
         if principal.is_anonymous() {
             return Step::Failed(self.failure(mechanism, "the user name is reserved"));
         }
-        if let Err(message) = self.check_unchanged(access, mechanism, &principal) {
+        if let Err(error) = self.check_unchanged(access, mechanism, &principal) {
+            let message = error.to_string();
             let reason = "re-authentication changed the mechanism or the principal";
             return Step::Failed(AuthFailure { message, reason });
         }
@@ -407,33 +466,29 @@ impl SaslAuthenticator {
         Step::Authenticated(last_message, lifetime.unwrap_or_default())
     }
 
-    /// Checks that a re-authentication keeps the mechanism and the principal. The error is the
-    /// message for the client.
+    /// Checks that a re-authentication keeps the mechanism and the principal.
     fn check_unchanged(
         &self,
         access: &Access,
         mechanism: Mechanism,
         principal: &Principal,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReauthenticationError> {
         let Some(previous_mechanism) = self.mechanism.get() else {
             return Ok(());
         };
         if previous_mechanism != mechanism {
-            return Err(format!(
-                "SASL mechanism '{}' requested by client is not supported for re-authentication \
-                 of mechanism '{}'",
-                mechanism.name(),
-                previous_mechanism.name()
-            ));
+            return Err(ReauthenticationError::Mechanism {
+                requested: mechanism,
+                previous: previous_mechanism,
+            });
         }
 
         let previous = access.principal();
         if previous.full() != principal.full() {
-            return Err(format!(
-                "Cannot change principals during re-authentication from {}: {}",
-                previous.full(),
-                principal.full()
-            ));
+            return Err(ReauthenticationError::Principal {
+                requested: principal.clone(),
+                previous: Principal::clone(&previous),
+            });
         }
         Ok(())
     }
@@ -448,16 +503,21 @@ fn finish_scram(
     exchange: &ServerExchange,
     source: CredentialSource,
     message: &[u8],
-) -> Result<(Identity, Vec<u8>), &'static str> {
+) -> Result<VerifiedProof, SaslError> {
     let verified = if matches!(source, CredentialSource::ClusterSecret) {
         // During a rotation, either of two secrets is accepted.
         let mut accounts = listener.peer_accounts.iter();
         let found = accounts.find_map(|account| exchange.finish_as(account, message).ok());
-        found.ok_or(WRONG_CLUSTER_SECRET)
+        found.ok_or(SaslError::WrongClusterSecret)
     } else {
-        exchange.finish(message).or(Err(INVALID_CREDENTIALS))
+        exchange
+            .finish(message)
+            .or(Err(SaslError::InvalidCredentials))
     };
-    let (principal, last) = verified?;
+    let Authenticated {
+        principal,
+        server_final: last,
+    } = verified?;
     let mut identity = Identity {
         principal,
         expires_ms: None,
@@ -466,17 +526,24 @@ fn finish_scram(
     match source {
         CredentialSource::ClusterSecret => {}
         CredentialSource::DelegationToken(id) => {
-            identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);
+            identity.expires_ms = Some(
+                valid_token(shard, &id)
+                    .ok_or(SaslError::Revoked)?
+                    .expires_ms,
+            );
         }
         CredentialSource::User(account) => {
             let image = shard.broker.image();
             let name = identity.principal.name();
             if image.security().account(name, exchange.mechanism()) != account {
-                return Err(REVOKED);
+                return Err(SaslError::Revoked);
             }
         }
     }
-    Ok((identity, last.into_bytes()))
+    Ok(VerifiedProof {
+        identity,
+        last_message: last.into_bytes(),
+    })
 }
 
 /// Returns the delegation token with this ID, unless it is unknown or has expired.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tailwater_client::{
     Address, Client, Config, Consumer, Error, Fetched, Member, NewTopic, OffsetQuery, Producer,
-    ProducerConfig, Record,
+    ProducerConfig, Record, TopicPartition,
 };
 use tailwater_client_shards::OnShard;
 use tailwater_shards::sleep;
@@ -121,7 +121,7 @@ fn failing_partition_loses_no_records_of_others() {
         write(&topic, 1, 5..8).await;
         consumer.reset = Some(OffsetQuery::At(i64::MAX / 2));
         let read = numbers(&consumer.poll(WAIT).await.expect("the poll succeeds"));
-        (read, consumer.positions()[&(topic, 1)])
+        (read, consumer.positions()[&TopicPartition::new(topic, 1)])
     });
     let (read, at) = cluster.simulation.run_until_done(&reading);
     assert_eq!((read, at), ((0..5).collect(), 3));

@@ -363,7 +363,7 @@ fn the_audit_log_can_be_a_topic() {
         let mut admin = admin().await;
         let audit = admin.topic("audit").await.unwrap();
         let ends = admin.bounds(&audit).await.unwrap();
-        assert!(ends.values().any(|(_, end)| *end > 0), "{ends:?}");
+        assert!(ends.values().any(|offsets| offsets.end > 0), "{ends:?}");
     });
 }
 

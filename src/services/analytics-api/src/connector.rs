@@ -23,20 +23,34 @@ pub const BUILT_IN_PREFIX: &str = "tailwater.";
 /// The properties of a connector.
 pub type ConnectorConfig = BTreeMap<String, String>;
 
+/// The reason why JSON is not a connector's configuration. It has no value, which may be a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectorConfigError {
+    /// The JSON is not an object.
+    #[error("a connector's configuration must be an object of properties")]
+    NotAnObject,
+    /// A property's value is an array or an object.
+    #[error("the value of {key} must be a string")]
+    NotAScalar {
+        /// The property's name.
+        key: String,
+    },
+}
+
 /// Converts a JSON object to properties. As in Kafka Connect, numbers and booleans become text. A
 /// null is left out.
 ///
 /// # Errors
 /// It is not an object of scalars. The message quotes no value.
-pub fn connector_config(object: &Value) -> Result<ConnectorConfig, String> {
+pub fn connector_config(object: &Value) -> Result<ConnectorConfig, ConnectorConfigError> {
     let entries = object
         .as_object()
-        .ok_or("a connector's configuration must be an object of properties")?;
+        .ok_or(ConnectorConfigError::NotAnObject)?;
 
     let mut config = ConnectorConfig::new();
     for (key, value) in entries {
         if value.is_array() || value.is_object() {
-            return Err(format!("the value of {key} must be a string"));
+            return Err(ConnectorConfigError::NotAScalar { key: key.clone() });
         }
         if !value.is_null() {
             config.insert(key.clone(), setting_text(value));

@@ -434,7 +434,7 @@ pub struct MissingRecords {
     /// By topic and partition, the offsets of the records whose removal the job has seen or
     /// reported.
     pub known: BTreeMap<String, BTreeMap<i32, i64>>,
-    /// Some of the partitions where it happened while the job was not reading.
+    /// Some of the partitions whose last record was removed while the job was not reading.
     pub unverified: BTreeSet<(String, i32)>,
     /// The time of the last `resume --skip-deleted`, which empties `unverified`, in Unix
     /// milliseconds.

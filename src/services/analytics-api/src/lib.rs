@@ -38,6 +38,6 @@ pub use query::*;
 pub use search::*;
 pub use settings::{JobSettings, setting_text};
 pub use sink::*;
-pub use template::ValueTemplate;
+pub use template::{TemplateError, ValueTemplate};
 pub use transform::*;
 pub use view::*;

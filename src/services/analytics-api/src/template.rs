@@ -29,6 +29,29 @@ enum Part {
     Choice(Vec<String>),
 }
 
+/// An invalid placeholder. Each variant has the placeholder's text without its braces.
+#[derive(Debug, thiserror::Error)]
+pub enum TemplateError {
+    /// The closing braces are missing.
+    #[error("`{{{{{0}` does not end with `}}}}`")]
+    Unterminated(String),
+    /// The format of `now` has no `%`.
+    #[error("invalid placeholder `{0}`: expected a strftime format, such as now:%Y-%m-%d")]
+    NoTimeFormat(String),
+    /// The format of `now` cannot be applied.
+    #[error("invalid placeholder `{0}`: {1}")]
+    InvalidTimeFormat(String, jiff::Error),
+    /// The limits of `random` are not numbers in ascending order.
+    #[error("invalid placeholder `{0}`: expected random:MIN:MAX with MIN <= MAX")]
+    InvalidRange(String),
+    /// No placeholder has this name.
+    #[error(
+        "unknown placeholder `{{{{{0}}}}}`: supported are i, uuid, timestamp, time, now:%Y-%m-%d, \
+         random:1:9 and choice:a:b"
+    )]
+    Unknown(String),
+}
+
 /// A parsed template.
 #[derive(Debug, Clone)]
 pub struct ValueTemplate {
@@ -39,15 +62,15 @@ impl ValueTemplate {
     /// Parses text with placeholders such as `{{i}}`.
     ///
     /// # Errors
-    /// A placeholder is invalid. The error is a message for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// A placeholder is invalid.
+    pub fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((literal, after)) = rest.split_once("{{") {
             parts.push(Part::Literal(literal.to_owned()));
             let (inside, behind) = after
                 .split_once("}}")
-                .ok_or_else(|| format!("`{{{{{after}` does not end with `}}}}`"))?;
+                .ok_or_else(|| TemplateError::Unterminated(after.to_owned()))?;
             parts.push(part(inside.trim())?);
             rest = behind;
         }
@@ -98,7 +121,7 @@ fn random() -> u64 {
 }
 
 /// Parses the text between `{{` and `}}`.
-fn part(text: &str) -> Result<Part, String> {
+fn part(text: &str) -> Result<Part, TemplateError> {
     let words: Vec<&str> = text.split(':').collect();
     Ok(match words.as_slice() {
         ["i"] => Part::Number,
@@ -108,32 +131,20 @@ fn part(text: &str) -> Result<Part, String> {
         ["now", format @ ..] => {
             let format = format.join(":");
             if !format.contains('%') {
-                return Err(format!(
-                    "invalid placeholder `{text}`: expected a strftime format, such as \
-                     now:%Y-%m-%d"
-                ));
+                return Err(TemplateError::NoTimeFormat(text.to_owned()));
             }
             format_now(&format)
-                .map_err(|error| format!("invalid placeholder `{text}`: {error}"))?;
+                .map_err(|error| TemplateError::InvalidTimeFormat(text.to_owned(), error))?;
             Part::FormattedTime(format)
         }
         ["random", least, most] => match (least.parse(), most.parse()) {
             (Ok(least), Ok(most)) if least <= most => Part::Random(least, most),
-            _ => {
-                return Err(format!(
-                    "invalid placeholder `{text}`: expected random:MIN:MAX with MIN <= MAX"
-                ));
-            }
+            _ => return Err(TemplateError::InvalidRange(text.to_owned())),
         },
         ["choice", choices @ ..] if !choices.is_empty() => {
             Part::Choice(choices.iter().map(|choice| (*choice).to_owned()).collect())
         }
-        _ => {
-            let known = "i, uuid, timestamp, time, now:%Y-%m-%d, random:1:9 and choice:a:b";
-            return Err(format!(
-                "unknown placeholder `{{{{{text}}}}}`: supported are {known}"
-            ));
-        }
+        _ => return Err(TemplateError::Unknown(text.to_owned())),
     })
 }
 

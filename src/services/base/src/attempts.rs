@@ -4,6 +4,11 @@
 //! after five failures for one user name, further attempts for that name from that address run one
 //! at a time, with a pause between them. An attempt's *turn* is its permission to run.
 //!
+//! The pause normally allows 4 attempts per second. At that rate, a guesser who fills the queue
+//! would keep the real user waiting for minutes. An attempt that has waited for 5 seconds is
+//! therefore *overdue*, and overdue attempts run at 32 per second. This lets a guesser with many
+//! connections guess faster, but keeps the real user's wait short.
+//!
 //! A caller awaits [`SignInAttempts::wait_for_turn`], counts its attempt as a failure in advance,
 //! and withdraws that failure if the password proves right. Addresses are grouped by [`limit_key`],
 //! which reduces an IPv6 address to its /64 prefix.
@@ -14,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use axum::http::HeaderMap;
@@ -79,13 +85,27 @@ struct AttemptKey {
     client: u64,
 }
 
+/// A set of async mutexes, one for each string key.
+struct KeyedMutex(Budget);
+
+impl KeyedMutex {
+    fn new() -> Self {
+        // Each key's share is one unit, and the total is too large to be reached.
+        Self(Budget::with_share(u32::MAX as usize, 1))
+    }
+
+    /// Waits for the lock on `key`, which is held until the result is dropped.
+    async fn lock(&self, key: &str) -> [OwnedSemaphorePermit; 2] {
+        self.0.acquire(key, 1).await
+    }
+}
+
 /// The recent sign-in attempts that have not succeeded, by client address.
 pub struct SignInAttempts {
     by_address: Mutex<BTreeMap<IpAddr, Vec<Attempt>>>,
     hasher: RandomState,
-    /// A set of async mutexes, indexed by string. The budget has no real total limit, and each key
-    /// can hold one unit, so acquiring a unit locks the key.
-    turns: Budget,
+    /// The locks for which attempts queue in [`Self::wait_for_turn`].
+    turns: KeyedMutex,
 }
 
 impl Default for SignInAttempts {
@@ -93,7 +113,7 @@ impl Default for SignInAttempts {
         Self {
             by_address: Mutex::default(),
             hasher: RandomState::new(),
-            turns: Budget::with_share(u32::MAX as usize, 1),
+            turns: KeyedMutex::new(),
         }
     }
 }
@@ -142,9 +162,10 @@ impl SignInAttempts {
     /// Waits until a password may be tested. Returns `None` at once if the limit does not apply to
     /// this user name.
     ///
-    /// The returned guard blocks the next attempt. Drop it right after [counting](Self::count) this
-    /// attempt, without waiting for the password check: the next attempt's pause starts from the
-    /// counted time. A password that is already known to be right need not be counted.
+    /// The returned guard blocks the next attempt. Drop it right after
+    /// [counting](Self::count_as_failure) this attempt, without waiting for the password check: the
+    /// next attempt's pause starts from the counted time. An attempt need not be counted if the
+    /// caller finds its password in a cache of successful logins.
     pub async fn wait_for_turn(
         &self,
         source: SignInSource,
@@ -157,25 +178,23 @@ impl SignInAttempts {
         // address. One client of a proxy thus has only one place in the address's queue.
         let address = limit_key(source.address);
         let AttemptKey { user: name, client } = self.key(source, user);
-        let overdue = Instant::now() + OVERDUE_AFTER;
-        let of_client = self
-            .turns
-            .acquire(&format!("{address} {name} {client}"), 1)
-            .await;
-        let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
+        let overdue_at = Instant::now() + OVERDUE_AFTER;
+        let of_client = self.turns.lock(&format!("{address} {name} {client}")).await;
+        let of_address = self.turns.lock(&format!("{address} {name}")).await;
 
         // Pause for `GUESS_INTERVAL` after the previous guess. Stop early when this attempt becomes
         // overdue, but always pause for at least `OVERDUE_INTERVAL`.
         if let Some(last) = self.last_guess(source, user) {
             let earliest = last + OVERDUE_INTERVAL;
             let latest = last + GUESS_INTERVAL;
-            sleep_until(overdue.clamp(earliest, latest)).await;
+            sleep_until(overdue_at.clamp(earliest, latest)).await;
         }
         Some((of_client, of_address))
     }
 
-    /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
-    pub fn count(&self, source: SignInSource, user: &str, now: Instant) {
+    /// Counts an attempt as a failure before its result is known, so that concurrent attempts are
+    /// limited too.
+    pub fn count_as_failure(&self, source: SignInSource, user: &str, now: Instant) {
         let address = limit_key(source.address);
         let key = self.key(source, user);
         let mut all = lock(&self.by_address);
@@ -237,7 +256,7 @@ mod tests {
         let now = Instant::now();
         for _ in 0..BURST_FAILURES {
             assert!(!waits(guesser, "admin"));
-            attempts.count(guesser, "admin", now);
+            attempts.count_as_failure(guesser, "admin", now);
         }
         let turn = attempts.wait_for_turn(guesser, "admin").await.unwrap();
         assert!(Instant::now() >= now + GUESS_INTERVAL);
@@ -261,7 +280,7 @@ mod tests {
             let key = AttemptKey { user: 0, client: 0 };
             (address(index), vec![Attempt { at, key }])
         }));
-        attempts.count(source(1, None), "admin", later);
+        attempts.count_as_failure(source(1, None), "admin", later);
         let all = lock(&attempts.by_address);
         assert!(all.len() == ADDRESSES_MAX && !all.contains_key(&address(7)));
     }

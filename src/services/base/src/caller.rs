@@ -196,7 +196,7 @@ impl Caller {
         let actor = self.logins.actor(self.name(), self.address);
         self.logins
             .audit
-            .change(&actor, operation, (resource_type, resource), details);
+            .change(&actor, operation, resource_type, resource, details);
     }
 
     /// Records a denied operation in the audit log.
@@ -204,6 +204,6 @@ impl Caller {
         let actor = self.logins.actor(self.name(), self.address);
         self.logins
             .audit
-            .denial(&actor, operation, (resource_type, resource));
+            .denial(&actor, operation, resource_type, resource);
     }
 }

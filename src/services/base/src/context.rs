@@ -24,7 +24,7 @@ use crate::login::{Login, LoginId};
 use crate::logins::{ConnectionAuth, Logins};
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
-use crate::readiness::Readiness;
+use crate::readiness::{NotReady, Readiness};
 use crate::server::Transport;
 use crate::socket::{Socket, SocketHandler};
 use crate::{
@@ -253,16 +253,24 @@ impl ServiceContext {
 
     /// Makes `GET /ready` also depend on `check`, whose error anyone can read. It runs at most once
     /// a second, after a broker has responded, and is cancelled after three seconds.
-    pub fn set_readiness_check(
+    pub fn set_readiness_check<E: std::error::Error + Send + Sync + 'static>(
         &self,
-        check: impl Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync + 'static,
+        check: impl Fn() -> BoxFuture<'static, Result<(), E>> + Send + Sync + 'static,
     ) {
-        *lock(&self.readiness.service_check) = Some(Arc::new(check));
+        *lock(&self.readiness.service_check) = Some(Arc::new(move || {
+            let checked = check();
+            Box::pin(async move {
+                checked
+                    .await
+                    .map_err(|error| NotReady::Check(Arc::new(error)))
+            })
+        }));
     }
 
     /// Returns why the service is not ready. Calls within a second share one probe.
     pub async fn unready(&self) -> Option<String> {
-        self.readiness.check(&self.logins).await.err()
+        let reason = self.readiness.check(&self.logins).await.err()?;
+        Some(reason.to_string())
     }
 
     /// Serves `router` until `shutdown` completes, and then lets requests finish for up to half a

@@ -99,6 +99,16 @@ pub(crate) enum Scheme {
     Bearer,
 }
 
+impl Scheme {
+    /// Returns the scheme as an `Authorization` header spells it.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Basic => "Basic",
+            Self::Bearer => "Bearer",
+        }
+    }
+}
+
 /// Returns the `Authorization` header, or else the value of the WebSocket subprotocol
 /// `authorization.<base64url>`.
 pub(crate) fn authorization(headers: &HeaderMap) -> Result<Cow<'_, str>, ServiceError> {
@@ -157,7 +167,7 @@ pub(crate) struct Credentials {
     pub(crate) authorization: Secret,
     /// The Unix time at which a bearer token expires.
     pub(crate) expires_ms: Option<u64>,
-    /// The mechanisms to try, in order. A user may have a credential for only one.
+    /// The mechanisms to try, in order. A user may have a credential for only one of them.
     pub(crate) candidates: Vec<(&'static str, SaslCredentials)>,
 }
 
@@ -215,7 +225,7 @@ impl Credentials {
                 "the broker has no SASL mechanism for this scheme",
             ));
         }
-        let authorization = Secret(format!("{scheme:?} {encoded}"));
+        let authorization = Secret(format!("{} {encoded}", scheme.as_str()));
         Ok(Self {
             scheme,
             name,

@@ -35,7 +35,7 @@ use crate::{AuditLog, LoginId, ServiceError, SignInAttempts, SignInSource, lock,
 /// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in
 /// use is evicted.
 const LOGINS_MAX: usize = 1024;
-const LOGINS_PER_NAME_MAX: usize = 256;
+const LOGINS_PER_PRINCIPAL_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_mins(15);
 /// Maximum remembered names of users that have signed in. At the limit, the oldest is forgotten.
 const KNOWN_NAMES_MAX: usize = 4096;
@@ -80,8 +80,9 @@ impl Table {
         Some(Arc::clone(&cached.login))
     }
 
-    /// Returns whether this user has a valid login with another password. The cache miss alone then
-    /// shows that `credentials` are not that password, so the request has already tested a guess.
+    /// Returns whether this user has a valid login with another password. The right password would
+    /// then have been found in the cache, so the cache miss alone tells the client that its guess
+    /// is wrong.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
         let mut logins = self.logins.values().map(|cached| &cached.login);
         credentials.scheme == Scheme::Basic
@@ -94,13 +95,13 @@ impl Table {
         // at its own limit loses one of its own logins.
         let is_own = |cached: &CachedLogin| cached.login.principal == login.principal;
         let own_count = self.logins.values().filter(|cached| is_own(cached)).count();
-        let is_at_name_limit = own_count >= LOGINS_PER_NAME_MAX;
-        if is_at_name_limit || self.logins.len() >= LOGINS_MAX {
+        let is_at_principal_limit = own_count >= LOGINS_PER_PRINCIPAL_MAX;
+        if is_at_principal_limit || self.logins.len() >= LOGINS_MAX {
             let oldest = self
                 .logins
                 .values()
                 .filter(|cached| Arc::strong_count(&cached.login) == 1)
-                .filter(|cached| !is_at_name_limit || is_own(cached))
+                .filter(|cached| !is_at_principal_limit || is_own(cached))
                 .min_by_key(|cached| cached.last_used);
             let evicted = oldest.ok_or(ServiceError::Busy("logins"))?.login.id;
             self.logins.remove(&evicted);
@@ -197,10 +198,10 @@ impl Logins {
         // Wait for the rate limit. It also applies to cached passwords, because the cache could
         // otherwise be used to test guesses. A cached token is exempt, and so is a connection that
         // has already presented the password.
-        let is_exempt = cached.is_some()
+        let skips_rate_limit = cached.is_some()
             && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((source, id)));
         let mut turn = None;
-        if !is_exempt {
+        if !skips_rate_limit {
             let name = match &cached {
                 Some(login) => login.name.clone(),
                 None => parse()?.name,
@@ -211,8 +212,8 @@ impl Logins {
                 .await;
         }
 
-        // Release the turn before waiting for the broker. A cached password is known to be right,
-        // and `join_attempt` has counted a new one.
+        // Release the turn before waiting for the broker. By then the guess is accounted for: a
+        // cached password is known to be right, and `join_attempt` has counted any other password.
         let login = match cached {
             Some(login) => {
                 drop(turn);
@@ -286,23 +287,23 @@ impl Logins {
         }
 
         let rejection = table.rejections.get(&id);
-        let is_repeat = rejection.is_some();
-        let is_early = rejection.is_some_and(|rejection| now < rejection.retry);
+        let was_rejected = rejection.is_some();
+        let is_before_retry = rejection.is_some_and(|rejection| now < rejection.retry);
         let is_expired = credentials.expires_ms.is_some_and(|at| at <= now_ms());
         let scheme = credentials.scheme;
         let name = &credentials.name;
         let limited_name = limiter_name(scheme, name);
 
-        // If the cache miss has already tested this guess, count it now, even if the broker never
-        // sees it.
-        let is_tested = !is_repeat && table.has_other_password(&credentials);
-        if is_tested {
-            self.limiter.count(source, &limited_name, now);
+        // If the cache miss has already revealed that this guess is wrong, count the guess now,
+        // even if the broker never sees it.
+        let is_tested_by_cache = !was_rejected && table.has_other_password(&credentials);
+        if is_tested_by_cache {
+            self.limiter.count_as_failure(source, &limited_name, now);
         }
 
         // Reject an expired token, and credentials that were just rejected, without asking the
         // broker.
-        if is_expired || is_early {
+        if is_expired || is_before_retry {
             let error = if is_expired {
                 EXPIRED
             } else {
@@ -314,8 +315,7 @@ impl Logins {
         }
 
         // Choose a queue by how likely the attempt is to be a guess, so that guesses do not delay
-        // real users. A new guess that was not counted above counts once it has a place in the
-        // queue.
+        // real users.
         let kind = if self.limiter.last_guess(source, &limited_name).is_some() {
             QueueKind::GuessedName
         } else if table.known_names.contains(name) {
@@ -326,15 +326,17 @@ impl Logins {
             QueueKind::NewName
         };
         let queued = self.queues.push(source, kind)?;
-        if !is_repeat && !is_tested {
-            self.limiter.count(source, &limited_name, now);
+
+        // Count a new guess now that it has a place in the queue, unless it was counted above.
+        let was_tested = was_rejected || is_tested_by_cache;
+        if !was_tested {
+            self.limiter.count_as_failure(source, &limited_name, now);
         }
 
         // The table stays locked until the attempt is in it, so `finish` cannot run before that.
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let attempt =
-                Box::pin(logins.attempt(id, credentials, source, queued, is_repeat || is_tested));
+            let attempt = Box::pin(logins.attempt(id, credentials, source, queued, was_tested));
             let outcome = std::panic::AssertUnwindSafe(attempt).catch_unwind().await;
             logins.finish(id, outcome.unwrap_or(Err(ServiceError::Internal)))
         });
@@ -348,7 +350,7 @@ impl Logins {
 
     /// Waits for its turn, and tries the credentials at the broker with each candidate mechanism.
     ///
-    /// `was_checked` says whether these credentials have been tested before. If not, an error that
+    /// `was_tested` says whether these credentials have been tested before. If not, an error that
     /// leaves them untested does not count as a guess.
     async fn attempt(
         &self,
@@ -356,7 +358,7 @@ impl Logins {
         credentials: Credentials,
         source: SignInSource,
         queued: QueuedAttempt,
-        mut was_checked: bool,
+        mut was_tested: bool,
     ) -> Result<Login, ServiceError> {
         let _running = self.queues.wait_for_turn(&queued).await?;
         let Credentials {
@@ -366,7 +368,7 @@ impl Logins {
             expires_ms,
             candidates,
         } = credentials;
-        let limited = limiter_name(scheme, &name);
+        let limited_name = limiter_name(scheme, &name);
         let failed = |error: ServiceError| {
             self.record_failure(&name, source.address, scheme_name(scheme), &error);
             error
@@ -385,7 +387,7 @@ impl Logins {
             };
             match connected {
                 Ok(client) => {
-                    self.limiter.withdraw(source, &limited);
+                    self.limiter.withdraw(source, &limited_name);
                     self.audit
                         .authentication(&self.actor(&name, source.address), mechanism);
                     let mut login = Login::new(id, name, kafka, self.verify_interval);
@@ -397,10 +399,10 @@ impl Logins {
                     return Ok(login);
                 }
                 // The user may have a credential for the next mechanism.
-                Err(ServiceError::Unauthenticated(_)) => was_checked = true,
+                Err(ServiceError::Unauthenticated(_)) => was_tested = true,
                 Err(error) => {
-                    if !was_checked {
-                        self.limiter.withdraw(source, &limited);
+                    if !was_tested {
+                        self.limiter.withdraw(source, &limited_name);
                     }
                     return Err(error);
                 }
@@ -488,7 +490,7 @@ fn scheme_name(scheme: Scheme) -> &'static str {
 /// Returns the name under which failures are counted. It includes the scheme, so that a bearer
 /// token cannot reset the password failures of a user with the same name.
 fn limiter_name(scheme: Scheme, name: &str) -> String {
-    format!("{scheme:?} {name}")
+    format!("{} {name}", scheme.as_str())
 }
 
 #[cfg(test)]
@@ -510,10 +512,10 @@ mod tests {
     fn evicts_only_unused_logins_and_those_of_a_greedy_name_first() {
         let mut table = Table::default();
         table.insert(&login(0, "first")).unwrap();
-        for number in 1..=LOGINS_PER_NAME_MAX + 10 {
+        for number in 1..=LOGINS_PER_PRINCIPAL_MAX + 10 {
             table.insert(&login(number, "greedy")).unwrap();
         }
-        assert_eq!(table.logins.len(), LOGINS_PER_NAME_MAX + 1);
+        assert_eq!(table.logins.len(), LOGINS_PER_PRINCIPAL_MAX + 1);
         assert!(table.logins.contains_key(&login(0, "").id));
         let held: Vec<_> = (LOGINS_MAX..2 * LOGINS_MAX)
             .map(|number| login(number, &number.to_string()))

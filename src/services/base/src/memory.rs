@@ -140,21 +140,36 @@ fn resident_bytes(id: u32) -> usize {
 #[derive(Debug)]
 pub(crate) struct WorkerMemory(u32);
 
+/// The result of [`WorkerMemory::measure`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WorkerMeasurement {
+    /// The worker may continue, and has this resident size.
+    Bytes(usize),
+    /// The worker must end to keep the services within their limit, or has been dropped already.
+    MustStop,
+}
+
 impl WorkerMemory {
     pub(crate) fn new(id: u32, principal: &str) -> Self {
         lock(&USAGE).workers.insert(id, (principal.to_owned(), 0));
         Self(id)
     }
 
-    /// Measures the worker. Returns its size in bytes, or `None` if it must end to keep the limit.
-    pub(crate) fn measure(id: u32) -> Option<usize> {
+    /// Measures the worker, and decides whether it may continue.
+    pub(crate) fn measure(id: u32) -> WorkerMeasurement {
         let bytes = resident_bytes(id);
         let mut usage = lock(&USAGE);
-        let (_, worker_bytes) = usage.workers.get_mut(&id)?;
+        let Some((_, worker_bytes)) = usage.workers.get_mut(&id) else {
+            return WorkerMeasurement::MustStop;
+        };
         *worker_bytes = bytes;
 
         let must_stop = usage.measure().victim() == Some(id);
-        if must_stop { None } else { Some(bytes) }
+        if must_stop {
+            WorkerMeasurement::MustStop
+        } else {
+            WorkerMeasurement::Bytes(bytes)
+        }
     }
 }
 

@@ -42,8 +42,13 @@ impl Entry {
     }
 }
 
-/// A Kafka client and the time of its last use, or `None` while there is no connection.
-type ClientSlot = Option<(Client<Tokio>, Instant)>;
+/// A Kafka client, or `None` while there is no connection.
+type ClientSlot = Option<UsedClient>;
+
+struct UsedClient {
+    client: Client<Tokio>,
+    last_used: Instant,
+}
 
 #[derive(Default)]
 pub(crate) struct Permissions {
@@ -68,11 +73,14 @@ async fn connected<'a>(
     kafka: &Connector,
 ) -> Result<&'a mut Client<Tokio>, ServiceError> {
     let client = match slot.take() {
-        Some((client, _)) => client,
+        Some(used) => used.client,
         None => kafka.connect().await.map_err(ServiceError::unverified)?,
     };
-    let (client, _) = slot.insert((client, Instant::now()));
-    Ok(client)
+    let used = slot.insert(UsedClient {
+        client,
+        last_used: Instant::now(),
+    });
+    Ok(&mut used.client)
 }
 
 impl Permissions {
@@ -195,7 +203,7 @@ impl Permissions {
     pub(crate) fn expire(&self, now: Instant) {
         lock(&self.topics).retain(|_, (entry, _)| now < entry.requested + AGE_MAX);
         if let Ok(mut slot) = self.client.try_lock() {
-            slot.take_if(|(_, used)| now >= *used + CLIENT_IDLE_MAX);
+            slot.take_if(|used| now >= used.last_used + CLIENT_IDLE_MAX);
         }
     }
 }

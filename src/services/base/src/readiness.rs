@@ -20,8 +20,24 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the result of a probe is reused.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// The error is the reason why the service is not ready, which anyone can read.
-type Outcome = Result<(), String>;
+/// The reason why the service is not ready, which anyone can read.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum NotReady {
+    /// The text that the service has reported.
+    #[error("{0}")]
+    Reported(String),
+    #[error("no broker responds")]
+    NoBroker,
+    /// The error of the service's own check.
+    #[error("{0}")]
+    Check(Arc<dyn std::error::Error + Send + Sync>),
+    #[error("the service's own Kafka requests have timed out")]
+    CheckTimedOut,
+    #[error("the readiness check has failed")]
+    ProbePanicked,
+}
+
+type Outcome = Result<(), NotReady>;
 type ServiceCheck = Arc<dyn Fn() -> BoxFuture<'static, Outcome> + Send + Sync>;
 
 #[derive(Default)]
@@ -39,7 +55,7 @@ impl Readiness {
     pub(crate) async fn check(&self, logins: &Arc<Logins>) -> Outcome {
         let reported = lock(&self.reported).clone();
         if let Some(reason) = reported {
-            return Err(reason);
+            return Err(NotReady::Reported(reason));
         }
 
         let mut last = Arc::clone(&self.last).lock_owned().await;
@@ -57,19 +73,19 @@ impl Readiness {
             *last = Some((Instant::now(), outcome.clone()));
             outcome
         });
-        task.await.map_err(|_| "the readiness check has failed")?
+        task.await.map_err(|_| NotReady::ProbePanicked)?
     }
 }
 
 async fn probe(logins: Arc<Logins>, service_check: Option<ServiceCheck>) -> Outcome {
     if timeout(PROBE_TIMEOUT, any_broker_responds(&logins)).await != Ok(true) {
-        return Err("no broker responds".to_owned());
+        return Err(NotReady::NoBroker);
     }
     let Some(check) = service_check else {
         return Ok(());
     };
     let checked = timeout(PROBE_TIMEOUT, check()).await;
-    checked.map_err(|_| "the service's own Kafka requests have timed out")?
+    checked.map_err(|_| NotReady::CheckTimedOut)?
 }
 
 /// Probes all brokers at once, and returns at the first success.

@@ -6,12 +6,15 @@ use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
 
 const REPLICAS: usize = 3;
 
+// The values of the `validate_only` argument of `create_topic`.
+const VALIDATE_ONLY: bool = true;
+const APPLY: bool = false;
+
 /// Creates a compacted topic with one partition and the further `configs`, unless it exists.
-///
-/// The topic gets three replicas, or fewer only if the cluster is really smaller. Seeing fewer than
-/// three brokers does not prove that, because the cluster may still be forming. The default
-/// replication factor tells the cases apart. Tailwater's default is three if it has three KRaft
-/// voters, so creation with the default fails until enough brokers have registered.
+/// The topic gets three replicas, or one on each broker of a smaller cluster. A cluster that shows
+/// fewer than three brokers may be small, or may still be forming. To tell which, this validates a
+/// creation with the default replication factor. Tailwater's default is three if it has three KRaft
+/// voters, so the validation fails while such a cluster is forming.
 ///
 /// # Errors
 /// Fails if the user may not create the topic, or too few brokers have registered.
@@ -36,17 +39,16 @@ pub async fn create_state_topic(
         code == Some(ErrorCode::InvalidReplicationFactor)
     };
 
-    // Try three replicas first. Brokers that are registered but down count for this attempt. The
-    // second argument of `create_topic` is `validate_only`.
-    let mut created = client.create_topic(&topic, false).await;
+    // Try three replicas first. Brokers that are registered but down count for this attempt.
+    let mut created = client.create_topic(&topic, APPLY).await;
     if is_too_few(&created) && brokers < REPLICAS {
         // Validate a creation with the default replication factor. If that succeeds, the cluster is
         // small and not just incomplete, so use all of its brokers.
         topic.replicas = None;
-        created = client.create_topic(&topic, true).await;
+        created = client.create_topic(&topic, VALIDATE_ONLY).await;
         if created.is_ok() {
             topic.replicas = Some(brokers.max(1) as i16);
-            created = client.create_topic(&topic, false).await;
+            created = client.create_topic(&topic, APPLY).await;
         }
     }
 
@@ -85,8 +87,7 @@ pub async fn missing_topic_permission(
             replicas: None,
             configs: Vec::new(),
         };
-        let only_validate = true;
-        Box::pin(client.create_topic(&topic, only_validate)).await?;
+        Box::pin(client.create_topic(&topic, VALIDATE_ONLY)).await?;
     }
     Ok(None)
 }

@@ -17,8 +17,13 @@ const SPACING_MIN_MS: i64 = 4000;
 /// Maximum series per store. At the limit, new ones are not recorded until others expire.
 const SERIES_MAX: usize = 2000;
 
-/// A Unix time in milliseconds and a value.
-pub(crate) type Point = (i64, f64);
+/// A value at one time.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Point {
+    /// The Unix time.
+    pub(crate) at_ms: i64,
+    pub(crate) value: f64,
+}
 
 /// The points of the last hour, oldest first.
 #[derive(Default)]
@@ -27,13 +32,13 @@ pub(crate) struct Series(VecDeque<Point>);
 impl Series {
     /// Appends a point, unless its value is not finite or it is too close to the previous point.
     fn push(&mut self, point: Point) {
-        let (at_ms, value) = point;
+        let Point { at_ms, value } = point;
         self.expire(at_ms);
 
         let is_due = self
             .0
             .back()
-            .is_none_or(|(last_ms, _)| at_ms >= last_ms + SPACING_MIN_MS);
+            .is_none_or(|last| at_ms >= last.at_ms + SPACING_MIN_MS);
         if value.is_finite() && is_due {
             self.0.push_back(point);
         }
@@ -42,7 +47,7 @@ impl Series {
     fn expire(&mut self, now_ms: i64) {
         let expired = self
             .0
-            .partition_point(|(at_ms, _)| *at_ms <= now_ms - RETENTION_MS);
+            .partition_point(|point| point.at_ms <= now_ms - RETENTION_MS);
         self.0.drain(..expired);
     }
 
@@ -71,7 +76,7 @@ impl<K: Ord> SeriesStore<K> {
 
         for (key, value) in values {
             if all.len() < SERIES_MAX || all.contains_key(&key) {
-                all.entry(key).or_default().push((at_ms, value));
+                all.entry(key).or_default().push(Point { at_ms, value });
             }
         }
     }
@@ -186,7 +191,10 @@ impl OffsetRate {
             if partitions == last.partitions && offset_sum >= last.offset_sum {
                 let per_second =
                     (offset_sum - last.offset_sum) * 1000.0 / (at_ms - last.at_ms) as f64;
-                self.series.push((at_ms, per_second));
+                self.series.push(Point {
+                    at_ms,
+                    value: per_second,
+                });
             }
         }
         self.last = Some(OffsetSample {
@@ -227,6 +235,7 @@ mod tests {
         ] {
             rate.sample(at_ms, partitions, sum);
         }
-        assert_eq!(rate.series.points(), [(5000, 10.0), (15_000, 1.0)]);
+        let expected = [(5000, 10.0), (15_000, 1.0)].map(|(at_ms, value)| Point { at_ms, value });
+        assert_eq!(rate.series.points(), expected);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A page often shows the whole cluster, so these functions batch many partitions or groups into
 //! few requests. Where they can, they omit offline partitions and unresponsive brokers instead of
-//! failing the page. A [`Position`] is a topic name and a partition index.
+//! failing the page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use tailwater_client::kafka_protocol::messages::{
 };
 use tailwater_client::kafka_protocol::protocol::{Request, StrBytes};
 use tailwater_client::{
-    Client, Cluster, Committed, DescribedConfig, Error, OffsetQuery, Position, RemoteStatus, Tokio,
-    Topic,
+    Client, Cluster, Committed, DescribedConfig, Error, OffsetLookup, OffsetQuery, RemoteStatus,
+    Tokio, Topic, TopicPartition,
 };
 use tailwater_metadata::config::MAINTENANCE_CONFIG;
 use tailwater_security::{Numbered, Operation};
@@ -28,7 +28,7 @@ const REQUEST_GROUPS_MAX: usize = 200;
 
 pub(crate) type Kafka = Client<Tokio>;
 /// A number for each partition, such as an offset or a size.
-pub(crate) type ByPartition = BTreeMap<Position, i64>;
+pub(crate) type ByPartition = BTreeMap<TopicPartition, i64>;
 
 /// Sends a read-only request to `broker`, or to any broker for `None`, in an API version up to
 /// `version_max`. Repeats it once if a reused connection turns out to be closed.
@@ -69,18 +69,18 @@ pub(crate) async fn topic(client: &mut Kafka, name: &str) -> Result<Arc<Topic>> 
 }
 
 /// Returns the partitions of `topic` that have a leader.
-pub(crate) fn online(topic: &Topic) -> Vec<Position> {
+pub(crate) fn online(topic: &Topic) -> Vec<TopicPartition> {
     let online = topic
         .partitions
         .iter()
         .filter(|partition| partition.leader.is_some());
     online
-        .map(|partition| (Arc::clone(&topic.name), partition.index))
+        .map(|partition| TopicPartition::new(Arc::clone(&topic.name), partition.index))
         .collect()
 }
 
 /// Returns the partitions of all topics that have a leader.
-pub(crate) fn all_online(cluster: &Cluster) -> Vec<Position> {
+pub(crate) fn all_online(cluster: &Cluster) -> Vec<TopicPartition> {
     cluster
         .topics
         .values()
@@ -91,14 +91,14 @@ pub(crate) fn all_online(cluster: &Cluster) -> Vec<Position> {
 /// Looks up the offset `at` in each of `partitions`, in as few requests as the limit allows.
 pub(crate) async fn offsets(
     client: &mut Kafka,
-    partitions: &[Position],
+    partitions: &[TopicPartition],
     at: OffsetQuery,
 ) -> Result<ByPartition> {
     let mut all = ByPartition::new();
     for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
         let queries: Vec<_> = partitions
             .iter()
-            .map(|(topic, index)| (Arc::clone(topic), *index, at))
+            .map(|name| OffsetLookup::new(Arc::clone(&name.topic), name.partition, at))
             .collect();
         let found = client.offsets_or_end(&queries).await?;
         all.extend(partitions.iter().cloned().zip(found));
@@ -112,7 +112,10 @@ pub(crate) fn of_topic<'a>(
     topic: &Arc<str>,
 ) -> impl Iterator<Item = i64> + use<'a> {
     values
-        .range((Arc::clone(topic), 0)..=(Arc::clone(topic), i32::MAX))
+        .range(
+            TopicPartition::new(Arc::clone(topic), 0)
+                ..=TopicPartition::new(Arc::clone(topic), i32::MAX),
+        )
         .map(|(_, value)| *value)
 }
 
@@ -124,7 +127,7 @@ pub(crate) struct Disk {
     pub(crate) free_bytes: f64,
     pub(crate) replica_bytes: ByPartition,
     /// The status of the tiered partitions that this broker leads.
-    pub(crate) remote: BTreeMap<Position, RemoteStatus>,
+    pub(crate) remote: BTreeMap<TopicPartition, RemoteStatus>,
 }
 
 impl Disk {
@@ -154,7 +157,7 @@ pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
         for topic in dir.topics {
             let name: Arc<str> = Arc::from(&*topic.name.0);
             for partition in &topic.partitions {
-                let position = (Arc::clone(&name), partition.partition_index);
+                let position = TopicPartition::new(Arc::clone(&name), partition.partition_index);
                 if let Some(status) = RemoteStatus::of(partition) {
                     disk.remote.insert(position.clone(), status);
                 }
@@ -232,7 +235,7 @@ fn committed_offsets(group: &OffsetFetchResponseGroup) -> Committed {
         for partition in &topic.partitions {
             // A negative offset means that the group has committed nothing for the partition.
             if partition.committed_offset >= 0 {
-                let position = (Arc::clone(&name), partition.partition_index);
+                let position = TopicPartition::new(Arc::clone(&name), partition.partition_index);
                 offsets.insert(position, partition.committed_offset);
             }
         }

@@ -228,7 +228,7 @@ fn parse(text: &str, at_ms: i64) -> Sample {
         if counter.is_none() && ![LAG, SHARE_LAG].contains(&name) {
             continue;
         }
-        let Some((mut labels, value)) = labels_and_value(rest) else {
+        let Some(LabelledValue { mut labels, value }) = labels_and_value(rest) else {
             continue;
         };
 
@@ -246,8 +246,14 @@ fn parse(text: &str, at_ms: i64) -> Sample {
     sample
 }
 
+/// One sample of a metric.
+pub(crate) struct LabelledValue<'a> {
+    pub(crate) labels: BTreeMap<&'a str, String>,
+    pub(crate) value: f64,
+}
+
 /// Parses what follows the `{` in a line of OpenMetrics text, such as `a="x",b="y"} 1`.
-pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>, f64)> {
+pub(crate) fn labels_and_value(mut text: &str) -> Option<LabelledValue<'_>> {
     let mut labels = BTreeMap::new();
     while !text.starts_with('}') {
         let (name, rest) = text.split_once("=\"")?;
@@ -267,7 +273,7 @@ pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>
     }
 
     let value = text[1..].split_whitespace().next()?.parse().ok()?;
-    Some((labels, value))
+    Some(LabelledValue { labels, value })
 }
 
 #[cfg(test)]
@@ -298,7 +304,7 @@ mod tests {
                 .cluster_rates
                 .points(&Rate::BytesIn)
                 .pop()
-                .map(|point| point.1)
+                .map(|point| point.value)
         };
         assert_eq!(rate_at(0, [100, 900]), None);
         assert_eq!(rate_at(5000, [150, 0]), Some(10.0));

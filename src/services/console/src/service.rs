@@ -16,11 +16,12 @@ use serde_json::Value;
 use tailwater_client::Address;
 use tailwater_security::tls::Secret;
 use tailwater_service_host::{
-    AdminApi, BoxFuture, RunContext, Service, Trust, ValidationContext, services_ca,
+    AdminApi, BoxFuture, HostError, RunContext, Service, Trust, ValidationContext, ValidationError,
+    services_ca,
 };
 use tailwater_settings::secrets::first_line;
-use tailwater_settings::{Key, Settings, words};
-use tailwater_terminal::{to_message, version};
+use tailwater_settings::{Key, Settings, SettingsError, ValueError, keyword};
+use tailwater_terminal::version;
 
 use crate::keys::KEYS;
 use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, serve};
@@ -43,7 +44,7 @@ impl Service for ConsoleService {
         false
     }
 
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         let own = ConsoleSettings {
             // A playground (`serve --playground`) shows messages unless the user has turned that
@@ -59,7 +60,7 @@ impl Service for ConsoleService {
 
         // Fail now on a truststore that the services process could not load.
         admin_endpoints(&own.admin)?;
-        serde_json::to_value(own).map(Some).map_err(to_message)
+        Ok(Some(serde_json::to_value(own)?))
     }
 
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
@@ -84,7 +85,7 @@ impl Service for ConsoleService {
             // service, and the gateways for protocols such as MQTT.
             let analytics = context.peers.analytics.map(|url| url.analytics_client());
             let gateways = context.peers.gateways.into_iter();
-            let gateways: Result<_, String> = gateways
+            let gateways: Result<_, HostError> = gateways
                 .map(|gateway| Ok((gateway.url.clone(), gateway.gateway_client()?)))
                 .collect();
 
@@ -119,22 +120,31 @@ struct ConsoleSettings {
     admin_token: Option<String>,
 }
 
+/// The reason why an entry of `console-admin` is invalid.
+#[derive(Debug, thiserror::Error)]
+enum AdminUrlError {
+    #[error(transparent)]
+    Scheme(#[from] ValueError),
+    #[error("expected HOST:PORT or https://HOST:PORT for each broker")]
+    Address,
+}
+
 /// Parses `console-admin`, a comma-separated list such as `broker1:9644,https://broker2:9644`.
-fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
+fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, SettingsError> {
     // The setting `admin-token` names a file, whose first line is the token.
     let token = settings.parse("admin-token", first_line)?;
-    let api = |url: &str| -> Result<AdminApi, String> {
+    let api = |url: &str| -> Result<AdminApi, AdminUrlError> {
         let (scheme, address) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
 
-        // `words` returns the value that is paired with the scheme, and rejects any other scheme.
-        let uses_tls = words(scheme, &[("http", false), ("https", true)])?;
+        // `keyword` returns the value that is paired with the scheme, and rejects other schemes.
+        let uses_tls = keyword(scheme, &[("http", false), ("https", true)])?;
 
         let address = address.trim_end_matches('/');
         let has_port = address
             .rsplit_once(':')
             .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if !has_port || address.parse::<Address>().is_err() {
-            return Err("expected HOST:PORT or https://HOST:PORT for each broker".to_owned());
+            return Err(AdminUrlError::Address);
         }
 
         Ok(AdminApi {
@@ -151,8 +161,8 @@ fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
 }
 
 /// Turns the admin APIs' settings into endpoints, by parsing their addresses and loading their
-/// truststores. The error is a message for the user.
-fn admin_endpoints(apis: &[AdminApi]) -> Result<Vec<AdminEndpoint>, String> {
+/// truststores.
+fn admin_endpoints(apis: &[AdminApi]) -> Result<Vec<AdminEndpoint>, HostError> {
     let load = |api: &AdminApi| {
         Ok(AdminEndpoint {
             address: api.address.parse()?,

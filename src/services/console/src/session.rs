@@ -84,6 +84,13 @@ impl<T: Clone> Recent<T> {
     }
 }
 
+/// A user who signs in.
+pub(crate) struct Identity {
+    /// The name that the console shows.
+    pub(crate) user: String,
+    pub(crate) credentials: SaslCredentials,
+}
+
 /// One signed-in browser, or all browsers if the broker requires no authentication.
 pub(crate) struct Session {
     /// The name with which the user signed in.
@@ -103,9 +110,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Creates a session for a user name and its credentials, or an anonymous session.
-    pub(crate) fn new(identity: Option<(String, SaslCredentials)>) -> Self {
-        let (user, credentials) = identity.unzip();
+    /// Creates a session for a user, or an anonymous session.
+    pub(crate) fn new(identity: Option<Identity>) -> Self {
+        let user = identity.as_ref().map(|identity| identity.user.clone());
+        let credentials = identity.map(|identity| identity.credentials);
         Self {
             user,
             credentials,
@@ -229,10 +237,10 @@ mod tests {
     use super::*;
 
     fn session(user: &str) -> Session {
-        Session::new(Some((
-            user.to_owned(),
-            SaslCredentials::OAuthBearer(Secret(String::new())),
-        )))
+        Session::new(Some(Identity {
+            user: user.to_owned(),
+            credentials: SaslCredentials::OAuthBearer(Secret(String::new())),
+        }))
     }
 
     #[test]

@@ -11,7 +11,6 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::html;
-use tailwater_client::SaslCredentials;
 use tailwater_security::escape;
 use tailwater_service::{
     BEARER, Peer, SignInSource, header_text, limit_key, sasl_credentials, token_subject,
@@ -21,7 +20,7 @@ use tokio::time::Instant;
 use crate::context::Console;
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
-use crate::session::{LIFETIME_MAX, Session};
+use crate::session::{Identity, LIFETIME_MAX, Session};
 use crate::view::{form, layout};
 
 pub(crate) async fn show(State(console): State<Arc<Console>>, uri: Uri) -> Response {
@@ -40,7 +39,7 @@ pub(crate) async fn submit(
     body: Bytes,
 ) -> Response {
     let fields = Location::new("/sign-in").with_form(&body);
-    let (user, credentials) = match identity(&console, &fields) {
+    let Identity { user, credentials } = match identity(&console, &fields) {
         Ok(identity) => identity,
         Err(error) => {
             return page(
@@ -59,11 +58,14 @@ pub(crate) async fn submit(
     let turn = console.sign_in_attempts.wait_for_turn(source, &user).await;
     console
         .sign_in_attempts
-        .count(source, &user, Instant::now());
+        .count_as_failure(source, &user, Instant::now());
     drop(turn);
 
     // Check the credentials by connecting to the broker with them.
-    let session = Session::new(Some((user.clone(), credentials)));
+    let session = Session::new(Some(Identity {
+        user: user.clone(),
+        credentials,
+    }));
     let _checking = console
         .sign_ins
         .acquire(&limit_key(client).to_string(), 1)
@@ -120,7 +122,7 @@ fn is_local_path(path: &str) -> bool {
 }
 
 /// Returns the user name and credentials of a submitted form.
-fn identity(console: &Console, fields: &Location) -> Result<(String, SaslCredentials)> {
+fn identity(console: &Console, fields: &Location) -> Result<Identity> {
     let invalid = |message: &str| Err(ConsoleError::Invalid(message.to_owned()));
     let mechanism = fields.required("mechanism")?;
     if !console.mechanisms.contains(&mechanism) {
@@ -142,7 +144,7 @@ fn identity(console: &Console, fields: &Location) -> Result<(String, SaslCredent
     };
 
     match sasl_credentials(mechanism, &user, secret) {
-        Some(credentials) => Ok((user, credentials)),
+        Some(credentials) => Ok(Identity { user, credentials }),
         None => invalid("The credentials are too long or contain control characters."),
     }
 }

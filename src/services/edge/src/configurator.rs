@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tailwater_client::{Client, OffsetQuery, Tokio};
-use tailwater_fleet::{EdgeSettings, SiteFile, read_config};
+use tailwater_client::{Client, OffsetLookup, OffsetQuery, Tokio};
+use tailwater_fleet::{EdgeSettings, RevisedConfig, SiteFile, read_config};
 use tailwater_security::Operation;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -177,10 +177,17 @@ impl Configurator {
         };
 
         let end = client
-            .offsets_or_end(&[(name.config_topic().into(), 0, OffsetQuery::HighWatermark)])
+            .offsets_or_end(&[OffsetLookup::new(
+                name.config_topic().into(),
+                0,
+                OffsetQuery::HighWatermark,
+            )])
             .await?[0];
         if known_end != Some(end) {
-            let (number, config) = read_config(&mut client, name).await?;
+            let RevisedConfig {
+                revision: number,
+                config,
+            } = read_config(&mut client, name).await?;
             self.wanted = Some(Revision {
                 number,
                 text: config.file,

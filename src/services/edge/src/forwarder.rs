@@ -91,7 +91,7 @@ struct Connections {
 #[derive(Default)]
 struct Backlog {
     fetched: Vec<Fetched>,
-    /// Whether committed records were left.
+    /// Whether the topic has committed records that this turn has not read.
     has_more: bool,
 }
 
@@ -184,9 +184,9 @@ impl Forwarder<'_> {
 
         // Adapt the size of the next commit. A slow failure counts as a timeout.
         match &outcome {
-            Ok(is_full) => self
+            Ok(has_more) => self
                 .pacer
-                .handle_commit(sent_bytes, started.elapsed(), *is_full),
+                .handle_commit(sent_bytes, started.elapsed(), *has_more),
             Err(_) if started.elapsed() > self.pacer.timeout / 2 => {
                 self.pacer.handle_timeout(sent_bytes)
             }

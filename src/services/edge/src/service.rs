@@ -21,10 +21,9 @@ use serde_json::Value;
 use tailwater_client::{Config, SaslCredentials};
 use tailwater_fleet::SiteName;
 use tailwater_service::{ServerOptions, ServiceContext, client_config};
-use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext, ValidationError};
 use tailwater_settings::Key;
 use tailwater_settings::client::Target;
-use tailwater_terminal::to_message;
 use tokio::sync::watch;
 
 use crate::apply::ApplyCommand;
@@ -43,12 +42,25 @@ const SERVER_OPTIONS: ServerOptions = ServerOptions {
     public_paths: &[],
 };
 
-const NEEDS_UPSTREAM: &str =
-    "the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`";
-const NOT_ENROLLED: &str =
-    "edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`";
-const NEEDS_CLIENT_CONFIG: &str = "the edge service needs --edge-client-config FILE, with a user \
-                                   of this site who may read its topics and apply its file";
+/// The reason why the edge service's settings are unusable.
+#[derive(Debug, thiserror::Error)]
+enum SetupError {
+    #[error("the edge service needs --edge-upstream FILE, from `tailwater fleet enroll`")]
+    NoUpstream,
+    #[error("edge-upstream: {0:#}")]
+    InvalidUpstream(anyhow::Error),
+    #[error(
+        "edge-upstream: the file has no site's credentials; create it with `tailwater fleet enroll`"
+    )]
+    NotEnrolled,
+    #[error(
+        "the edge service needs --edge-client-config FILE, with a user of this site who may read \
+         its topics and apply its file"
+    )]
+    NoClientConfig,
+    #[error("without a broker, the edge service needs --edge-dir DIR")]
+    NoDirectory,
+}
 
 /// The service `edge`.
 #[derive(Debug)]
@@ -65,13 +77,12 @@ struct Paths {
     directory: PathBuf,
 }
 
-/// Reads the client properties file that `--edge-upstream` names. The error is a message for the
-/// user.
-fn load_upstream(path: &Path) -> Result<Upstream, String> {
+/// Reads the client properties file that `--edge-upstream` names.
+fn load_upstream(path: &Path) -> Result<Upstream, SetupError> {
     let target = Target::of_file(path);
-    let describe = |error: &dyn std::fmt::Display| format!("edge-upstream: {error:#}");
-    let config = target.config().map_err(|error| describe(&error))?;
-    let trust = target.truststore().map_err(|error| describe(&error))?;
+
+    let config = target.config().map_err(SetupError::InvalidUpstream)?;
+    let trust = target.truststore().map_err(SetupError::InvalidUpstream)?;
 
     // The user name says which site this is, because an enrollment derives it from the site's name.
     let site = match &config.sasl {
@@ -79,7 +90,7 @@ fn load_upstream(path: &Path) -> Result<Upstream, String> {
         _ => None,
     };
     Ok(Upstream {
-        site: site.ok_or(NOT_ENROLLED)?,
+        site: site.ok_or(SetupError::NotEnrolled)?,
         config: Config {
             client_id: "tailwater-edge".to_owned(),
             request_timeout: UPSTREAM_TIMEOUT,
@@ -110,14 +121,14 @@ impl Service for EdgeService {
     }
 
     /// Returns the `Paths` as JSON, or `Ok(None)` if the service is not to be started.
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         let upstream = match settings.path("edge-upstream") {
             Some(path) => path,
             // Without `--services`, the service is enabled only by default. A broker without an
             // upstream cluster is then simply not a site, which is no error.
             None if !settings.is_set("services") => return Ok(None),
-            None => return Err(NEEDS_UPSTREAM.to_owned()),
+            None => return Err(SetupError::NoUpstream.into()),
         };
 
         // Read the upstream credentials now, so that a mistake in them stops the startup.
@@ -125,22 +136,20 @@ impl Service for EdgeService {
 
         let client_config = settings.path("edge-client-config");
         if context.uses_sasl && client_config.is_none() {
-            return Err(NEEDS_CLIENT_CONFIG.to_owned());
+            return Err(SetupError::NoClientConfig.into());
         }
 
         let directory = settings
             .path("edge-dir")
             .or_else(|| Some(context.data_dir?.join(self.name())));
-        let directory =
-            directory.ok_or("without a broker, the edge service needs --edge-dir DIR")?;
+        let directory = directory.ok_or(SetupError::NoDirectory)?;
 
-        serde_json::to_value(Paths {
+        let paths = Paths {
             upstream,
             client_config,
             directory,
-        })
-        .map(Some)
-        .map_err(to_message)
+        };
+        Ok(Some(serde_json::to_value(paths)?))
     }
 
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {

@@ -25,7 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{
-    BackgroundProducer, Compression, Config, Record, TransactionConfig, TransactionalProducer,
+    BackgroundProducer, Compression, Config, Record, TopicPartition, TransactionConfig,
+    TransactionalProducer,
 };
 use tailwater_fleet::{Delivery, EdgeSettings, SiteName};
 use tokio::time::Instant;
@@ -168,7 +169,7 @@ impl Session {
         };
         let mut pending = Vec::new();
         for Chunk { records, advance } in chunks {
-            let partition = (Arc::clone(&target), advance.partition % count);
+            let partition = TopicPartition::new(Arc::clone(&target), advance.partition % count);
             let deliveries = match plain {
                 Some(plain) => plain.send_batch(&partition, records).await?,
                 None => self.transactional.send_batch(&partition, records).await?,
@@ -219,7 +220,10 @@ impl Session {
     /// Commits the transaction with the `record` that stores `checkpoint`.
     async fn commit(&mut self, record: Record, checkpoint: Checkpoint) -> Result<()> {
         self.transactional
-            .send_batch(&(self.site.positions_topic().into(), 0), vec![record])
+            .send_batch(
+                &TopicPartition::new(self.site.positions_topic(), 0),
+                vec![record],
+            )
             .await?;
         self.transactional.commit().await?;
         self.checkpoint = Arc::new(checkpoint);

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Client, Consumer, Fetched, OffsetQuery, Tokio};
+use tailwater_client::{Client, Consumer, Fetched, FoundRecords, OffsetLookup, OffsetQuery, Tokio};
 use tailwater_source::{InputCursor, Loss, LossPolicy, Verdict};
 use uuid::Uuid;
 
@@ -42,10 +42,7 @@ impl TopicBounds {
         Ok(Self {
             name: Arc::clone(&topic.name),
             id: topic.id,
-            bounds: bounds
-                .into_iter()
-                .map(|(partition, (start, end))| (partition, start..end))
-                .collect(),
+            bounds,
         })
     }
 }
@@ -191,9 +188,12 @@ impl LogReader {
         partition: i32,
         offset: i64,
     ) -> Result<Option<Fingerprint>> {
-        // The second value lists the offsets for which the broker has not answered yet.
+        // `pending` lists the offsets for which the broker has not answered yet.
         match Box::pin(self.client().records_at(topic, partition, &[offset], 1)).await? {
-            (records, []) => Ok(records.first().map(Fingerprint::of)),
+            FoundRecords {
+                records,
+                pending: [],
+            } => Ok(records.first().map(Fingerprint::of)),
             _ => Err(EdgeError::Unavailable(format!(
                 "offset {offset} of {topic}-{partition}"
             ))),
@@ -210,7 +210,7 @@ impl LogReader {
         position: &Position,
     ) -> Result<bool> {
         // Find the first offset with a later timestamp.
-        let query = [(
+        let query = [OffsetLookup::new(
             Arc::clone(topic),
             partition,
             OffsetQuery::At(position.timestamp_max.saturating_add(1)),

@@ -23,7 +23,7 @@ use crate::enrollment::MECHANISM;
 use crate::isolation::{EVERYONE, check_isolation};
 use crate::limits::{PARTITION_LIMIT, partition_counts, quota_entity};
 use crate::names::check_labels;
-use crate::revisions::{NO_REVISION, replace_config};
+use crate::revisions::{NO_REVISION, RevisedConfig, replace_config};
 use crate::topic_configs::{LocalTopic, parse_limit};
 use crate::{Enrollment, FleetError, Labels, Result, SiteConfig, SiteFile, SiteName, read_config};
 
@@ -104,8 +104,14 @@ impl<R: Runtime> FleetAdmin<R> {
         Box::pin(check_isolation(self.producer.client())).await?;
 
         // Only a new or revoked site can be enrolled.
-        let (revision, mut config) = match read_config(self.producer.client(), site).await {
-            Err(FleetError::NotFound(_)) => (NO_REVISION, SiteConfig::default()),
+        let RevisedConfig {
+            revision,
+            mut config,
+        } = match read_config(self.producer.client(), site).await {
+            Err(FleetError::NotFound(_)) => RevisedConfig {
+                revision: NO_REVISION,
+                config: SiteConfig::default(),
+            },
             found => found?,
         };
         if config.user.replace(user.clone()).is_some() {
@@ -148,7 +154,10 @@ impl<R: Runtime> FleetAdmin<R> {
     /// The site is not enrolled or has changed meanwhile, the labels are invalid, or a request
     /// fails.
     pub async fn configure(&mut self, site: &SiteName, update: &SiteUpdate) -> Result<()> {
-        let (revision, mut config) = read_config(self.producer.client(), site).await?;
+        let RevisedConfig {
+            revision,
+            mut config,
+        } = read_config(self.producer.client(), site).await?;
         if config.user.is_none() {
             return Err(FleetError::Conflict(format!(
                 "site {site} is revoked; enroll it again"
@@ -184,7 +193,10 @@ impl<R: Runtime> FleetAdmin<R> {
             // even if the topic is unavailable.
             let found = read_config(self.producer.client(), site).await;
             Box::pin(self.remove_users(is_own)).await?;
-            let (revision, mut config) = found?;
+            let RevisedConfig {
+                revision,
+                mut config,
+            } = found?;
             config.user = None;
             if replace_config(&mut self.producer, site, revision, config).await? {
                 return Ok(());

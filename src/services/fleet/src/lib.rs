@@ -35,7 +35,7 @@ pub use enrollment::Enrollment;
 pub use file::{Delivery, EdgeSettings, ForwardedTopic, SchemaIds, SiteFile};
 pub use limits::SiteQuota;
 pub use names::{Labels, SiteName, format_labels, parse_labels};
-pub use revisions::{SiteConfig, read_config};
+pub use revisions::{RevisedConfig, SiteConfig, read_config};
 pub use sites::{Incidents, Site, SiteState, SiteStatus, describe_site, list_sites, select_sites};
 
 /// The reason why an operation on the fleet failed.

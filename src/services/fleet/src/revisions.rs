@@ -43,6 +43,15 @@ struct ConfigRecord {
     config: SiteConfig,
 }
 
+/// One revision of a site's configuration.
+#[derive(Debug)]
+pub struct RevisedConfig {
+    /// The offset of the configuration's record.
+    pub revision: i64,
+    /// The configuration.
+    pub config: SiteConfig,
+}
+
 /// Returns a site's current revision and configuration.
 ///
 /// # Errors
@@ -50,7 +59,7 @@ struct ConfigRecord {
 pub async fn read_config<R: Runtime>(
     client: &mut Client<R>,
     name: &SiteName,
-) -> Result<(i64, SiteConfig)> {
+) -> Result<RevisedConfig> {
     let topic = name.config_topic();
     let (record, last): (_, ConfigRecord) = Box::pin(read_last(client, &topic))
         .await?
@@ -58,7 +67,10 @@ pub async fn read_config<R: Runtime>(
 
     // The last record is the current revision, unless an earlier record replaced the same revision.
     let newer = latest_between(client, &topic, last.replaces, record.offset).await?;
-    Ok(newer.unwrap_or((record.offset, last.config)))
+    Ok(newer.unwrap_or(RevisedConfig {
+        revision: record.offset,
+        config: last.config,
+    }))
 }
 
 /// Replaces a revision, and returns false if another change has done so first.
@@ -95,7 +107,7 @@ async fn latest_between<R: Runtime>(
     topic: &str,
     revision: i64,
     end: i64,
-) -> Result<Option<(i64, SiteConfig)>> {
+) -> Result<Option<RevisedConfig>> {
     let mut current = revision;
     let mut config = None;
     for offset in revision.saturating_add(1)..end {
@@ -105,5 +117,8 @@ async fn latest_between<R: Runtime>(
             config = Some(record.config);
         }
     }
-    Ok(config.map(|config| (current, config)))
+    Ok(config.map(|config| RevisedConfig {
+        revision: current,
+        config,
+    }))
 }

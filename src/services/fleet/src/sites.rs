@@ -7,15 +7,17 @@
 //! limits the site, and derives a [`SiteState`] from all that.
 
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tailwater_client::{Client, Error, ErrorCode, OffsetQuery, Record, Runtime};
+use tailwater_client::{
+    Client, Error, ErrorCode, OffsetLookup, OffsetQuery, Record, Runtime, now_ms,
+};
 use utoipa::ToSchema;
 
 use crate::file::INTERVAL_MAX;
 use crate::isolation::{Finding, UpstreamCheck};
+use crate::revisions::RevisedConfig;
 use crate::{FleetError, Labels, Result, SiteName, format_labels, read_config};
 
 /// A site is offline after this many heartbeat intervals without a status, plus the allowance for
@@ -184,8 +186,8 @@ impl Site {
 
     /// Derives the state from the site's last report. The first matching arm applies.
     fn current_state(&self) -> SiteState {
-        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let age_ms = now_ms.saturating_sub(self.last_seen_ms.unwrap_or(0).unsigned_abs().into());
+        let last_seen_ms = self.last_seen_ms.unwrap_or(0).unsigned_abs();
+        let age_ms = u128::from(now_ms().unsigned_abs().saturating_sub(last_seen_ms));
         let timeout_ms = |status: &SiteStatus| {
             INTERVAL_MAX.as_millis().min(status.heartbeat_ms.into()) * MISSED_HEARTBEATS
                 + ALLOWANCE_MS
@@ -231,7 +233,11 @@ pub(crate) async fn read_last<R: Runtime, T: DeserializeOwned>(
     }
 
     let end = client
-        .offsets_or_end(&[(Arc::from(topic), 0, OffsetQuery::HighWatermark)])
+        .offsets_or_end(&[OffsetLookup::new(
+            Arc::from(topic),
+            0,
+            OffsetQuery::HighWatermark,
+        )])
         .await?[0];
     if end <= 0 {
         return Ok(None);
@@ -245,7 +251,7 @@ pub(crate) async fn read_at<R: Runtime, T: DeserializeOwned>(
     topic: &str,
     offset: i64,
 ) -> Result<(Record, T)> {
-    let (mut records, ..) = client.records_at(topic, 0, &[offset], 1).await?;
+    let mut records = client.records_at(topic, 0, &[offset], 1).await?.records;
     let record = records.pop().unwrap_or_default();
     let parsed = serde_json::from_slice(record.value.as_deref().unwrap_or_default())
         .map_err(|_| unreadable(topic, &format!("offset {offset} has no valid record")))?;
@@ -271,7 +277,7 @@ async fn read_site<R: Runtime>(
     name: &SiteName,
     upstream: &UpstreamCheck,
 ) -> Result<Site> {
-    let (revision, config) = read_config(client, name).await?;
+    let RevisedConfig { revision, config } = read_config(client, name).await?;
     let checked = match &config.user {
         Some(user) => Box::pin(upstream.check(client, name, user, &config.file)).await,
         None => Ok(()),
@@ -302,8 +308,8 @@ async fn read_site<R: Runtime>(
     Ok(site)
 }
 
-/// Returns the sites that the user may describe and that match `selector`, by name. It includes
-/// those whose labels cannot be read.
+/// Returns the sites that the user may describe and that match `selector`, sorted by name. Sites
+/// whose labels cannot be read are always included.
 ///
 /// # Errors
 /// The cluster is unreachable.

@@ -6,7 +6,7 @@
 
 use tailwater_settings::{Key, Settings};
 
-use crate::Service;
+use crate::{HostError, Service};
 
 /// The value of `services` that enables none.
 pub const NO_SERVICES: &str = "none";
@@ -29,17 +29,17 @@ impl Catalog {
         prefix == "services" || self.keys.iter().any(|known| known.name == key)
     }
 
-    /// Returns the service `name`. The error is a message for the user.
-    pub(crate) fn find(&self, name: &str) -> Result<&'static dyn Service, String> {
+    /// Returns the service `name`.
+    pub(crate) fn find(&self, name: &str) -> Result<&'static dyn Service, HostError> {
         match self.built.iter().find(|service| service.name() == name) {
             Some(service) => Ok(*service),
-            None if self.names.contains(&name) => Err(format!(
-                "this binary has no {name} service: build it with `--features full`"
-            )),
-            None => Err(format!(
-                "unknown service `{name}`; the services are: {}",
-                self.names.join(", ")
-            )),
+            None if self.names.contains(&name) => Err(HostError::NotBuilt {
+                name: name.to_owned(),
+            }),
+            None => Err(HostError::UnknownService {
+                name: name.to_owned(),
+                known: self.names,
+            }),
         }
     }
 
@@ -49,13 +49,13 @@ impl Catalog {
         &self,
         settings: &Settings,
         has_default: bool,
-    ) -> Result<Vec<&'static dyn Service>, String> {
+    ) -> Result<Vec<&'static dyn Service>, HostError> {
         let named: Option<Vec<&str>> = settings.parse("services", |text| {
             let given = text.split(',').map(str::trim);
             let given = given.filter(|name| !["", NO_SERVICES].contains(name));
             given
                 .map(|name| self.find(name).map(Service::name))
-                .collect()
+                .collect::<Result<_, _>>()
         })?;
 
         let mut enabled = self.built.to_vec();

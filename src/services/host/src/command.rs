@@ -11,13 +11,13 @@ use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tailwater_settings::client::Target;
 use tailwater_settings::{CommandLine, Key, Settings, SettingsError, logging};
-use tailwater_terminal::{print_banner, service_lines, to_message, version};
+use tailwater_terminal::{print_banner, service_lines, version};
 
-use crate::Catalog;
 use crate::plan::ServicesPlan;
 use crate::process::{self, Stop};
 use crate::service_client::{ServiceClient, service_client};
 use crate::settings::KafkaSecurity;
+use crate::{Catalog, HostError};
 
 /// Returns the keys of `serve` that `services` also accepts, as flags and as environment variables.
 fn keys(catalog: Catalog) -> impl Iterator<Item = &'static Key> {
@@ -46,22 +46,22 @@ pub fn definition(catalog: Catalog) -> Command {
 /// may have a broker's keys.
 ///
 /// # Errors
-/// A setting is invalid or a service failed. The error is a message for the user.
+/// A setting is invalid or a service failed.
 pub fn run(
     catalog: Catalog,
     matches: &ArgMatches,
     load: fn(&CommandLine) -> Result<Settings, SettingsError>,
-) -> Result<(), String> {
+) -> Result<(), HostError> {
     // Two hidden flags select the internal modes: the broker's child, and a service's worker.
     if matches.get_flag("supervised") {
         return process::run_supervised(catalog);
     }
     if let Some(name) = matches.get_one::<String>("worker") {
         let (name, role) = name.split_once('/').unwrap_or((name, ""));
-        return catalog.find(name)?.run_worker(role).map_err(to_message);
+        return Ok(catalog.find(name)?.run_worker(role)?);
     }
 
-    let target = Target::from_arg_matches(matches).map_err(to_message)?;
+    let target = Target::from_arg_matches(matches)?;
     let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
     let settings = load(&CommandLine {
         flags: keys(catalog).filter_map(given).collect(),
@@ -72,14 +72,14 @@ pub fn run(
     // Without `--services`, all services run.
     let services = catalog.enabled(&settings, true)?;
     if services.is_empty() {
-        return Err("no service is enabled: use --services console,registry,http".to_owned());
+        return Err(HostError::NoService);
     }
 
     let ServiceClient {
         kafka,
         properties,
         sasl_mechanisms,
-    } = service_client(&target).map_err(|error| format!("{error:#}"))?;
+    } = service_client(&target).map_err(HostError::ClientSettings)?;
     let is_local =
         |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let security = KafkaSecurity {
@@ -93,7 +93,7 @@ pub fn run(
     let mut plan = ServicesPlan::new(&settings, &services, &security, None, false)?;
     logging::start(&plan.handoff.log)?;
     logging::log_warnings(&settings);
-    let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;
+    let stop = Stop::on_signals(&[SIGINT, SIGTERM])?;
 
     let bootstrap: Vec<String> = kafka.bootstrap.iter().map(ToString::to_string).collect();
     let version = version();

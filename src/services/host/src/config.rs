@@ -13,11 +13,10 @@ use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
 use tailwater_schema::rest::RestClient;
-use tailwater_security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
+use tailwater_security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls, TlsError};
 use tailwater_settings::client::client_config;
-use tailwater_terminal::to_message;
 
-use crate::service_credentials;
+use crate::{HostError, service_credentials};
 
 // These types hold secrets, and therefore do not implement `Debug`.
 
@@ -110,11 +109,11 @@ pub enum Trust {
 }
 
 impl Endpoint {
-    /// Loads the certificate. The error is a message for the user, about the key `PREFIX-tls-cert`.
+    /// Loads the certificate. The error names the key `PREFIX-tls-cert`.
     pub(crate) fn load_tls(
         &self,
         prefix: &str,
-    ) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
+    ) -> Result<Option<Arc<rustls::ServerConfig>>, HostError> {
         let tls = self.certificate.as_ref().map(|(chain, key)| ServerTls {
             chain: Keystore::file(chain),
             key: Keystore::file(key),
@@ -125,13 +124,16 @@ impl Endpoint {
             ciphers: Vec::new(),
         });
         let tls = tls.as_ref().map(ServerTls::load).transpose();
-        tls.map_err(|reason| format!("cannot load {prefix}-tls-cert: {reason}"))
+        tls.map_err(|error| HostError::Certificate {
+            prefix: prefix.to_owned(),
+            error,
+        })
     }
 }
 
 impl EnabledService {
-    /// Adds the service's own credentials to `kafka`. The error is a message for the user.
-    pub(crate) fn load_identity(&self, mut kafka: Config) -> Result<Config, String> {
+    /// Adds the service's own credentials to `kafka`.
+    pub(crate) fn load_identity(&self, mut kafka: Config) -> Result<Config, HostError> {
         if let Some(path) = &self.client_config {
             kafka.sasl = Some(service_credentials(path)?);
         }
@@ -140,42 +142,41 @@ impl EnabledService {
 }
 
 impl ServiceUrl {
-    /// Builds a client of the analytics service. The error is a message for the user.
-    pub fn analytics_client(&self) -> Result<AnalyticsClient, String> {
-        AnalyticsClient::new(&self.url, self.trust.truststore().as_ref()).map_err(to_message)
+    /// Builds a client of the analytics service.
+    pub fn analytics_client(&self) -> Result<AnalyticsClient, HostError> {
+        AnalyticsClient::new(&self.url, self.trust.truststore().as_ref())
+            .map_err(HostError::AnalyticsClient)
     }
 
-    /// Builds a client of a gateway's HTTP endpoints. The error is a message for the user.
-    pub fn gateway_client(&self) -> Result<RestClient, String> {
+    /// Builds a client of a gateway's HTTP endpoints.
+    pub fn gateway_client(&self) -> Result<RestClient, HostError> {
         RestClient::new(
             &self.url,
             self.trust.truststore().as_ref(),
             "application/json",
         )
-        .map_err(|_| {
-            format!(
-                "invalid URL or truststore for {}: expected http://HOST:PORT or https://HOST:PORT",
-                self.url
-            )
+        .map_err(|_| HostError::GatewayClient {
+            url: self.url.clone(),
         })
     }
 
-    /// Builds a client of the registry. The error is a message for the user.
-    pub fn registry_client(&self) -> Result<RegistryClient, String> {
-        RegistryClient::new(&self.url, self.trust.truststore().as_ref()).map_err(to_message)
+    /// Builds a client of the registry.
+    pub fn registry_client(&self) -> Result<RegistryClient, HostError> {
+        RegistryClient::new(&self.url, self.trust.truststore().as_ref())
+            .map_err(HostError::RegistryClient)
     }
 }
 
 impl KafkaEndpoint {
-    /// Builds the client configuration. The error is a message for the user.
-    pub fn load(&self) -> Result<Config, String> {
+    /// Builds the client configuration.
+    pub fn load(&self) -> Result<Config, HostError> {
         if let Some(properties) = &self.properties {
             return client_config(&self.bootstrap.join(","), properties)
-                .map_err(|error| format!("{error:#}"));
+                .map_err(HostError::ClientSettings);
         }
 
         let bootstrap = self.bootstrap.iter().map(|address| address.parse());
-        let mut config = Config::new(bootstrap.collect::<Result<_, String>>()?);
+        let mut config = Config::new(bootstrap.collect::<Result<_, _>>()?);
         config.tls = self.tls.as_ref().map(Trust::load).transpose()?;
         Ok(config)
     }
@@ -191,8 +192,8 @@ impl Trust {
         }
     }
 
-    /// Reads the truststore. The error is a message for the user.
-    pub fn load(&self) -> Result<Arc<rustls::ClientConfig>, String> {
+    /// Reads the truststore.
+    pub fn load(&self) -> Result<Arc<rustls::ClientConfig>, TlsError> {
         let tls = ClientTls {
             trust: self.truststore(),
             skips_verification: matches!(self, Self::Parent),

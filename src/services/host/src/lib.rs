@@ -2,12 +2,18 @@
 //! binary but have a process of their own (docs/decisions/services.md). This crate depends neither
 //! on the broker nor on any one [`Service`].
 //!
-//! `serve --services` validates the settings (`settings`) and binds the services' ports (`plan`),
-//! and then keeps a child process running (`supervisor`), to which it hands the settings and the
-//! ports (`handoff`). `tailwater services` is that child, and also runs alone (`command`). In both
-//! cases `process` runs the services.
+//! `serve --services` validates the settings and binds the services' ports. It then keeps a child
+//! process running, to which it hands the settings and the ports. That child is
+//! `tailwater services`, which can also run alone. The modules follow these steps:
 //!
-//! To add a service, implement the trait in a crate in `src/services/`, and add a line to
+//! - `settings` validates the settings.
+//! - `plan` binds the ports.
+//! - `supervisor` keeps the child running.
+//! - `handoff` passes the settings and the ports to the child.
+//! - `command` is `tailwater services`.
+//! - `process` runs the services, whether as a child or alone.
+//!
+//! To add a service, implement [`Service`] in a crate in `src/services/`, and add a line to
 //! `src/main.rs`.
 //!
 //! ```
@@ -40,6 +46,7 @@ mod catalog;
 pub mod command;
 mod config;
 mod environment;
+mod error;
 mod handoff;
 mod parent;
 mod plan;
@@ -51,9 +58,12 @@ mod supervisor;
 
 pub use catalog::{Catalog, NO_SERVICES};
 pub use config::{AdminApi, KafkaEndpoint, Peers, ServiceUrl, Trust};
+pub use error::HostError;
 pub use parent::{BrokerListener, ParentBroker};
-pub use plan::ServicesPlan;
-pub use service::{BoxFuture, ExtraListener, RunContext, Service, ValidationContext};
+pub use plan::{PlaygroundNode, ServicesPlan};
+pub use service::{
+    BoxFuture, ExtraListener, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
+};
 pub use service_client::service_credentials;
 pub use settings::services_ca;
 pub use supervisor::Supervisor;

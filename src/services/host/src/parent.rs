@@ -12,7 +12,7 @@ use tailwater_security::Mechanism;
 use tailwater_security::tls::{ClientAuth, Keystore, ServerTls, check_handshake};
 use tailwater_settings::Settings;
 
-use crate::{Trust, services_ca};
+use crate::{HostError, Trust, services_ca};
 
 /// The parts of a broker's configuration that its services depend on.
 pub struct ParentBroker<'a> {
@@ -53,7 +53,7 @@ pub struct BrokerListener<'a> {
 pub(crate) fn choose_listener<'a>(
     settings: &Settings,
     listeners: &'a [BrokerListener<'a>],
-) -> Result<&'a BrokerListener<'a>, String> {
+) -> Result<&'a BrokerListener<'a>, HostError> {
     if let Some(named) =
         settings.parse("services-listener", |name| named_listener(listeners, name))?
     {
@@ -71,35 +71,36 @@ pub(crate) fn choose_listener<'a>(
     // No usable listener has SASL. Take the first, unless the broker authenticates by certificate.
     match listeners.first() {
         Some(first) if !listeners.iter().any(is_mutual) => Ok(first),
-        _ => Err(
-            "the broker requires client certificates, and services cannot present their users' \
-             certificates: add a SASL listener without ssl.client.auth=required, or name another \
-             listener with --services-listener"
-                .to_owned(),
-        ),
+        _ => Err(HostError::NoUsableListener),
     }
 }
 
-/// Returns the listener that `services-listener` names. The error says why that value is invalid.
+/// The reason why the value of `services-listener` is invalid.
+#[derive(Debug, thiserror::Error)]
+enum NamedListenerError {
+    #[error("expected one of the listeners: {}", .names.join(", "))]
+    Unknown { names: Vec<String> },
+    #[error("this listener requires a client certificate, which services do not have")]
+    Mutual,
+}
+
+/// Returns the listener that `services-listener` names.
 fn named_listener<'a>(
     listeners: &'a [BrokerListener<'a>],
     name: &str,
-) -> Result<&'a BrokerListener<'a>, String> {
+) -> Result<&'a BrokerListener<'a>, NamedListenerError> {
     let found = listeners
         .iter()
         .find(|listener| listener.name.eq_ignore_ascii_case(name));
     let Some(listener) = found else {
-        let names: Vec<&str> = listeners.iter().map(|listener| listener.name).collect();
-        return Err(format!(
-            "expected one of the listeners: {}",
-            names.join(", ")
-        ));
+        let names = listeners.iter().map(|listener| listener.name.to_owned());
+        return Err(NamedListenerError::Unknown {
+            names: names.collect(),
+        });
     };
 
     if is_mutual(listener) {
-        return Err(
-            "this listener requires a client certificate, which services do not have".to_owned(),
-        );
+        return Err(NamedListenerError::Mutual);
     }
     Ok(listener)
 }
@@ -119,7 +120,7 @@ pub(crate) fn broker_trust(
     broker: &ParentBroker<'_>,
     listener: &BrokerListener<'_>,
     tls: &ServerTls,
-) -> Result<Trust, String> {
+) -> Result<Trust, HostError> {
     let host = listener
         .advertised_host
         .map_or_else(|| listener.listen.ip().to_string(), str::to_owned);
@@ -139,19 +140,19 @@ pub(crate) fn broker_trust(
 
     // Try a handshake with each candidate, and keep the last failure for the error message.
     let server = tls.load()?;
-    let mut reason = String::new();
+    let mut last_error = None;
     for trust in candidates {
         match trust
             .load()
             .and_then(|client| check_handshake(client, server.clone(), &host))
         {
             Ok(()) => return Ok(trust),
-            Err(error) => reason = error,
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(format!(
-        "services cannot verify the certificate of listener {} for the advertised host {host} \
-         ({reason}): set --services-ca to the CA that issued it, and check that it names this host",
-        listener.name
-    ))
+    Err(HostError::UnverifiedBroker {
+        listener: listener.name.to_owned(),
+        host,
+        error: Box::new(last_error.expect("there is a candidate")),
+    })
 }

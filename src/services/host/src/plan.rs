@@ -17,7 +17,7 @@ use tailwater_security::tls::Secret;
 use tailwater_security::{base64, random_bytes};
 use tailwater_settings::Settings;
 use tailwater_settings::logging::LogConfig;
-use tailwater_terminal::to_message;
+use tailwater_terminal::ServiceLink;
 
 use crate::config::{AdminApi, Peers, ServiceUrl, Trust};
 use crate::environment::inherited_variables;
@@ -27,13 +27,24 @@ use crate::settings::{
     KafkaSecurity, audit_log, bind, checked_url, configured_url, connectable, endpoint,
     is_loopback, key_prefix, local_url, memory_limit, validate,
 };
-use crate::{Catalog, Service, Supervisor, ValidationContext};
+use crate::{Catalog, HostError, Service, Supervisor, UrlSchemes, ValidationContext};
+
+/// A node of a playground cluster.
+#[derive(Debug)]
+pub struct PlaygroundNode {
+    /// The address of its listener for Kafka clients.
+    pub clients: SocketAddr,
+    /// The address of its admin API.
+    pub admin: SocketAddr,
+    /// The CPU of its only shard, which the services avoid.
+    pub cpu: usize,
+}
 
 /// Services that are ready to start.
 pub struct ServicesPlan {
     pub(crate) handoff: Handoff,
     /// The label and URL of each listener, for the startup banner.
-    urls: Vec<(String, String)>,
+    urls: Vec<ServiceLink>,
     listener_name: String,
     /// The broker's own admin API, without its address, if the services can use it.
     own_admin: Option<AdminApi>,
@@ -46,13 +57,13 @@ impl ServicesPlan {
     /// default.
     ///
     /// # Errors
-    /// A setting is invalid or a port cannot be bound. The error is a message for the user.
+    /// A setting is invalid or a port cannot be bound.
     pub fn for_broker(
         catalog: Catalog,
         settings: &Settings,
         broker: &ParentBroker<'_>,
         is_playground: bool,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, HostError> {
         let services = catalog.enabled(settings, is_playground)?;
         if services.is_empty() {
             return Ok(None);
@@ -106,7 +117,7 @@ impl ServicesPlan {
         catalog: Catalog,
         settings: &Settings,
         dir: &Path,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, HostError> {
         let services = catalog.enabled(settings, true)?;
         if services.is_empty() {
             return Ok(None);
@@ -130,7 +141,7 @@ impl ServicesPlan {
         security: &KafkaSecurity,
         data_dir: Option<&Path>,
         is_playground: bool,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, HostError> {
         let context = ValidationContext {
             settings,
             uses_sasl: !security.sasl_mechanisms.is_empty(),
@@ -190,7 +201,7 @@ impl ServicesPlan {
         service: &dyn Service,
         context: &ValidationContext<'_>,
         security: &KafkaSecurity,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, HostError> {
         let Some(mut enabled) = validate(service, context, security)? else {
             return Ok(false);
         };
@@ -200,11 +211,11 @@ impl ServicesPlan {
         // Collect the service's own listener and its enabled extra listeners, each as (key of its
         // address, label, URL scheme, URL path). `endpoint` is called only to validate an extra
         // listener's protection.
-        let (plain, secure) = service.gateway_scheme().unwrap_or(("http", "https"));
+        let schemes = service.gateway_scheme().unwrap_or(UrlSchemes::HTTP);
         let scheme = if enabled.endpoint.certificate.is_some() {
-            secure
+            schemes.tls
         } else {
-            plain
+            schemes.plain
         };
         let mut listeners = vec![(name, name, scheme, service.url_path())];
         for extra in service.extra_listeners() {
@@ -217,9 +228,11 @@ impl ServicesPlan {
         // Bind them, and note their URLs for the banner.
         for (key, label, scheme, path) in listeners {
             let listener = bind(key, settings, context.is_playground)?;
-            let address = listener.local_addr().map_err(to_message)?;
-            self.urls
-                .push((label.to_owned(), format!("{scheme}://{address}{path}")));
+            let address = listener.local_addr()?;
+            self.urls.push(ServiceLink {
+                name: label.to_owned(),
+                url: format!("{scheme}://{address}{path}"),
+            });
             self.handoff.listeners.insert(key.to_owned(), listener);
         }
 
@@ -242,8 +255,8 @@ impl ServicesPlan {
         name: &str,
         settings: &Settings,
         security: &KafkaSecurity,
-        client: fn(&ServiceUrl) -> Result<T, String>,
-    ) -> Result<Option<ServiceUrl>, String> {
+        client: fn(&ServiceUrl) -> Result<T, HostError>,
+    ) -> Result<Option<ServiceUrl>, HostError> {
         if let Some(configured) = configured_url(name, settings, security, client)? {
             return Ok(Some(configured));
         }
@@ -264,7 +277,7 @@ impl ServicesPlan {
         added: &[&dyn Service],
         settings: &Settings,
         security: &KafkaSecurity,
-    ) -> Result<Vec<ServiceUrl>, String> {
+    ) -> Result<Vec<ServiceUrl>, HostError> {
         let key = "console-gateways";
         if let Some((urls, _)) = settings.value(key) {
             let check = |url: &str| {
@@ -290,7 +303,7 @@ impl ServicesPlan {
     }
 
     /// Returns the name and URL of each listener.
-    pub fn urls(&self) -> Vec<(String, String)> {
+    pub fn urls(&self) -> Vec<ServiceLink> {
         self.urls.clone()
     }
 
@@ -316,13 +329,13 @@ impl ServicesPlan {
     /// the CPUs of the broker's threads.
     ///
     /// # Errors
-    /// The supervisor's thread cannot be started. The error is a message for the user.
+    /// The supervisor's thread cannot be started.
     pub fn start(
         mut self,
         bootstrap: Vec<String>,
         admin: Option<SocketAddr>,
         shard_cpus: Vec<usize>,
-    ) -> Result<Supervisor, String> {
+    ) -> Result<Supervisor, HostError> {
         let mut admin_apis = Vec::new();
         if let Some(mut api) = self.own_admin.take()
             && let Some(address) = admin
@@ -333,19 +346,15 @@ impl ServicesPlan {
         self.supervise(bootstrap, admin_apis, shard_cpus)
     }
 
-    /// Starts the services of a playground cluster, given each node's client address, admin address
-    /// and CPU.
-    pub fn start_for_nodes(
-        self,
-        nodes: &[(SocketAddr, SocketAddr, usize)],
-    ) -> Result<Supervisor, String> {
-        let admin = nodes.iter().map(|(_, admin, _)| AdminApi {
-            address: admin.to_string(),
+    /// Starts the services of a playground cluster.
+    pub fn start_for_nodes(self, nodes: &[PlaygroundNode]) -> Result<Supervisor, HostError> {
+        let admin = nodes.iter().map(|node| AdminApi {
+            address: node.admin.to_string(),
             tls: None,
             token: None,
         });
-        let bootstrap = nodes.iter().map(|(clients, ..)| clients.to_string());
-        let cpus = nodes.iter().map(|(.., cpu)| *cpu);
+        let bootstrap = nodes.iter().map(|node| node.clients.to_string());
+        let cpus = nodes.iter().map(|node| node.cpu);
         self.supervise(bootstrap.collect(), admin.collect(), cpus.collect())
     }
 
@@ -354,10 +363,9 @@ impl ServicesPlan {
         bootstrap: Vec<String>,
         admin: Vec<AdminApi>,
         shard_cpus: Vec<usize>,
-    ) -> Result<Supervisor, String> {
+    ) -> Result<Supervisor, HostError> {
         self.handoff.peers.kafka.bootstrap = bootstrap;
         self.handoff.peers.admin = admin;
-        Supervisor::start(self.handoff, self.variables, shard_cpus)
-            .map_err(|error| format!("cannot start the services: {error}"))
+        Supervisor::start(self.handoff, self.variables, shard_cpus).map_err(HostError::Supervisor)
     }
 }

@@ -23,14 +23,13 @@ use tailwater_schema::RegistryClient;
 use tailwater_service::{AuditLog, ServiceConfig, TrustedProxies};
 use tailwater_settings::{logging, secrets};
 use tailwater_shards_api::usable_cpus;
-use tailwater_terminal::to_message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::{EnabledService, Peers, ServiceUrl};
 use crate::handoff::{Handoff, wait_until_closed};
 use crate::settings::{key_prefix, open_audit_log};
-use crate::{BoxFuture, Catalog, RunContext, Service};
+use crate::{BoxFuture, Catalog, HostError, RunContext, Service};
 
 /// The time that the services get to finish their requests. The process then exits, even if its
 /// runtime is blocked.
@@ -43,8 +42,8 @@ const WORKER_THREADS_MAX: usize = 4;
 const OOM_SCORE_INCREASE: i32 = 500;
 const OOM_SCORE_MAX: i32 = 1_000;
 
-/// A running service. The error is a message for the user.
-type ServiceFuture = BoxFuture<Result<(), String>>;
+/// A running service.
+type ServiceFuture = BoxFuture<io::Result<()>>;
 
 /// The request to shut down, shared by the services and the threads that make it.
 #[derive(Clone, Default)]
@@ -88,19 +87,16 @@ impl Stop {
 }
 
 /// Runs as the child of a broker, until the broker closes the socket on standard input or exits.
-pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
+pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), HostError> {
     // Ignore the signals that a terminal sends to the whole process group, by having them set a
     // flag that nothing reads. The broker handles them, and then stops this process.
     for signal in [SIGHUP, SIGINT, SIGUSR1] {
-        signal_hook::flag::register(signal, Arc::default()).map_err(to_message)?;
+        signal_hook::flag::register(signal, Arc::default())?;
     }
 
-    let no_handoff = |error: io::Error| {
-        format!("cannot read the services' configuration from the broker: {error}")
-    };
     let socket = io::stdin().as_fd().try_clone_to_owned();
-    let socket = UnixStream::from(socket.map_err(no_handoff)?);
-    let handoff = Handoff::receive(&socket).map_err(no_handoff)?;
+    let socket = UnixStream::from(socket.map_err(HostError::Handoff)?);
+    let handoff = Handoff::receive(&socket).map_err(HostError::Handoff)?;
     logging::start(&handoff.log)?;
 
     // Name the process. Otherwise `top` shows the name of the link /proc/self/exe.
@@ -110,9 +106,8 @@ pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
     }
 
     // Stop on SIGTERM, or when the broker closes the socket.
-    let stop = Stop::on_signals(&[SIGTERM]).map_err(to_message)?;
-    stop.after(move || wait_until_closed(&socket))
-        .map_err(to_message)?;
+    let stop = Stop::on_signals(&[SIGTERM])?;
+    stop.after(move || wait_until_closed(&socket))?;
 
     let kafka = handoff.peers.kafka.load()?;
     run(catalog, handoff, &kafka, &stop)
@@ -135,7 +130,7 @@ pub(crate) fn run(
     handoff: Handoff,
     kafka: &Config,
     stop: &Stop,
-) -> Result<(), String> {
+) -> Result<(), HostError> {
     // Users' passwords pass through this process, so keep its memory out of core dumps.
     secrets::exclude_memory_from_core_dump();
     // Unlike in the broker, a panic unwinds: it ends only the task of the request that caused it.
@@ -199,7 +194,7 @@ fn start(
     enabled: EnabledService,
     shared: &mut Shared<'_>,
     stop: &Stop,
-) -> Result<ServiceFuture, String> {
+) -> Result<ServiceFuture, HostError> {
     let shutdown = Box::pin(stop.clone().requested());
     let peers = shared.peers.clone();
     let registry = shared.registry.clone();
@@ -208,7 +203,7 @@ fn start(
     let listener = shared
         .listeners
         .remove(service.name())
-        .ok_or("a listening socket is missing")?;
+        .ok_or(HostError::MissingSocket)?;
     let extra = service.extra_listeners().iter();
     let extra: Vec<_> = extra
         .filter_map(|extra| shared.listeners.remove_entry(extra.key))
@@ -244,25 +239,24 @@ fn start(
             extra_listeners,
             shutdown,
         };
-        service.run(context).await.map_err(to_message)
+        service.run(context).await
     }))
 }
 
 /// Registers a socket with the current tokio runtime.
-fn register(listener: TcpListener) -> Result<tokio::net::TcpListener, String> {
-    listener.set_nonblocking(true).map_err(to_message)?;
-    tokio::net::TcpListener::from_std(listener).map_err(to_message)
+fn register(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
+    listener.set_nonblocking(true)?;
+    tokio::net::TcpListener::from_std(listener)
 }
 
 /// Runs the named services until all have finished, or one fails or panics outside a request.
-fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
+fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), HostError> {
     let cpu_count = usable_cpus().unwrap_or_default().len();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cpu_count.clamp(2, WORKER_THREADS_MAX))
         .thread_name("services")
         .enable_all()
-        .build()
-        .map_err(to_message)?;
+        .build()?;
 
     let ended = runtime.block_on(async {
         let mut tasks = JoinSet::new();
@@ -270,11 +264,11 @@ fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
             tasks.spawn(async move {
                 service
                     .await
-                    .map_err(|reason| format!("the {name} service failed: {reason}"))
+                    .map_err(|error| HostError::ServiceFailed { name, error })
             });
         }
         while let Some(ended) = tasks.join_next().await {
-            ended.map_err(|error| format!("a service failed: {error}"))??;
+            ended.map_err(HostError::ServicePanicked)??;
         }
         Ok(())
     });
@@ -288,7 +282,7 @@ fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    async fn panics() -> Result<(), String> {
+    async fn panics() -> io::Result<()> {
         panic!("broken invariant")
     }
 
@@ -296,9 +290,9 @@ mod tests {
     fn panic_in_a_request_fails_only_that_request() {
         let service: ServiceFuture = Box::pin(async {
             assert!(tokio::spawn(panics()).await.is_err());
-            tokio::spawn(async {}).await.map_err(to_message)
+            tokio::spawn(async {}).await.map_err(io::Error::other)
         });
-        assert_eq!(run_all(vec![("a".to_owned(), service)]), Ok(()));
+        run_all(vec![("a".to_owned(), service)]).unwrap();
     }
 
     #[test]
@@ -309,6 +303,6 @@ mod tests {
             ("b".to_owned(), Box::pin(panics())),
         ])
         .unwrap_err();
-        assert!(error.contains("broken invariant"), "{error}");
+        assert!(error.to_string().contains("broken invariant"), "{error}");
     }
 }

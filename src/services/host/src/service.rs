@@ -23,6 +23,10 @@ use crate::config::{Peers, ServiceUrl};
 /// A boxed future. Boxing keeps the future's code in the crate that creates it.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// The reason why a service rejects its settings. It is boxed, because each service has its own
+/// error type.
+pub type ValidationError = Box<dyn std::error::Error + Send + Sync>;
+
 /// A service that `--services` can enable.
 ///
 /// It is validated in the broker's process, so that a mistake fails the startup, and runs in the
@@ -47,9 +51,9 @@ pub trait Service: Sync {
         &[]
     }
 
-    /// Returns the URL schemes, without and with TLS, if this service is a gateway: a service for
-    /// another protocol, such as MQTT. The console shows a gateway's clients.
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
+    /// Returns the URL schemes if this service is a gateway: a service for another protocol, such
+    /// as MQTT. The console shows a gateway's clients.
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
         None
     }
 
@@ -79,7 +83,7 @@ pub trait Service: Sync {
     ///
     /// # Errors
     /// A setting is invalid. The error is a message for the user.
-    fn validate(&self, _context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, _context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         Ok(Some(Value::Null))
     }
 
@@ -94,6 +98,23 @@ pub trait Service: Sync {
     fn run_worker(&self, _role: &str) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+}
+
+/// The URL schemes of a protocol.
+#[derive(Debug, Clone, Copy)]
+pub struct UrlSchemes {
+    /// The scheme without TLS.
+    pub plain: &'static str,
+    /// The scheme with TLS.
+    pub tls: &'static str,
+}
+
+impl UrlSchemes {
+    /// The schemes of HTTP.
+    pub const HTTP: Self = Self {
+        plain: "http",
+        tls: "https",
+    };
 }
 
 /// A further listener of a service.

@@ -10,8 +10,10 @@ use std::path::Path;
 use anyhow::bail;
 use tailwater_client::{Config, SaslCredentials};
 use tailwater_security::{Mechanism, Protocol};
-use tailwater_settings::client::{Target, client_config};
+use tailwater_settings::client::{ResolvedTarget, Target, client_config};
 use tailwater_terminal::notice;
+
+use crate::HostError;
 
 /// The mechanisms offered at sign-in unless `sasl.mechanism` is set.
 const MECHANISMS_DEFAULT: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
@@ -19,19 +21,15 @@ const MECHANISMS_DEFAULT: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
 /// Returns the SASL credentials in a client properties file.
 ///
 /// # Errors
-/// The file is unreadable, is invalid or has no credentials. The error is a message for the user.
-pub fn service_credentials(file: &Path) -> Result<SaslCredentials, String> {
+/// The file is unreadable, is invalid or has no credentials.
+pub fn service_credentials(file: &Path) -> Result<SaslCredentials, HostError> {
     // Only the credentials are used, so the server's name is arbitrary. Naming a server prevents
     // the settings of the command line's active profile from being merged in.
     let config = Target::named("localhost", Some(file), &[])
         .config()
-        .map_err(|error| format!("{error:#}"))?;
-    config.sasl.ok_or_else(|| {
-        let file = file.display();
-        format!(
-            "{file} has no SASL credentials: set security.protocol, sasl.mechanism and \
-             sasl.jaas.config"
-        )
+        .map_err(HostError::ClientSettings)?;
+    config.sasl.ok_or_else(|| HostError::NoCredentials {
+        file: file.to_owned(),
     })
 }
 
@@ -48,7 +46,10 @@ pub(crate) struct ServiceClient {
 /// Resolves the command line's client settings for the services, whose users bring their own
 /// credentials.
 pub(crate) fn service_client(target: &Target) -> anyhow::Result<ServiceClient> {
-    let (bootstrap, given) = target.resolved()?;
+    let ResolvedTarget {
+        bootstrap,
+        settings: given,
+    } = target.resolved()?;
 
     // Remove SASL from the properties, and remember whether it was enabled and with which
     // mechanisms.

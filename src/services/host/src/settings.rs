@@ -17,11 +17,10 @@ use tailwater_client::Config;
 use tailwater_security::Scram;
 use tailwater_security::tls::{Keystore, check_handshake};
 use tailwater_service::{AuditLog, TrustedProxies};
-use tailwater_settings::{Settings, parse_listen_address, size};
-use tailwater_terminal::to_message;
+use tailwater_settings::{Settings, SettingsError, ValueError, parse_listen_address, size};
 
 use crate::config::{EnabledService, Endpoint, ServiceUrl, Trust};
-use crate::{Service, ValidationContext};
+use crate::{HostError, Service, ValidationContext};
 
 /// Maximum connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
@@ -30,6 +29,21 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// process of a killed broker keeps its ports while it finishes its requests.
 const BIND_RETRY_MAX: Duration = Duration::from_secs(3);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The reason why the value of a key that all services have is invalid.
+#[derive(Debug, thiserror::Error)]
+enum InvalidValue {
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error("expected at least 128MiB")]
+    TooLittleMemory,
+    #[error("expected IP addresses or networks, such as 10.0.0.0/24")]
+    Networks,
+    #[error("expected host names without a scheme or port")]
+    HostNames,
+    #[error("expected origins without a path, such as https://app.example, or *")]
+    Origins,
+}
 
 /// How the Kafka listener that the services use is protected.
 #[derive(Default)]
@@ -46,8 +60,8 @@ pub(crate) fn validate(
     service: &dyn Service,
     context: &ValidationContext<'_>,
     security: &KafkaSecurity,
-) -> Result<Option<EnabledService>, String> {
-    let Some(own_settings) = service.validate(context)? else {
+) -> Result<Option<EnabledService>, HostError> {
+    let Some(own_settings) = service.validate(context).map_err(HostError::Validation)? else {
         return Ok(None);
     };
 
@@ -87,9 +101,9 @@ pub(crate) fn key_prefix(service: &dyn Service) -> &'static str {
     declared_key(service, "tls-cert").map_or("services", |_| service.name())
 }
 
-fn address(name: &str, settings: &Settings) -> Result<SocketAddr, String> {
+fn address(name: &str, settings: &Settings) -> Result<SocketAddr, SettingsError> {
     let address = settings.parse(name, parse_listen_address);
-    Ok(address.map_err(to_message)?.expect("the key has a default"))
+    Ok(address?.expect("the key has a default"))
 }
 
 /// Validates the protection of the listener whose address is in the key `name`.
@@ -98,10 +112,14 @@ pub(crate) fn endpoint(
     prefix: &str,
     settings: &Settings,
     security: &KafkaSecurity,
-) -> Result<Endpoint, String> {
+) -> Result<Endpoint, HostError> {
     let file = |key| settings.path(&format!("{prefix}-{key}"));
     let certificate = match (file("tls-cert"), file("tls-key")) {
-        (None, Some(_)) => return Err(format!("{prefix}-tls-key requires {prefix}-tls-cert")),
+        (None, Some(_)) => {
+            return Err(HostError::KeyWithoutCertificate {
+                prefix: prefix.to_owned(),
+            });
+        }
         // Without a key file, the certificate's file holds the key too.
         (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
     };
@@ -116,7 +134,7 @@ pub(crate) fn endpoint(
             let reason = format!(
                 "{risk}, use a loopback address, or accept the risk with --{prefix}-allow-insecure"
             );
-            return Err(settings.reject(name, reason).to_string());
+            return Err(settings.reject(name, reason).into());
         }
         let authorizer = settings.value("authorizer.class.name");
         if authorizer.is_some_and(|(class, _)| !class.is_empty()) {
@@ -133,7 +151,7 @@ pub(crate) fn endpoint(
         trusted_proxies: list(
             settings,
             "services-trusted-proxies",
-            "expected IP addresses or networks, such as 10.0.0.0/24",
+            InvalidValue::Networks,
             |network| TrustedProxies::parse(&[network]).is_some(),
         )?,
     })
@@ -145,14 +163,14 @@ pub(crate) fn bind(
     name: &str,
     settings: &Settings,
     is_playground: bool,
-) -> Result<TcpListener, String> {
+) -> Result<TcpListener, HostError> {
     let address = address(name, settings)?;
-    let may_move = is_playground && !settings.is_set(name);
+    let may_use_free_port = is_playground && !settings.is_set(name);
     let deadline = Instant::now() + BIND_RETRY_MAX;
 
     let listener = loop {
         match TcpListener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && may_move => {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && may_use_free_port => {
                 break TcpListener::bind((address.ip(), 0));
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
@@ -167,11 +185,10 @@ pub(crate) fn bind(
         rustix::net::listen(&listener, LISTEN_BACKLOG)?;
         Ok(listener)
     });
-    listener.map_err(|error| {
-        format!(
-            "cannot start the {name} service on {address}: {error}; choose another address with \
-             --{name} HOST:PORT"
-        )
+    listener.map_err(|error| HostError::Bind {
+        name: name.to_owned(),
+        address,
+        error,
     })
 }
 
@@ -198,17 +215,15 @@ fn offered_mechanisms(
     security: &KafkaSecurity,
     allows_insecure: bool,
     prefix: &str,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, HostError> {
     let mut offered = security.sasl_mechanisms.clone();
     if security.is_exposed && !allows_insecure && !offered.is_empty() {
         offered.retain(|name| Scram::from_name(name).is_some());
         if offered.is_empty() {
-            return Err(format!(
-                "with {}, the {prefix} would send users' credentials to the broker unencrypted: \
-                 enable TLS or SCRAM on the Kafka listener, or accept the risk with \
-                 --{prefix}-allow-insecure",
-                security.sasl_mechanisms.join(", ")
-            ));
+            return Err(HostError::ExposedCredentials {
+                prefix: prefix.to_owned(),
+                mechanisms: security.sasl_mechanisms.clone(),
+            });
         }
     }
     Ok(offered)
@@ -219,8 +234,8 @@ pub(crate) fn configured_url<T>(
     name: &str,
     settings: &Settings,
     security: &KafkaSecurity,
-    client: fn(&ServiceUrl) -> Result<T, String>,
-) -> Result<Option<ServiceUrl>, String> {
+    client: fn(&ServiceUrl) -> Result<T, HostError>,
+) -> Result<Option<ServiceUrl>, HostError> {
     let key = format!("services-{name}-url");
     let url = settings.value(&key);
     url.map(|(url, _)| checked_url(name, &key, url, settings, security, client))
@@ -235,13 +250,16 @@ pub(crate) fn checked_url<T>(
     url: &str,
     settings: &Settings,
     security: &KafkaSecurity,
-    client: fn(&ServiceUrl) -> Result<T, String>,
-) -> Result<ServiceUrl, String> {
+    client: fn(&ServiceUrl) -> Result<T, HostError>,
+) -> Result<ServiceUrl, HostError> {
     let service = ServiceUrl {
         url: url.to_owned(),
         trust: services_ca(settings).unwrap_or(Trust::System),
     };
-    client(&service).map_err(|reason| format!("{key}: {reason}"))?;
+    client(&service).map_err(|error| HostError::ServiceUrl {
+        key: key.to_owned(),
+        error: Box::new(error),
+    })?;
 
     if !security.sasl_mechanisms.is_empty()
         && !tailwater_schema::is_confidential(url)
@@ -251,7 +269,7 @@ pub(crate) fn checked_url<T>(
             "users' passwords would reach the {name} service unencrypted: use https://, or accept \
              the risk with --services-allow-insecure"
         );
-        return Err(settings.reject(key, reason).to_string());
+        return Err(settings.reject(key, reason).into());
     }
     Ok(service)
 }
@@ -262,10 +280,10 @@ pub(crate) fn local_url(
     settings: &Settings,
     service: &EnabledService,
     listener: &TcpListener,
-) -> Result<ServiceUrl, String> {
+) -> Result<ServiceUrl, HostError> {
     let name = &service.name;
     let endpoint = &service.endpoint;
-    let address = connectable(listener.local_addr().map_err(to_message)?);
+    let address = connectable(listener.local_addr()?);
     let (Some(server), Some((chain, _))) = (endpoint.load_tls("services")?, &endpoint.certificate)
     else {
         return Ok(ServiceUrl {
@@ -285,9 +303,9 @@ pub(crate) fn local_url(
     let others = [Trust::System, Keystore::file(chain).into()];
     for trust in services_ca(settings).into_iter().chain(others) {
         let Ok(client) = trust.load() else { continue };
-        let is_named =
+        let passes_handshake =
             |host: &&String| check_handshake(client.clone(), server.clone(), host).is_ok();
-        if let Some(host) = hosts.iter().find(is_named) {
+        if let Some(host) = hosts.iter().find(passes_handshake) {
             let url = match host.parse::<IpAddr>() {
                 Ok(ip) => format!("https://{}", SocketAddr::new(ip, address.port())),
                 Err(_) => format!("https://{host}:{}", address.port()),
@@ -296,27 +314,22 @@ pub(crate) fn local_url(
         }
     }
 
-    Err(format!(
-        "the other services cannot verify the {name} service's certificate for any of the hosts \
-         {}: set --services-ca to the CA that issued it, and name its host in --services-hosts",
-        hosts.join(", ")
-    ))
+    Err(HostError::UnverifiedService {
+        name: name.clone(),
+        hosts,
+    })
 }
 
 /// Returns the file for the services' audit log. If the broker has an audit log, the services need
 /// one too, which by default is beside the broker's.
-pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> {
+pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, HostError> {
     let given = settings.path("services-audit-log");
     let path = match (given, settings.value("audit-log")) {
         (Some(path), _) => path,
         (None, None | Some(("", _))) => return Ok(None),
         // The broker's `audit-log` is either a file or `topic:NAME`.
         (None, Some((topic, _))) if topic.starts_with("topic:") => {
-            return Err(
-                "the services cannot write their audit log to a topic: name a file with \
-                 --services-audit-log"
-                    .to_owned(),
-            );
+            return Err(HostError::AuditLogIsTopic);
         }
         (None, Some((path, _))) => PathBuf::from(format!("{path}.services")),
     };
@@ -327,42 +340,39 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
 }
 
 /// Returns the memory limit of all services, in bytes.
-pub(crate) fn memory_limit(settings: &Settings) -> Result<usize, String> {
+pub(crate) fn memory_limit(settings: &Settings) -> Result<usize, SettingsError> {
     let bytes = settings.parse("services-memory", |text| {
         let bytes = usize::try_from(size(text)?).ok();
         let bytes = bytes.filter(|bytes| *bytes >= 128 << 20);
-        bytes.ok_or_else(|| "expected at least 128MiB".to_owned())
+        bytes.ok_or(InvalidValue::TooLittleMemory)
     });
     Ok(bytes?.expect("the key has a default"))
 }
 
-/// Opens the audit log. The error is a message for the user.
-pub(crate) fn open_audit_log(path: &std::path::Path) -> Result<AuditLog, String> {
-    AuditLog::open(path).map_err(|error| {
-        format!(
-            "cannot open the services' audit log {}: {error}",
-            path.display()
-        )
+/// Opens the audit log.
+pub(crate) fn open_audit_log(path: &std::path::Path) -> Result<AuditLog, HostError> {
+    AuditLog::open(path).map_err(|error| HostError::AuditLog {
+        path: path.to_owned(),
+        error,
     })
 }
 
-fn host_names(settings: &Settings, key: &str) -> Result<Vec<String>, String> {
+fn host_names(settings: &Settings, key: &str) -> Result<Vec<String>, SettingsError> {
+    list(settings, key, InvalidValue::HostNames, |name| {
+        is_made_of(name, "-._")
+    })
+}
+
+fn origins(settings: &Settings, key: &str) -> Result<Vec<String>, SettingsError> {
     list(
         settings,
         key,
-        "expected host names without a scheme or port",
-        |name| is_made_of(name, "-._"),
-    )
-}
-
-fn origins(settings: &Settings, key: &str) -> Result<Vec<String>, String> {
-    let expected = "expected origins without a path, such as https://app.example, or *";
-    list(settings, key, expected, |origin| {
-        match origin.split_once("://") {
+        InvalidValue::Origins,
+        |origin| match origin.split_once("://") {
             Some(("http" | "https", authority)) => is_made_of(authority, "-._:[]"),
             _ => origin == "*",
-        }
-    })
+        },
+    )
 }
 
 fn is_made_of(text: &str, punctuation: &str) -> bool {
@@ -370,22 +380,22 @@ fn is_made_of(text: &str, punctuation: &str) -> bool {
     !text.is_empty() && text.chars().all(is_valid)
 }
 
-/// Parses a comma-separated list.
+/// Parses a comma-separated list. Fails with `error` unless every item is valid.
 fn list(
     settings: &Settings,
     key: &str,
-    expected: &str,
+    error: InvalidValue,
     is_valid: fn(&str) -> bool,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, SettingsError> {
     let items = settings.parse(key, |text| {
         let items = text.split(',').map(str::trim);
         if items.clone().all(is_valid) {
             Ok(items.map(str::to_owned).collect())
         } else {
-            Err(expected.to_owned())
+            Err(error)
         }
     });
-    Ok(items.map_err(to_message)?.unwrap_or_default())
+    Ok(items?.unwrap_or_default())
 }
 
 /// Returns the CAs in `services-ca`, if it is set.

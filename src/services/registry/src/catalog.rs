@@ -112,7 +112,7 @@ impl Candidate {
             if reference.version != -1 {
                 continue;
             }
-            let Some(latest) = state.versions(&reference.subject, false).next_back() else {
+            let Some(latest) = state.live_versions(&reference.subject).next_back() else {
                 return Err(ApiError::InvalidSchema(format!(
                     "the referenced subject '{}' does not exist",
                     reference.subject
@@ -134,7 +134,7 @@ impl Candidate {
             source,
             is_type_omitted: false,
             normalize,
-            versions: state.versions(subject, true).cloned().collect(),
+            versions: state.all_versions(subject).cloned().collect(),
             revision: state.revision(subject),
             config,
             mode,
@@ -225,7 +225,12 @@ pub(crate) struct Analyzer<'a> {
 impl Analyzer<'_> {
     /// Resolves a stored schema's references, which may be soft-deleted.
     fn dependencies(&self, stored: &StoredSchema) -> Result<Vec<Resolved>, ApiError> {
-        resolve(&self.catalog.read(), &stored.source.references, true)
+        let allows_deleted = true;
+        resolve(
+            &self.catalog.read(),
+            &stored.source.references,
+            allows_deleted,
+        )
     }
 
     /// Returns a Protobuf schema's descriptor in Base64, and `None` for other formats.
@@ -286,22 +291,22 @@ impl Analyzer<'_> {
 
         // Another registry may have formatted the stored text differently, so compare with the form
         // that this registry would give it.
-        let known = if candidate.normalize {
+        let stored_digest = if candidate.normalize {
             &stored.normalized
         } else {
             &stored.canonical
         };
-        if known.get().is_none() {
+        if stored_digest.get().is_none() {
             let digest = match self.text(candidate, old) {
                 Ok(text) => Some(Fingerprint::of([text.as_bytes()])),
                 Err(ApiError::InvalidSchema(_)) => None,
                 Err(error) => return Err(error),
             };
-            known.get_or_init(|| digest);
+            stored_digest.get_or_init(|| digest);
         }
 
         // The cell now holds the stored schema's digest, or `None` if that schema is invalid.
-        Ok(known.get() == Some(&Some(parsed.digest)))
+        Ok(stored_digest.get() == Some(&Some(parsed.digest)))
     }
 
     /// Returns the highest version that has the candidate's schema and satisfies `filter`. A live
@@ -363,7 +368,7 @@ impl Analyzer<'_> {
 
         // Select the versions to compare with.
         let level = candidate.level();
-        let count = match level {
+        let versions_max = match level {
             CompatibilityLevel::None => 0,
             _ if level.is_transitive() => usize::MAX,
             _ => 1,
@@ -374,8 +379,8 @@ impl Analyzer<'_> {
             versions.filter(|version| only.is_none_or(|number| number == version.number));
 
         let mut conflicts = Vec::new();
-        let mut room = INCOMPATIBILITIES_MAX;
-        for version in versions.take(count) {
+        let mut messages_left = INCOMPATIBILITIES_MAX;
+        for version in versions.take(versions_max) {
             candidate.check_deadline()?;
             let mut subjects = BTreeSet::new();
             let compared = self.dependencies(&version.schema).and_then(|resolved| {
@@ -397,8 +402,8 @@ impl Analyzer<'_> {
                 compared => compared?,
             };
 
-            messages.truncate(room);
-            room -= messages.len();
+            messages.truncate(messages_left);
+            messages_left -= messages.len();
             if !messages.is_empty() {
                 conflicts.push(Conflict {
                     version: version.number,
@@ -406,7 +411,7 @@ impl Analyzer<'_> {
                     subjects,
                 });
             }
-            if room == 0 {
+            if messages_left == 0 {
                 break;
             }
         }

@@ -274,7 +274,7 @@ impl Registration {
                 i32::MAX
             ))
         };
-        if state.versions(subject, true).count() >= VERSIONS_MAX {
+        if state.all_versions(subject).count() >= VERSIONS_MAX {
             return Err(too_many());
         }
 
@@ -282,7 +282,7 @@ impl Registration {
         let number = match self.placement.version {
             Some(requested) if self.mode == Mode::Import => requested,
             requested => {
-                let last = state.versions(subject, true).next_back();
+                let last = state.all_versions(subject).next_back();
                 let next = last
                     .map_or(0, |version| version.number)
                     .checked_add(1)
@@ -298,7 +298,8 @@ impl Registration {
         };
 
         // An existing version may be written again only with the same schema and id.
-        let Ok(taken) = state.version(subject, number.into(), true) else {
+        let with_deleted = true;
+        let Ok(taken) = state.version(subject, number.into(), with_deleted) else {
             return Ok(number);
         };
         let is_same = taken.schema.fingerprint == self.schema.fingerprint;
@@ -443,7 +444,7 @@ fn delete_version(
         ..version.clone()
     };
     let mut changes = vec![Change::Schema(name, number, Some(deleted))];
-    let is_last_live_version = state.versions(subject, false).nth(1).is_none();
+    let is_last_live_version = state.live_versions(subject).nth(1).is_none();
     if is_last_live_version {
         changes.extend(delete_settings(state, subject));
     }
@@ -454,14 +455,15 @@ fn delete_version(
 }
 
 fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Result<Plan, ApiError> {
+    let with_deleted = true;
     let last = state
-        .version(subject, VersionSelector::Latest, true)?
+        .version(subject, VersionSelector::Latest, with_deleted)?
         .number;
     check_writable(subject, state.mode(subject))?;
     let name = || subject.to_owned();
 
     // A subject is soft-deleted first, and only then deleted permanently.
-    let is_live = state.require_subject(subject, false).is_ok();
+    let is_live = state.has_live_version(subject);
     if !is_live && !is_permanent {
         return Err(ApiError::SubjectSoftDeleted(name()));
     }
@@ -552,10 +554,11 @@ fn delete_config(state: &State, scope: &str) -> Result<Plan, ApiError> {
 
 fn set_mode(state: &State, scope: &str, mode: Mode, is_forced: bool) -> Result<Plan, ApiError> {
     // A scope that has schemas enters import mode only if the request forces it.
-    let has_versions = |subject: &str| state.require_subject(subject, false).is_ok();
     let is_in_use = || match scope {
-        GLOBAL => state.subjects("", None).any(|name| has_versions(name)),
-        _ => has_versions(scope),
+        GLOBAL => state
+            .subjects("", None)
+            .any(|name| state.has_live_version(name)),
+        _ => state.has_live_version(scope),
     };
     if mode == Mode::Import && state.mode(scope) != Mode::Import && !is_forced && is_in_use() {
         return Err(ApiError::NotPermitted(format!(

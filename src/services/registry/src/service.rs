@@ -6,7 +6,7 @@
 use std::io;
 
 use serde_json::Value;
-use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext, ValidationError};
 use tailwater_settings::Key;
 
 use crate::keys::KEYS;
@@ -15,6 +15,14 @@ use crate::{RegistryConfig, serve, worker};
 /// The service `registry`.
 #[derive(Debug)]
 pub struct RegistryService;
+
+/// The error for a Kafka listener with SASL, if the registry has no user.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
+     properties file with --registry-client-config, or use --secure"
+)]
+struct NoCredentials;
 
 impl Service for RegistryService {
     fn name(&self) -> &'static str {
@@ -25,22 +33,23 @@ impl Service for RegistryService {
         KEYS
     }
 
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         if !context.uses_sasl || settings.is_set("registry-client-config") {
             // Start the service. `Null` means that no further settings are passed to `run`, whereas
             // `None` would skip the service.
             return Ok(Some(Value::Null));
         }
-        let reason = "the registry needs Kafka credentials of its own for the topic _schemas: \
-                      name a client properties file with --registry-client-config, or use --secure";
 
         // Fail if the operator asked for the registry. If it is enabled only by default, skip it
         // with a warning.
         if settings.is_set("services") {
-            return Err(reason.to_owned());
+            return Err(NoCredentials.into());
         }
-        settings.warn(self.name(), &format!("not started, because {reason}"));
+        settings.warn(
+            self.name(),
+            &format!("not started, because {NoCredentials}"),
+        );
         Ok(None)
     }
 

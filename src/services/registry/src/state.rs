@@ -27,7 +27,20 @@ const ENTRY_BYTES: usize = 768;
 const REFERENCE_BYTES: usize = 256;
 
 /// The name of a subject and the number of one of its versions.
-pub(crate) type VersionKey = (Arc<str>, i32);
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VersionKey {
+    pub(crate) subject: Arc<str>,
+    pub(crate) number: i32,
+}
+
+impl VersionKey {
+    fn new(subject: impl Into<Arc<str>>, number: i32) -> Self {
+        Self {
+            subject: subject.into(),
+            number,
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 struct Subject {
@@ -184,9 +197,7 @@ impl State {
 
         // Versions with the same id share one stored schema.
         if let Some(known) = self.schemas.get(&id) {
-            let is_other = |(other_subject, other_number): &VersionKey| {
-                &**other_subject != subject || *other_number != number
-            };
+            let is_other = |key: &VersionKey| &*key.subject != subject || key.number != number;
             if known.fingerprint == version.schema.fingerprint {
                 version.schema = Arc::clone(known);
             } else if known.source.schema != version.schema.source.schema
@@ -200,14 +211,14 @@ impl State {
         // Update the indexes, which share the allocation of the subject's name.
         let known = self.subjects.get_key_value(subject);
         let name = known.map_or_else(|| Arc::from(subject), |(name, _)| Arc::clone(name));
-        let key = (Arc::clone(&name), number);
+        let key = VersionKey::new(Arc::clone(&name), number);
         self.schemas.entry(id).or_insert_with(|| {
             let fingerprint = version.schema.fingerprint;
             self.ids_by_fingerprint.insert((fingerprint, id));
             Arc::clone(&version.schema)
         });
         for reference in &version.schema.source.references {
-            let target = (Arc::from(&*reference.subject), reference.version);
+            let target = VersionKey::new(&*reference.subject, reference.version);
             self.referrers.insert((target, key.clone()));
         }
         self.versions_by_id.insert((id, key));
@@ -233,9 +244,9 @@ impl State {
         }
 
         self.bytes -= version_bytes(name, &version);
-        let key: VersionKey = (Arc::from(name), number);
+        let key = VersionKey::new(name, number);
         for reference in &version.schema.source.references {
-            let target = (Arc::from(&*reference.subject), reference.version);
+            let target = VersionKey::new(&*reference.subject, reference.version);
             self.referrers.remove(&(target, key.clone()));
         }
 
@@ -256,7 +267,7 @@ impl State {
         };
         for name in names {
             let deleted = self
-                .versions(&name, true)
+                .all_versions(&name)
                 .filter(|version| version.is_deleted);
             for number in deleted.map(|version| version.number).collect::<Vec<_>>() {
                 self.remove(&name, number);
@@ -286,6 +297,26 @@ impl State {
         let subject = self.subjects.get(subject).into_iter();
         let all = subject.flat_map(|subject| subject.versions.values());
         all.filter(move |version| with_deleted || !version.is_deleted)
+    }
+
+    /// Returns a subject's versions that are not soft-deleted, in ascending order.
+    pub(crate) fn live_versions<'a>(
+        &'a self,
+        subject: &str,
+    ) -> impl DoubleEndedIterator<Item = &'a Version> + use<'a> {
+        self.versions(subject, false)
+    }
+
+    /// Returns a subject's versions, including the soft-deleted ones, in ascending order.
+    pub(crate) fn all_versions<'a>(
+        &'a self,
+        subject: &str,
+    ) -> impl DoubleEndedIterator<Item = &'a Version> + use<'a> {
+        self.versions(subject, true)
+    }
+
+    pub(crate) fn has_live_version(&self, subject: &str) -> bool {
+        self.live_versions(subject).next_back().is_some()
     }
 
     /// Fails unless the subject has a version.
@@ -356,13 +387,13 @@ impl State {
         number: i32,
         with_deleted: bool,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a Version)> + use<'a> {
-        let target: VersionKey = (Arc::from(subject), number);
+        let target = VersionKey::new(subject, number);
         let start = (target.clone(), VersionKey::default());
         let pairs = self.referrers.range(start..);
         let pairs = pairs.take_while(move |(referenced, _)| *referenced == target);
-        pairs.filter_map(move |(_, (name, number))| {
-            let version = self.version(name, (*number).into(), with_deleted);
-            Some((name, version.ok()?))
+        pairs.filter_map(move |(_, key)| {
+            let version = self.version(&key.subject, key.number.into(), with_deleted);
+            Some((&key.subject, version.ok()?))
         })
     }
 
@@ -446,10 +477,10 @@ impl State {
         for (name, subject) in &self.subjects {
             assert!(!subject.versions.is_empty());
             for version in subject.versions.values() {
-                let key = (Arc::clone(name), version.number);
+                let key = VersionKey::new(Arc::clone(name), version.number);
                 for reference in &version.schema.source.references {
                     referrers.insert((
-                        (Arc::from(&*reference.subject), reference.version),
+                        VersionKey::new(&*reference.subject, reference.version),
                         key.clone(),
                     ));
                 }

@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
-use tailwater_client::{Client, ErrorCode, Fetched, OffsetQuery, Record, Tokio, Topic};
+use tailwater_client::{
+    Client, ErrorCode, Fetched, OffsetLookup, OffsetQuery, Record, Tokio, Topic,
+};
 
 use crate::{Offsets, SourceError, TopicSnapshot};
 
@@ -77,6 +79,13 @@ pub struct MissingRecord {
     /// Whether the reader was following the log when the record disappeared. If not, the log may
     /// also have been truncated and have grown again.
     pub was_observed: bool,
+}
+
+/// Whether a reader was following the log at the time when a record may have disappeared from it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Presence {
+    Following,
+    Absent,
 }
 
 /// The fields of a [`Fingerprint`] that come from the fetch responses, and not from the records.
@@ -325,6 +334,7 @@ impl Fingerprint {
         log: &mut Lookup<'_>,
         start: i64,
     ) -> Result<bool, SourceError> {
+        // `rest` has the offsets that may still hold the last record.
         let mut rest = start..self.end;
         let mut from = start;
         while !rest.is_empty() {
@@ -361,7 +371,11 @@ struct Lookup<'a> {
 
 impl Lookup<'_> {
     async fn offset(&mut self, query: OffsetQuery) -> Result<i64, SourceError> {
-        let query = [(Arc::clone(self.topic), self.partition, query)];
+        let query = [OffsetLookup::new(
+            Arc::clone(self.topic),
+            self.partition,
+            query,
+        )];
         Ok(Box::pin(self.client.offsets_or_end(&query)).await?[0])
     }
 
@@ -372,9 +386,10 @@ impl Lookup<'_> {
         for _ in 0..LOOKUPS_MAX {
             let lookup = client.records_at(self.topic, self.partition, &offsets, 1);
 
-            // The second value lists the offsets for which the broker has not answered yet.
-            if let (mut found, []) = Box::pin(lookup).await? {
-                return Ok(found.pop());
+            // `pending` lists the offsets for which the broker has not answered yet.
+            let mut found = Box::pin(lookup).await?;
+            if found.pending.is_empty() {
+                return Ok(found.records.pop());
             }
         }
         Err(self.unreadable(offset))
@@ -477,7 +492,7 @@ async fn is_covered(
 pub(crate) struct DivergenceWatch {
     /// The fingerprints of all that has been fetched, which can be more than the caller has
     /// processed.
-    last: Fingerprints,
+    fingerprints: Fingerprints,
     /// The partitions that have been compared on the current connections, with their leader epochs.
     compared: BTreeSet<(i32, Option<i32>)>,
     /// [`Client::connections_opened`] at the last check. A broker cannot be restored without
@@ -490,9 +505,9 @@ pub(crate) struct DivergenceWatch {
 }
 
 impl DivergenceWatch {
-    pub(crate) fn new(last: Fingerprints) -> Self {
+    pub(crate) fn new(fingerprints: Fingerprints) -> Self {
         Self {
-            last,
+            fingerprints,
             compared: BTreeSet::new(),
             connections_opened: 0,
             refreshed: Instant::now(),
@@ -501,20 +516,21 @@ impl DivergenceWatch {
     }
 
     /// Fails with [`SourceError::Diverged`] if a partition contradicts its fingerprint. If the
-    /// comparison is inconclusive, notes a [`MissingRecord`] with `was_observed`.
+    /// comparison is inconclusive, notes a [`MissingRecord`], which counts as observed only if the
+    /// reader was [`Presence::Following`].
     pub(crate) async fn compare(
         &mut self,
         client: &mut Client<Tokio>,
         topic: &Arc<str>,
         partition: i32,
-        was_observed: bool,
+        presence: Presence,
     ) -> Result<(), SourceError> {
-        let Some(read) = self.last.get(&partition).copied() else {
+        let Some(read) = self.fingerprints.get(&partition).copied() else {
             return Ok(());
         };
         match Box::pin(read.compare(client, topic, partition)).await? {
             Comparison::Consistent => {}
-            Comparison::Inconclusive => self.note_missing(partition, read, was_observed),
+            Comparison::Inconclusive => self.note_missing(partition, read, presence),
             Comparison::Diverged => {
                 return Err(SourceError::Diverged {
                     topic: Arc::clone(topic),
@@ -526,19 +542,19 @@ impl DivergenceWatch {
         Ok(())
     }
 
-    fn note_missing(&mut self, partition: i32, read: Fingerprint, was_observed: bool) {
+    fn note_missing(&mut self, partition: i32, read: Fingerprint, presence: Presence) {
         self.missing.entry(partition).or_insert(MissingRecord {
             offset: read.last_or_start(),
-            was_observed,
+            was_observed: presence == Presence::Following,
         });
     }
 
     pub(crate) fn replace(&mut self, partition: i32, fingerprint: Fingerprint) {
-        self.last.insert(partition, fingerprint);
+        self.fingerprints.insert(partition, fingerprint);
     }
 
     pub(crate) fn forget(&mut self, partition: i32) {
-        self.last.remove(&partition);
+        self.fingerprints.remove(&partition);
     }
 
     /// Notes the last records that retention has deleted since the previous refresh. After an
@@ -551,14 +567,15 @@ impl DivergenceWatch {
     ) -> Result<(), SourceError> {
         let was_absent = self.refreshed.elapsed() > ABSENCE;
         for (&partition, available) in &topic.partitions {
-            match self.last.get(&partition) {
+            match self.fingerprints.get(&partition) {
                 // The position is outside the log. The next fetch fails and says why.
                 Some(read) if !read.is_in_range(available) => {}
                 Some(_) if was_absent => {
-                    self.compare(client, &topic.name, partition, false).await?
+                    self.compare(client, &topic.name, partition, Presence::Absent)
+                        .await?
                 }
                 Some(&read) if read.last_or_start() < available.start => {
-                    self.note_missing(partition, read, true);
+                    self.note_missing(partition, read, Presence::Following);
                 }
                 _ => {}
             }
@@ -569,10 +586,12 @@ impl DivergenceWatch {
 
     /// Returns what the fetches of a partition have shown, or `None` before the first one.
     pub(crate) fn summary(&self, partition: i32) -> Option<FetchSummary> {
-        self.last.get(&partition).map(|fingerprint| FetchSummary {
-            start: fingerprint.start,
-            leader_epoch_max: fingerprint.leader_epoch_max,
-        })
+        self.fingerprints
+            .get(&partition)
+            .map(|fingerprint| FetchSummary {
+                start: fingerprint.start,
+                leader_epoch_max: fingerprint.leader_epoch_max,
+            })
     }
 
     /// Fails if the records that were fetched from `starts` on do not continue the earlier ones,
@@ -599,15 +618,21 @@ impl DivergenceWatch {
                 .partition(partition)
                 .map(|metadata| metadata.leader_epoch);
             if self.compared.insert((partition, epoch))
-                && let Some(read) = self.last.get(&partition)
+                && let Some(read) = self.fingerprints.get(&partition)
             {
-                let was_observed = self.refreshed.elapsed() <= ABSENCE
+                // A newer leader may have truncated the log unnoticed, as during an absence.
+                let has_followed = self.refreshed.elapsed() <= ABSENCE
                     && i64::from(fetched.leader_epoch) <= read.leader_epoch_max;
-                self.compare(client, &topic.name, partition, was_observed)
+                let presence = if has_followed {
+                    Presence::Following
+                } else {
+                    Presence::Absent
+                };
+                self.compare(client, &topic.name, partition, presence)
                     .await?;
             }
 
-            extend_by_fetch(&mut self.last, starts[&partition], fetched);
+            extend_by_fetch(&mut self.fingerprints, starts[&partition], fetched);
         }
         Ok(())
     }

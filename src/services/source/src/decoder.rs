@@ -9,7 +9,8 @@ use std::borrow::Cow;
 
 use tailwater_client::Record;
 use tailwater_schema::{
-    RegisteredSchema, RegistryClient, RegistryError, schema_id_header, split_schema_id,
+    RegisteredSchema, RegistryClient, RegistryError, SchemaPayload, schema_id_header,
+    split_schema_id,
 };
 use tailwater_service::Caller;
 
@@ -93,7 +94,7 @@ impl ValueDecoder {
         let Some(registry) = &self.registry else {
             return Ok(unchanged);
         };
-        let Some((id, payload)) = split else {
+        let Some(SchemaPayload { id, payload }) = split else {
             return Ok(unchanged);
         };
 

@@ -13,10 +13,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Client, Consumer, Error, ErrorCode, Fetched, Record, Tokio};
+use tailwater_client::{
+    Client, Consumer, Error, ErrorCode, Fetched, Record, Tokio, TopicPartition,
+};
 use tokio::time::Instant;
 
-use crate::continuity::{DivergenceWatch, Fingerprint, MissingRecord};
+use crate::continuity::{DivergenceWatch, Fingerprint, MissingRecord, Presence};
 use crate::snapshot::describe;
 use crate::{InputCursor, Loss, Offsets, SourceError, TopicSnapshot};
 
@@ -110,8 +112,7 @@ impl TopicReader {
             .watch
             .insert(DivergenceWatch::new(cursor.fingerprints.clone()));
 
-        // Compare each partition. The reader was not following the log until now, so a missing
-        // record counts as not observed (`false`).
+        // Compare each partition. The reader has not been following the log until now.
         let mut accepted_divergence = None;
         for (partition, fingerprint) in cursor.fingerprints.clone() {
             let loss = Loss::Diverged {
@@ -119,7 +120,7 @@ impl TopicReader {
             };
             let client = self.consumer.client();
             match watch
-                .compare(client, &self.topic.name, partition, false)
+                .compare(client, &self.topic.name, partition, Presence::Absent)
                 .await
             {
                 Err(error @ SourceError::Diverged { .. })
@@ -326,7 +327,7 @@ impl TopicReader {
     /// Fetches once, checks that the records are from the expected log, and queues them.
     async fn fetch(&mut self, wait: Duration) -> Result<(), SourceError> {
         let positions = self.consumer.positions().iter();
-        let starts = Offsets::from_iter(positions.map(|((_, index), offset)| (*index, *offset)));
+        let starts = Offsets::from_iter(positions.map(|(name, offset)| (name.partition, *offset)));
         let polled = self.consumer.poll(wait).await;
         // One compressed record can grow the buffers to 128 MiB, which a job would otherwise keep.
         self.consumer.release_buffers();
@@ -396,7 +397,7 @@ impl TopicReader {
         }
 
         // Find the partition whose position is outside its log.
-        for ((topic, partition), &offset) in self.consumer.positions() {
+        for (TopicPartition { topic, partition }, &offset) in self.consumer.positions() {
             let Some(available) = current.partitions.get(partition) else {
                 continue;
             };

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use tailwater_schema::{
-    DEPENDENCIES_MAX, RegistryClient, RegistryError, SchemaSource, UnionStyle, check_limit,
-    schema_id_header, split_schema_id, subject_name,
+    DEPENDENCIES_MAX, RegistryClient, RegistryError, SchemaPayload, SchemaSource, UnionStyle,
+    check_limit, schema_id_header, split_schema_id, subject_name,
 };
 
 use crate::{Record, SourceError};
@@ -72,7 +72,7 @@ pub fn registered_schema_id(
 ) -> Result<Option<i32>, SourceError> {
     let header = id_header(record, is_key).and_then(|index| record.headers[index].value.as_deref());
     let bytes = if is_key { &record.key } else { &record.value };
-    let Some((id, payload)) = bytes
+    let Some(SchemaPayload { id, payload }) = bytes
         .as_deref()
         .and_then(|bytes| split_schema_id(bytes, header))
     else {

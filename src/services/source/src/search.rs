@@ -1,5 +1,7 @@
 //! Search as a source of records, so that SQL can use it without depending on the index.
 
+use std::error::Error;
+
 use futures_util::future::BoxFuture;
 use tailwater_analytics_api::SearchRequest;
 use tailwater_client::Record;
@@ -18,11 +20,11 @@ pub struct ScoredRecord {
 
 /// A search over the indexes of topics.
 pub trait TopicSearch: Send + Sync {
-    /// Returns the matching records that `caller` may read, best first. The error is a message for
-    /// the caller.
+    /// Returns the matching records that `caller` may read, best first. The error's message may be
+    /// shown to the caller.
     fn search(
         &self,
         caller: Caller,
         request: SearchRequest,
-    ) -> BoxFuture<'_, Result<Vec<ScoredRecord>, String>>;
+    ) -> BoxFuture<'_, Result<Vec<ScoredRecord>, Box<dyn Error + Send + Sync>>>;
 }

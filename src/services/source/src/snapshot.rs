@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tailwater_client::{Client, Error, ErrorCode, OffsetQuery, Tokio, Topic};
+use tailwater_client::{Client, Error, ErrorCode, OffsetLookup, OffsetQuery, Tokio, Topic};
 use uuid::Uuid;
 
 use crate::SourceError;
@@ -34,12 +34,13 @@ impl TopicSnapshot {
 
         // Request the offsets of every partition. `Client::bounds` would leave out those without a
         // leader.
-        let query = |at| {
-            let partitions = topic.partitions.iter();
-            Vec::from_iter(
-                partitions.map(|partition| (Arc::clone(&topic.name), partition.index, at)),
-            )
-        };
+        let query =
+            |at| {
+                let partitions = topic.partitions.iter();
+                Vec::from_iter(partitions.map(|partition| {
+                    OffsetLookup::new(Arc::clone(&topic.name), partition.index, at)
+                }))
+            };
         let starts = Box::pin(client.offsets_or_end(&query(OffsetQuery::Earliest))).await?;
         let ends = Box::pin(client.offsets_or_end(&query(OffsetQuery::Latest))).await?;
 

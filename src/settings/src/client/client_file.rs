@@ -10,8 +10,8 @@ use std::path::Path;
 use anyhow::Context as _;
 use tailwater_terminal::Usage;
 
-use crate::properties::{self, Entry};
-use crate::providers::Providers;
+use crate::properties::{self, Entry, PropertiesError};
+use crate::providers::{InvalidProvider, ProviderError, Providers};
 
 const JAAS: &str = "sasl.jaas.config";
 
@@ -22,6 +22,17 @@ pub(super) struct ClientFile {
     pub(super) settings: Vec<(String, String)>,
     /// Unsupported keys that look like security settings.
     pub(super) ignored_security_keys: Vec<String>,
+}
+
+/// The reason why the contents of a client properties file are invalid.
+#[derive(Debug, thiserror::Error)]
+enum ClientFileError {
+    #[error(transparent)]
+    Syntax(#[from] PropertiesError),
+    #[error(transparent)]
+    Provider(#[from] InvalidProvider),
+    #[error("{key}: {reason}")]
+    Placeholder { key: String, reason: ProviderError },
 }
 
 /// Reads the file and drops the entries that `is_supported` rejects, since one file often serves
@@ -39,7 +50,10 @@ pub(super) fn read(
     Ok(file.map_err(|error| Usage(format!("{}: {error}", path.display())))?)
 }
 
-fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFile, String> {
+fn parse(
+    bytes: &[u8],
+    is_supported: fn(&str, &str) -> bool,
+) -> Result<ClientFile, ClientFileError> {
     let entries = properties::parse(&properties::decode(bytes))?;
 
     // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode
@@ -51,8 +65,7 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
         .chain(as_java.iter().filter(|entry| entry.key == JAAS));
     let mut values: BTreeMap<&str, &str> = all.map(|entry| (&*entry.key, &*entry.value)).collect();
 
-    let providers =
-        Providers::declared(&values).map_err(|error| format!("{}: {}", error.key, error.reason))?;
+    let providers = Providers::declared(&values)?;
 
     // Go through the entries backwards and take each key only once, so that its last occurrence
     // decides its position.
@@ -62,9 +75,13 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
             continue;
         };
         if is_supported(key, value.trim()) {
-            let value = providers
-                .resolve(value)
-                .map_err(|reason| format!("{key}: {reason}"))?;
+            let value =
+                providers
+                    .resolve(value)
+                    .map_err(|reason| ClientFileError::Placeholder {
+                        key: key.clone(),
+                        reason,
+                    })?;
             let value = match &**key {
                 // Java clients trim every value, but `sasl.password` is a librdkafka key, and
                 // librdkafka keeps trailing spaces.

@@ -6,4 +6,6 @@ pub mod credentials;
 pub mod profiles;
 mod target;
 
-pub use target::{BlockingClient, Target, client_config, client_config_from_secret};
+pub use target::{
+    BlockingClient, ResolvedTarget, Target, client_config, client_config_from_secret,
+};

@@ -23,6 +23,14 @@ const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
 /// The blocking client that the commands use.
 pub type BlockingClient = Client<Thread>;
 
+/// The brokers and the client settings of a [`Target`], merged from all their sources.
+pub struct ResolvedTarget {
+    /// The bootstrap servers, as `HOST:PORT,...`.
+    pub bootstrap: String,
+    /// The client properties, each `KEY=VALUE`. They may contain secrets.
+    pub settings: Vec<String>,
+}
+
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Target {
@@ -85,7 +93,7 @@ impl Target {
     ///
     /// The servers come from the first of these that names any: `-b`, `-X`, `-F`, `--profile`, the
     /// environment, and the active profile.
-    pub fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
+    pub fn resolved(&self) -> anyhow::Result<ResolvedTarget> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
 
@@ -133,7 +141,10 @@ impl Target {
             .filter(|setting| servers_of(setting).is_none());
         profile.settings.extend(settings.cloned());
         self.warn_once(&ignored_keys);
-        Ok((profile.bootstrap, profile.settings))
+        Ok(ResolvedTarget {
+            bootstrap: profile.bootstrap,
+            settings: profile.settings,
+        })
     }
 
     /// Prints warnings about these settings, once per process: a command may connect many times.
@@ -166,13 +177,16 @@ impl Target {
 
     /// Builds the client configuration.
     pub fn config(&self) -> anyhow::Result<Config> {
-        let (bootstrap, settings) = self.resolved()?;
+        let ResolvedTarget {
+            bootstrap,
+            settings,
+        } = self.resolved()?;
         client_config(&bootstrap, &settings)
     }
 
     /// Returns the CAs that the settings name, or `None` for the system's.
     pub fn truststore(&self) -> anyhow::Result<Option<Keystore>> {
-        let (_, settings) = self.resolved()?;
+        let settings = self.resolved()?.settings;
         let mut credentials = Credentials::default();
         for (key, value) in settings
             .iter()
@@ -214,9 +228,9 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
             .split_once("://")
             .map_or(entry, |(_, address)| address)
     });
-    let brokers: Result<Vec<Address>, String> =
+    let brokers: Result<Vec<Address>, _> =
         addresses.map(|address| address.trim().parse()).collect();
-    let mut config = Config::new(brokers.map_err(Usage)?);
+    let mut config = Config::new(brokers.map_err(|error| Usage(error.to_string()))?);
 
     let mut credentials = Credentials::default();
     for setting in settings {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, is_color_allowed, one_line};
 use tracing::level_filters::LevelFilter;
+use tracing::subscriber::SetGlobalDefaultError;
 use tracing::{Event, Level, Metadata};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::Targets;
@@ -27,7 +28,7 @@ pub use levels::Levels;
 pub use recent::RecentLines;
 use summary::Summarizer;
 
-use crate::{Settings, Warning, words};
+use crate::{Settings, SettingsError, Warning, keyword};
 
 /// The log target of the event that lists the broker's counters. It is the only multi-line event,
 /// and contains no untrusted text.
@@ -69,14 +70,25 @@ pub struct LogConfig {
     is_color_allowed: bool,
 }
 
+/// The reason why logging cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// The filter names an unknown level.
+    #[error("`{0}` is not a level: expected off, error, warn, info, debug or trace")]
+    UnknownLevel(String),
+    /// The process already has a log.
+    #[error(transparent)]
+    AlreadyStarted(#[from] SetGlobalDefaultError),
+}
+
 impl LogConfig {
     /// Reads `log-format` and `log-level`.
     ///
     /// # Errors
-    /// A value is invalid. The error is a message for the user.
-    pub fn of(settings: &Settings) -> Result<Self, String> {
+    /// A value is invalid.
+    pub fn of(settings: &Settings) -> Result<Self, SettingsError> {
         let choices = [("text", LogFormat::Text), ("json", LogFormat::Json)];
-        let format = settings.parse("log-format", |text| words(text, &choices))?;
+        let format = settings.parse("log-format", |text| keyword(text, &choices))?;
         let filter = settings.parse("log-level", |text| {
             parse_filter(text).map(|_| text.to_owned())
         })?;
@@ -92,11 +104,10 @@ impl LogConfig {
 ///
 /// The parser of [`Targets`] is not used. It would take a mistyped level such as `inof` for the
 /// name of a logger, and turn all other loggers off.
-fn parse_filter(text: &str) -> Result<Targets, String> {
+fn parse_filter(text: &str) -> Result<Targets, LogError> {
     let level = |text: &str| {
-        text.parse::<LevelFilter>().map_err(|_| {
-            format!("`{text}` is not a level: expected off, error, warn, info, debug or trace")
-        })
+        text.parse::<LevelFilter>()
+            .map_err(|_| LogError::UnknownLevel(text.to_owned()))
     };
     let mut targets = Targets::new().with_default(LevelFilter::WARN);
     for directive in text.split_terminator(',').map(str::trim) {
@@ -126,7 +137,7 @@ pub fn log_build() {
 ///
 /// # Errors
 /// The process already has a log.
-pub fn start(config: &LogConfig) -> Result<Log, String> {
+pub fn start(config: &LogConfig) -> Result<Log, LogError> {
     let log = Log {
         levels: Arc::new(Levels::new(parse_filter(&config.filter)?)),
         recent: Arc::default(),
@@ -215,6 +226,6 @@ impl Layer<Registry> for EventRouter {
 /// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, this does not forward the
 /// records of the `log` crate. The TLS library logs through that crate, so a hostile peer could
 /// otherwise flood the log.
-fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), String> {
-    tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())
+fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), LogError> {
+    Ok(tracing::subscriber::set_global_default(subscriber)?)
 }

@@ -1,22 +1,23 @@
 //! The WAL bypass, which writes large appends only once. See docs/decisions/wal-bypass.md.
 //!
 //! An ordinary append is written twice: to the shard's write-ahead log (WAL), and later to its
-//! segment file. A *round* is the appends of one log that share a write and an fsync here. A *mark*
-//! is a WAL entry without records, such as a new log start offset or the start of a leader epoch.
-//! *Pending bytes* are the accepted appends that a shard still holds in memory; at their limit,
-//! producers wait.
+//! segment file.
 //!
-//! A large append waits in its log's [`queue`]. The log's [`writer`] task writes it to the segment
-//! file and fsyncs that. Only then does it hand the WAL a small
-//! [external entry](crate::wal::external), which commits the records like any other entry. Recovery
-//! ignores segment data without such an entry.
+//! A large append instead waits in its log's [`queue`]. The log's [`writer`] task writes the
+//! leading batches (a *round*) to the segment file and fsyncs that. Only then does it hand the WAL
+//! a small [external entry](crate::wal::external), which commits the records like any other entry.
+//! Recovery ignores segment data without such an entry.
+//!
+//! Until that entry is durable, the append counts as *pending bytes*: the accepted appends that a
+//! shard still holds in memory. At their limit, producers wait.
 //!
 //! Invariants:
 //!
 //! - An external entry is queued for the WAL only after its records, and everything before them in
 //!   their segment file, are durable.
 //! - A log's entries reach the WAL in append order: while its queue is open, small appends and
-//!   marks go through it too. Other logs' entries can overtake them.
+//!   *marks* (entries without records, such as a new log start offset) go through it too. Other
+//!   logs' entries can overtake them.
 //! - A checkpoint is written only after the queued appends that it describes have reached the WAL.
 //! - The writer never waits for the WAL, which may itself be waiting for a checkpoint.
 
@@ -65,7 +66,7 @@ pub(crate) struct Bypass {
     /// One permit per log that is being written.
     writes: Semaphore,
     /// Whether shutdown has discarded appends. The logs in memory then stay ahead of the disk.
-    has_abandoned: Cell<bool>,
+    has_discarded_at_shutdown: Cell<bool>,
     /// Memory of the external entries that are not durable yet, which the tail cache may be unable
     /// to evict.
     pub(crate) uncommitted_bytes: Cell<usize>,
@@ -86,8 +87,9 @@ impl Bypass {
         // batch.
         let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
 
-        // An external entry needs a whole block in the segment, and a batch that is too large for
-        // the WAL must bypass it.
+        // Clamp the threshold. It must exceed one block, because an external entry needs a whole
+        // block in the segment. It must not exceed the largest WAL entry, because a larger batch
+        // has no other path than the bypass.
         let bytes_min = config
             .bypass_bytes_min
             .clamp(BLOCK_BYTES + 1, wal.body_bytes_max);
@@ -102,7 +104,7 @@ impl Bypass {
             open: RefCell::default(),
             opened: Cell::new(0),
             writes: Semaphore::new(WRITES_MAX),
-            has_abandoned: Cell::new(false),
+            has_discarded_at_shutdown: Cell::new(false),
             uncommitted_bytes: Cell::new(0),
         }
     }
@@ -116,7 +118,8 @@ impl Bypass {
     ///
     /// # Errors
     /// Fails if the shard shuts down, or with an [out of space](StorageError::is_no_space) error if
-    /// an append is waiting for disk space. The caller may be the task that has to free it.
+    /// an append is waiting for disk space. Waiting for that append could deadlock, because the
+    /// caller may be the task that has to free the space.
     pub(crate) async fn drain(&self) -> Result<Drained, StorageError> {
         // Note each queue's current end, so that later appends do not prolong the wait.
         let queues: Vec<_> = {
@@ -133,7 +136,7 @@ impl Bypass {
             }
         }
 
-        if self.has_abandoned.get() {
+        if self.has_discarded_at_shutdown.get() {
             Err(StorageError::ShuttingDown)
         } else {
             Ok(drained)

@@ -29,7 +29,8 @@ pub(crate) struct QueuedBatch {
     pub(crate) body: Bytes,
     pub(crate) span: LogSpan,
     pub(crate) stamp: BatchStamp,
-    /// Whether the batch becomes visible as soon as it survives a process crash.
+    /// Whether the batch is write-cached (`write.caching`), and so becomes visible as soon as it
+    /// survives a process crash.
     pub(crate) is_cached: bool,
 }
 
@@ -106,7 +107,7 @@ pub(crate) struct BypassQueue {
     uncommitted: RefCell<VecDeque<Uncommitted>>,
     /// Whether the last round was large enough to be written directly. The log then also sends its
     /// medium-sized batches here, while the disk is short of bandwidth.
-    pub(crate) has_run: Cell<bool>,
+    pub(crate) was_last_round_large: Cell<bool>,
     /// When the write or fsync in flight began.
     pub(super) write_began: Cell<Option<Instant>>,
 }
@@ -146,7 +147,8 @@ impl BypassQueue {
         is_accepted
     }
 
-    /// Returns the number of items that must be handed over for the queue to be empty.
+    /// Returns the number of items that were ever queued. Waiting for this count waits for all the
+    /// items that are in the queue now.
     pub(crate) fn pushed(&self) -> u64 {
         match self.discarded_from.get() {
             // After a discard, no count is ever reached, so every wait ends as discarded.
@@ -163,8 +165,8 @@ impl BypassQueue {
         self.discarded_from.get().or(queued)
     }
 
-    /// Returns the number of items that must be handed over for the records below `end_offset` to
-    /// be in the WAL, or `None` if they already are.
+    /// Returns the count to [wait](Self::wait) for until the records below `end_offset` are in the
+    /// WAL, or `None` if they already are.
     pub(crate) fn count_for(&self, end_offset: i64) -> Option<u64> {
         if self.first_offset()? >= end_offset {
             return None;
@@ -175,6 +177,8 @@ impl BypassQueue {
             item.batch()
                 .is_some_and(|batch| batch.span.base < end_offset)
         };
+
+        // Leave out the items behind the last batch that is needed.
         let unneeded_at_back = items.iter().rev().position(is_needed).unwrap_or(0);
         Some(self.pushed() - unneeded_at_back as u64)
     }

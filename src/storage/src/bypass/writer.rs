@@ -1,22 +1,22 @@
 //! The task that writes a log's large appends directly to their segment file. The write-ahead log
 //! (WAL) then needs only a description of the records, so they are not written twice.
 //!
-//! - The *bypass* is this path around the WAL. Each log has a queue for it.
-//! - A *round* is the leading batches of the queue, which share one write and one fsync.
-//! - An *external entry* is the WAL entry that describes a round's records.
-//! - A *mark* is a WAL entry without records, such as a new log start offset or the start of a
-//!   leader epoch.
-//! - The *backlog* is the log's earlier records that are so far only in the WAL.
+//! [`run`] empties the log's *bypass queue* one *round* at a time. A round is the leading batches
+//! of the queue, which share one write and one fsync.
 //!
-//! [`run`] empties the queue round by round. A large round is written to the segment file and then
-//! committed with an external entry. A small round, or a mark, is passed to the WAL as ordinary
-//! entries.
+//! - A large round is written to the segment file and fsynced. It is then committed with an
+//!   *external entry*, the WAL entry that describes its records.
+//! - A small round is passed to the WAL as ordinary entries. So is a *mark*, an entry without
+//!   records, such as a new log start offset.
+//!
+//! The file must have no hole, so a large round is preceded by the *backlog*: the segment's earlier
+//! records that are so far only in the WAL.
 //!
 //! Direct I/O writes whole blocks, so a round's write also includes the earlier bytes of its first
 //! block:
 //!
 //! ```text
-//!   from              first_block    span.position            end
+//!   durable_len       first_block    span.position            end_position
 //!    |---- backlog ----|--- prefix ---|-------- round ---------|
 //!    '--- read back from the WAL -----'
 //! ```
@@ -74,8 +74,9 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
 
         // A mark, or a round that is too small for a write of its own, goes through the WAL.
         let round = queue.next_round(shared.bypass.round_limits);
-        queue.has_run.set(bytes_of(&round) >= bytes_min);
-        if !queue.has_run.get() {
+        let is_large = bytes_of(&round) >= bytes_min;
+        queue.was_last_round_large.set(is_large);
+        if !is_large {
             // The round is empty if the first item is a mark. Pass that one item then.
             writer.pass_to_wal(round.len().max(1));
             continue;
@@ -115,10 +116,17 @@ fn span_of(round: &[QueuedBatch]) -> LogSpan {
     merged.expect("a round has a batch")
 }
 
+/// The bytes of one write to a segment file.
+struct Assembled {
+    /// The whole blocks to write.
+    buf: SharedBuf,
+    /// The new batches within `buf`.
+    records: Bytes,
+}
+
 /// Copies the batches into an aligned buffer, after `prefix`, and patches their base offsets and
-/// leader epochs. This is their only copy between the request frame and the disk. Returns the
-/// buffer, and the batches within it.
-async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes) {
+/// leader epochs. This is their only copy between the request frame and the disk.
+async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> Assembled {
     let begin: usize = prefix.iter().map(Bytes::len).sum();
     let end = begin + bytes_of(round);
     let pieces = prefix.iter().chain(round.iter().map(|batch| &batch.body));
@@ -132,7 +140,7 @@ async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes)
 
     let buf = buf.freeze();
     let records = buf.bytes().slice(begin..end);
-    (buf, records)
+    Assembled { buf, records }
 }
 
 /// The state of one log's writer task.
@@ -155,6 +163,9 @@ impl Writer<'_> {
         let bypass = &self.shared.bypass;
         for _ in 0..LINGER_STEPS {
             let round = self.queue.next_round(bypass.round_limits);
+
+            // The round cannot grow if a mark or one of its limits has already ended it before the
+            // end of the queue, or if the shard admits no more appends.
             let can_grow = round.len() == self.queue.len() && !self.shared.wal.is_pending_full();
             if !can_grow || bytes_of(&round) >= bypass.bytes_min {
                 return;
@@ -174,26 +185,30 @@ impl Writer<'_> {
             return Ok(());
         }
 
-        // Open the file. A segment flush may have advanced `from` during the wait for the lock.
-        let from = log.unflushed_segment(base).durable_len;
-        let mut segment = lock.open(shared, log, from).await?;
+        // Open the file. A segment flush may have advanced the durable length during the wait for
+        // the lock.
+        let durable_len = log.unflushed_segment(base).durable_len;
+        let mut segment = lock.open(shared, log, durable_len).await?;
 
         // Take the round only now, because more batches may have arrived meanwhile.
         let round = queue.next_round(shared.bypass.round_limits);
         let span = span_of(&round);
         let len = bytes_of(&round);
-        let end = span.position + len as u64;
+        let end_position = span.position + len as u64;
         // Do not report a huge batch as a stall: it takes long without any fault of the disk.
         queue.write_began.set((len <= ROUND_BYTES_MAX).then(now));
-        segment.extend(shared, end, log.segment_bytes()).await?;
+        segment
+            .extend(shared, end_position, log.segment_bytes())
+            .await?;
 
         // Write the backlog first, so that the file has no hole before the round.
         let first_block = span.position / BLOCK * BLOCK;
-        if from < first_block
-            && !mutant::is_injected(Mutant::BypassSkipsBacklog)
-            && !Box::pin(self.write_backlog(&segment, name, from, first_block)).await?
-        {
-            return Ok(());
+        if durable_len < first_block && !mutant::is_injected(Mutant::BypassSkipsBacklog) {
+            let is_written =
+                Box::pin(self.write_backlog(&segment, name, durable_len, first_block)).await?;
+            if !is_written {
+                return Ok(());
+            }
         }
 
         // Write the round, together with the earlier bytes of its first block, and fsync it.
@@ -201,7 +216,7 @@ impl Writer<'_> {
             self.assert_cannot_continue();
             return Ok(());
         };
-        let (buf, records) = assemble(&prefix, &round).await;
+        let Assembled { buf, records } = assemble(&prefix, &round).await;
         let file = &segment.file;
         let class = IoClass::Bypass;
         let written = file.write(class, first_block, &buf).await;
@@ -214,7 +229,10 @@ impl Writer<'_> {
         // Only now that the records are durable may the WAL refer to them.
         if self.can_continue() {
             self.commit(&round, records, footprint(buf.len()));
-            log.record_bypassed(base, from..last_block_position(end));
+
+            // The last partial block does not count as durable in the file, because the next write
+            // overwrites it. The external entry has a copy of it.
+            log.record_bypassed(base, durable_len..last_block_position(end_position));
         }
         lock.keep(segment).await;
         Ok(())
@@ -268,7 +286,7 @@ impl Writer<'_> {
             self.log
                 .push_to_wal(self.shared, entry, fsync_now(is_cached))
         });
-        self.admit_if_full();
+        self.use_wal_reserve_if_disk_full();
     }
 
     /// Hands the first `count` items to the WAL as ordinary entries.
@@ -283,11 +301,12 @@ impl Writer<'_> {
             let last = items.into_iter().map(push).max();
             last.expect("at least one item is handed over")
         });
-        self.admit_if_full();
+        self.use_wal_reserve_if_disk_full();
     }
 
-    /// Keeps accepted appends from waiting for a WAL file that a full disk has no space for.
-    fn admit_if_full(&self) {
+    /// Lets the entries that were just handed over use the WAL's reserved space if the disk is
+    /// full. They would otherwise wait for a new WAL file, for which there is no space.
+    fn use_wal_reserve_if_disk_full(&self) {
         if self.shared.is_full() {
             self.shared.wal.admit_pending();
         }
@@ -326,8 +345,9 @@ impl Writer<'_> {
 
     /// Discards the queued items. None of them has been acknowledged.
     fn discard(&self) {
+        // If the log is neither dropped nor offline, the cause is a shutdown.
         if self.log.is_available() {
-            self.shared.bypass.has_abandoned.set(true);
+            self.shared.bypass.has_discarded_at_shutdown.set(true);
         }
         for item in self.queue.discard(self.log.log_end_offset().0) {
             self.release(&item);

@@ -2,17 +2,18 @@
 //! recovery starts to replay the write-ahead log (WAL). This module tracks the changes since the
 //! last checkpoint, and makes the WAL durable before it writes the next.
 //!
-//! - An *LSN* is a position in the WAL.
-//! - A *full* checkpoint lists every log. Any other lists only the changed logs.
-//! - A *tombstone* is the checkpoint entry of a dropped log. It keeps recovery from bringing the
-//!   log back from entries that are still in the WAL.
-//! - The *bypass* writes a large append directly to its segment file instead of to the WAL.
-//! - A *generation* is one run of the broker.
-//! - A log's *timeline* is a counter that increases with every truncation.
+//! [`checkpoint`] takes three steps:
 //!
-//! [`checkpoint`] first collects the state of the changed logs from memory. That state may describe
-//! appends that are not durable yet, so it then waits for the bypass and the WAL, and only then
-//! writes the record. If it fails or gives up, the changes are put back for the next checkpoint.
+//! 1. It collects the state of the changed logs from memory, or of every log for a *full*
+//!    checkpoint. A dropped log gets a *tombstone*, an entry that keeps recovery from bringing the
+//!    log back from what is still in the WAL.
+//! 2. That state may describe appends that are not durable yet. It therefore waits for the *bypass*
+//!    (the large appends that go directly to their segment files), and then for the WAL.
+//! 3. It adds the WAL positions (*LSNs*), and writes the record.
+//!
+//! If it fails or gives up, the changes are put back for the next checkpoint.
+//!
+//! Each *generation* (run of the broker) has its own WALs and checkpoints.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -42,7 +43,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Checkpointer {
     /// Logs changed since the last checkpoint, without duplicates.
     pub(crate) changed: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped since the last checkpoint, each with the timeline for its
+    /// Logs dropped since the last checkpoint, each with the timeline (truncation count) for its
     /// [tombstone](LogCheckpoint::dropped).
     pub(crate) dropped: RefCell<Vec<(TopicPartition, Timeline)>>,
     /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every
@@ -103,7 +104,8 @@ impl Checkpointer {
 }
 
 /// Returns whether the metadata entries below `end` are already in a snapshot, can be put in one,
-/// or are no longer needed because the directory was converted.
+/// or are no longer needed because the directory was converted from a standalone broker's to a
+/// cluster node's, which keeps its metadata in a log of its own.
 pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
 
@@ -190,11 +192,12 @@ async fn write_checkpoint(
         CheckpointKind::FreeWal { replay_lsn } => Some(replay_lsn),
         CheckpointKind::Ordinary | CheckpointKind::RetireGenerations => None,
     };
-    let retires = kind == CheckpointKind::RetireGenerations;
+    let frees_wal = replay_lsn.is_some();
+    let retires_generations = kind == CheckpointKind::RetireGenerations;
 
     // A checkpoint that frees no WAL file must not wait for WAL space. It holds the lock that the
     // checkpoint which would free a file needs, so give up instead.
-    if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
+    if !frees_wal && !shared.wal.durable_unless_starved().await? {
         return Ok(false);
     }
 
@@ -207,11 +210,14 @@ async fn write_checkpoint(
         dropped,
         metadata_upto,
     } = collect_contents(shared, full).await?;
-    let durable = match replay_lsn {
-        Some(_) => shared.wal.drain().await.map(|()| true)?,
-        None => shared.wal.durable_unless_starved().await?,
+    let is_durable = if frees_wal {
+        // This wait may use the WAL's reserved space, so a full WAL does not block it.
+        shared.wal.drain().await?;
+        true
+    } else {
+        shared.wal.durable_unless_starved().await?
     };
-    if !durable {
+    if !is_durable {
         restore_changed(shared, &changed, dropped);
         return Ok(false);
     }
@@ -220,7 +226,7 @@ async fn write_checkpoint(
     let wal_end = shared.wal.end_lsn();
     checkpoint_record.replay_lsn = replay_lsn.unwrap_or_else(|| shared.wal.replay_lsn());
     checkpoint_record.durable_lsn = shared.wal.durable_lsn();
-    checkpoint_record.retired_below = if retires {
+    checkpoint_record.retired_below = if retires_generations {
         shared.generation
     } else {
         shared.checkpoints.retired_below.get()
@@ -228,7 +234,7 @@ async fn write_checkpoint(
 
     // The seals record where the previous generations' WALs end. Repeat them for as long as those
     // WALs are needed.
-    if shared.wal.shard == 0 && !retires {
+    if shared.wal.shard == 0 && !retires_generations {
         checkpoint_record
             .seals
             .clone_from(&shared.checkpoints.seals.borrow());
@@ -240,13 +246,7 @@ async fn write_checkpoint(
     }
 
     // The checkpoint is durable. Update the state in memory to match it.
-    update_tombstones(
-        shared,
-        dropped,
-        &checkpoint_record,
-        wal_end,
-        replay_lsn.is_some(),
-    );
+    update_tombstones(shared, dropped, &checkpoint_record, wal_end, frees_wal);
     shared
         .checkpoints
         .completed
@@ -279,10 +279,10 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
         let changed = std::mem::take(&mut *shared.checkpoints.changed.borrow_mut());
         let dropped = std::mem::take(&mut *shared.checkpoints.dropped.borrow_mut());
         let mut checkpoint_record = CheckpointRecord {
-            partitions: log_entries(shared, &changed, &dropped, full),
+            partitions: take_log_entries(shared, &changed, &dropped, full),
             ..CheckpointRecord::default()
         };
-        let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
+        let metadata_upto = add_metadata_snapshot(shared, &mut checkpoint_record, full);
 
         let drained = if mutant::is_injected(Mutant::CheckpointOvertakesBypass) {
             Ok(Drained::Completely)
@@ -305,7 +305,8 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
 }
 
 /// Returns the entries of the dropped and changed logs or, with `full`, of all logs and tombstones.
-fn log_entries(
+/// Clears the changed logs' flags, so that their next change lists them again.
+fn take_log_entries(
     shared: &StorageShard,
     changed: &[TopicPartition],
     dropped: &[(TopicPartition, Timeline)],
@@ -351,26 +352,33 @@ fn update_tombstones(
     // shard needs previous generations. They must also outlast any copy of the log's records that
     // is still on its way to a newer WAL file. So they start without a bound (`u64::MAX`), and get
     // one below when a WAL file is next freed, because no copy is in flight then.
-    let lsn;
-    let has_previous;
+    let new_tombstone_lsn;
+    let needs_previous_generations;
     if shared.is_cluster_node() {
-        lsn = u64::MAX;
-        has_previous = shared.previous.handoff.has_previous();
+        new_tombstone_lsn = u64::MAX;
+        needs_previous_generations = shared.previous.handoff.has_previous();
     } else {
-        lsn = wal_end;
-        has_previous = shared.previous.is_needed.get();
+        new_tombstone_lsn = wal_end;
+        needs_previous_generations = shared.previous.is_needed.get();
     }
 
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
     for (tp, timeline) in dropped {
-        tombstones.insert(tp, Tombstone { timeline, lsn });
+        tombstones.insert(
+            tp,
+            Tombstone {
+                timeline,
+                lsn: new_tombstone_lsn,
+            },
+        );
     }
 
     tombstones.retain(|_, tombstone| {
         if frees_wal {
             tombstone.lsn = tombstone.lsn.min(wal_end);
         }
-        has_previous || tombstone.lsn > checkpoint_record.replay_lsn
+        let may_be_replayed = tombstone.lsn > checkpoint_record.replay_lsn;
+        needs_previous_generations || may_be_replayed
     });
 }
 
@@ -390,7 +398,7 @@ fn restore_changed(
 
 /// Adds a metadata snapshot to the checkpoint if it is a full checkpoint or the metadata has
 /// changed. Returns the number of metadata entries that the added snapshot covers.
-fn take_metadata(
+fn add_metadata_snapshot(
     shared: &StorageShard,
     checkpoint_record: &mut CheckpointRecord,
     full: bool,

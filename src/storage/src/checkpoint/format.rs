@@ -109,7 +109,7 @@ impl CheckpointHeader {
 }
 
 /// Reads an LSN, rejecting values that are not block-aligned.
-fn lsn(r: &mut Reader<'_>) -> Result<u64, DecodeError> {
+fn read_lsn(r: &mut Reader<'_>) -> Result<u64, DecodeError> {
     match r.u62()? {
         lsn if lsn.is_multiple_of(BLOCK) => Ok(lsn),
         _ => Err(r.error(MalformedReason::Invalid("LSN"))),
@@ -146,7 +146,8 @@ impl CheckpointRecord {
         w
     }
 
-    /// Encodes the record after `skip` zero bytes, padded to whole blocks.
+    /// Encodes the record after `skip` zero bytes, padded to whole blocks. The first record of a
+    /// file uses `skip` to leave space for the file header.
     pub(crate) fn encode(&self, counter: u64, seq: u64, skip: usize) -> DmaBuf {
         let body = self.body();
         let mut buf = DmaBuf::zeroed(skip + blocks(CHECKPOINT_HEADER_BYTES + body.len()));
@@ -176,8 +177,8 @@ impl CheckpointRecord {
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut checkpoint_record = Self {
-            replay_lsn: lsn(r)?,
-            durable_lsn: lsn(r)?,
+            replay_lsn: read_lsn(r)?,
+            durable_lsn: read_lsn(r)?,
             retired_below: Generation(r.u62()?),
             ..Self::default()
         };
@@ -186,7 +187,7 @@ impl CheckpointRecord {
             checkpoint_record.seals.push(Seal {
                 generation: Generation(r.u62()?),
                 shard: r.u16()?,
-                end_lsn: lsn(r)?,
+                end_lsn: read_lsn(r)?,
             });
         }
 

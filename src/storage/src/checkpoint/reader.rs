@@ -1,11 +1,10 @@
 //! Reads checkpoint files during recovery. A checkpoint stores the state of a shard's logs, so that
 //! recovery does not need the older part of the write-ahead log (WAL).
 //!
-//! - A *generation* is one run of the broker.
-//! - A *slot* is one of the up to two checkpoint files of a generation and shard.
-//! - A *full* checkpoint lists every log. Each file starts with one.
-//! - A *record* is one checkpoint in a file. Those after the first list only the changed logs.
-//! - A file's *counter* increases with each full checkpoint.
+//! Each shard has up to two checkpoint files (*slots*) per *generation* (run of the broker). A file
+//! starts with a *full* checkpoint, which lists every log. Each later *record* in it is a
+//! checkpoint that lists only the changed logs. A new full checkpoint overwrites the other slot,
+//! and gives it a higher *counter*.
 //!
 //! [`read_all`] reads both slots, and keeps the valid one with the higher counter. Invalid data is
 //! corruption if something proves that it was once durable. Otherwise it may be a torn write, and
@@ -24,7 +23,7 @@ use super::format::{CHECKPOINT_HEADER_BYTES, CheckpointHeader, CheckpointRecord}
 use super::writer::{directory, file_name, number};
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind, HeaderProblem};
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, TopicPartition, WalId};
 use crate::read_retry::read_whole;
 
 /// The valid records of one checkpoint file, oldest first.
@@ -35,7 +34,7 @@ pub(crate) struct CheckpointFile {
     pub(crate) counter: u64,
     pub(crate) checkpoint_records: Vec<CheckpointRecord>,
     /// File position of non-zero trailing bytes that are not a valid record, if any.
-    pub(crate) rest: Option<u64>,
+    pub(crate) invalid_tail_position: Option<u64>,
     pub(crate) path: PathBuf,
     /// The generation that wrote the file.
     pub(crate) generation: Generation,
@@ -53,27 +52,33 @@ pub(crate) struct InvalidCheckpoint {
     pub(crate) position: u64,
 }
 
+impl InvalidCheckpoint {
+    pub(crate) fn wal_id(&self) -> WalId {
+        WalId::new(self.generation, self.shard)
+    }
+}
+
 impl CheckpointFile {
     /// Returns the checkpoint number of the last complete record.
     pub(crate) fn number(&self) -> u64 {
         number(self.counter, self.checkpoint_records.len() as u64)
     }
 
-    /// Drops the entries of partitions in `named`, which a later checkpoint supersedes, and adds
-    /// this file's partitions to `named`.
-    fn drop_superseded(&mut self, named: &mut BTreeSet<TopicPartition>) {
+    /// Drops the entries that a later checkpoint supersedes. `seen` holds the partitions that later
+    /// checkpoints list, and this file's partitions are added to it.
+    fn drop_superseded(&mut self, seen: &mut BTreeSet<TopicPartition>) {
         for checkpoint_record in self.checkpoint_records.iter_mut().rev() {
             let records = &mut checkpoint_record.partitions;
-            records.retain(|record| !named.contains(&record.tp));
+            records.retain(|record| !seen.contains(&record.tp));
             records.shrink_to_fit();
-            named.extend(records.iter().map(|record| record.tp));
+            seen.extend(records.iter().map(|record| record.tp));
         }
     }
 }
 
 /// Parses a checkpoint file's name into its generation and shard. Accepts only the exact spelling
 /// that the writer uses.
-pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
+pub(crate) fn parse_name(name: &str) -> Option<WalId> {
     let stem = name
         .strip_suffix(".a")
         .or_else(|| name.strip_suffix(".b"))?;
@@ -81,13 +86,11 @@ pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
     let generation = Generation(generation.parse().ok()?);
     let shard = shard.parse().ok()?;
     let slot = name.chars().last()?;
-    (file_name(generation, shard, slot) == name).then_some((generation, shard))
+    (file_name(generation, shard, slot) == name).then_some(WalId { generation, shard })
 }
 
 /// Lists all checkpoint files, grouped by the generation and shard in their names.
-pub(crate) async fn list(
-    data_dir: &Path,
-) -> Result<BTreeMap<(Generation, u16), Vec<PathBuf>>, StorageError> {
+pub(crate) async fn list(data_dir: &Path) -> Result<BTreeMap<WalId, Vec<PathBuf>>, StorageError> {
     let dir_path = directory(data_dir);
     let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let exists = dir::exists(&dir_path).await;
@@ -119,20 +122,22 @@ pub(crate) async fn read_all(
 ) -> Result<(Vec<CheckpointFile>, Vec<InvalidCheckpoint>), StorageError> {
     let mut slots = Vec::new();
     let mut invalid_checkpoints = Vec::new();
-    let mut named = BTreeSet::new();
+    let mut seen = BTreeSet::new();
 
     // Go from the newest generation to the oldest, so that newer entries supersede older ones.
-    for ((generation, shard), paths) in list(data_dir).await?.into_iter().rev() {
+    for (WalId { generation, shard }, paths) in list(data_dir).await?.into_iter().rev() {
         // Of the shard's two files, the valid one with the higher counter is current.
         let mut best: Option<CheckpointFile> = None;
         let mut invalid = Vec::new();
         for path in paths {
             match read_slot(&path, cluster_id, generation, shard).await? {
-                Ok(slot) if best.as_ref().is_none_or(|best| best.counter < slot.counter) => {
+                Slot::Valid(slot)
+                    if best.as_ref().is_none_or(|best| best.counter < slot.counter) =>
+                {
                     best = Some(slot);
                 }
-                Ok(_) => {}
-                Err(position) => invalid.push((path, position)),
+                Slot::Valid(_) => {}
+                Slot::Invalid { position } => invalid.push((path, position)),
             }
         }
 
@@ -149,7 +154,7 @@ pub(crate) async fn read_all(
 
         // Report the invalid files, and any invalid data at the end of the current file.
         if let Some(slot) = &best
-            && let Some(position) = slot.rest
+            && let Some(position) = slot.invalid_tail_position
         {
             invalid.push((slot.path.clone(), position));
         }
@@ -163,7 +168,7 @@ pub(crate) async fn read_all(
         }
 
         if let Some(mut slot) = best {
-            slot.drop_superseded(&mut named);
+            slot.drop_superseded(&mut seen);
             slots.push(slot);
         }
     }
@@ -173,25 +178,33 @@ pub(crate) async fn read_all(
     Ok((slots, invalid_checkpoints))
 }
 
-/// Reads one checkpoint file. Returns `Ok(Err(position))` if the file has no complete first record,
-/// with the position of the invalid data; a torn write can explain that. Returns `Err` if startup
-/// must fail.
-pub(crate) async fn read_slot(
+/// The contents of one of a shard's two checkpoint files.
+enum Slot {
+    Valid(CheckpointFile),
+    /// The file has no complete first record, which a torn write can explain. The invalid data
+    /// starts at `position`.
+    Invalid {
+        position: u64,
+    },
+}
+
+/// Reads one checkpoint file. An error means that startup must fail.
+async fn read_slot(
     path: &Path,
     cluster_id: Uuid,
     generation: Generation,
     shard: u16,
-) -> Result<Result<CheckpointFile, u64>, StorageError> {
+) -> Result<Slot, StorageError> {
     let bytes = read_whole(path).await?;
 
     let header = match FileHeader::decode(FileKind::Checkpoint, path, &bytes) {
         Ok(header) => header,
-        Err(HeaderProblem::Invalid(_)) => return Ok(Err(0)),
+        Err(HeaderProblem::Invalid(_)) => return Ok(Slot::Invalid { position: 0 }),
         Err(HeaderProblem::Unsupported(error)) => return Err(error),
     };
     let mut r = Reader::new(&header.body);
     let (Ok(header_shard), Ok(counter)) = (r.u16(), r.u62()) else {
-        return Ok(Err(0));
+        return Ok(Slot::Invalid { position: 0 });
     };
     if header.cluster_id != cluster_id || header.generation != generation || header_shard != shard {
         let what =
@@ -205,11 +218,9 @@ pub(crate) async fn read_slot(
     // Read records up to the first one that is missing or invalid.
     let mut checkpoint_records = Vec::new();
     let mut at = BLOCK_BYTES;
-    while let Some((checkpoint_record, end)) =
-        checkpoint_at(&bytes, at, counter, checkpoint_records.len() as u64)
-    {
-        checkpoint_records.push(checkpoint_record);
-        at = end;
+    while let Some(found) = checkpoint_at(&bytes, at, counter, checkpoint_records.len() as u64) {
+        checkpoint_records.push(found.record);
+        at = found.end;
     }
 
     // Look for a later record. It is only written once its predecessor is durable, so finding one
@@ -228,28 +239,33 @@ pub(crate) async fn read_slot(
     }
 
     if checkpoint_records.is_empty() {
-        return Ok(Err(at as u64));
+        return Ok(Slot::Invalid {
+            position: at as u64,
+        });
     }
-    let rest = bytes.get(at..).unwrap_or_default();
-    let rest = rest.iter().any(|byte| *byte != 0).then_some(at as u64);
-    Ok(Ok(CheckpointFile {
+    let tail = bytes.get(at..).unwrap_or_default();
+    let has_invalid_tail = tail.iter().any(|byte| *byte != 0);
+    Ok(Slot::Valid(CheckpointFile {
         counter,
         checkpoint_records,
-        rest,
+        invalid_tail_position: has_invalid_tail.then_some(at as u64),
         path: path.into(),
         generation,
         shard,
     }))
 }
 
+/// A record that was decoded from a checkpoint file.
+struct LocatedRecord {
+    /// The record.
+    record: CheckpointRecord,
+    /// The byte position after the record.
+    end: usize,
+}
+
 /// Decodes the record at position `at`, if it is valid and has the expected counter and sequence
-/// number. Also returns the position after it.
-fn checkpoint_at(
-    bytes: &Bytes,
-    at: usize,
-    counter: u64,
-    seq: u64,
-) -> Option<(CheckpointRecord, usize)> {
+/// number.
+fn checkpoint_at(bytes: &Bytes, at: usize, counter: u64, seq: u64) -> Option<LocatedRecord> {
     let rest = bytes.get(at..)?;
     let header = CheckpointHeader::decode(rest)?;
     if header.counter != counter || header.seq != seq {
@@ -257,5 +273,8 @@ fn checkpoint_at(
     }
     let checkpoint_record = CheckpointRecord::decode(&header, rest)?;
     debug_assert!(header.total() >= CHECKPOINT_HEADER_BYTES);
-    Some((checkpoint_record, at + header.total()))
+    Some(LocatedRecord {
+        record: checkpoint_record,
+        end: at + header.total(),
+    })
 }

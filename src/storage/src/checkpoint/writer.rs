@@ -1,12 +1,17 @@
 //! Writes a shard's checkpoints, the stored state of its logs from which recovery starts. The shard
 //! alternates between two files, so that a crash leaves the previous checkpoint intact.
 //!
-//! - A *generation* is one run of the broker. Each has its own two files per shard, with the
-//!   suffixes `a` and `b`.
-//! - A *full* checkpoint lists every log. It overwrites the file that is not current, which then
-//!   becomes the current one.
-//! - An *incremental* checkpoint lists only the changed logs, and is appended to the current file.
-//! - The *file counter* is the number of full checkpoints so far.
+//! A *full* checkpoint lists every log. It overwrites the file that is not current, which then
+//! becomes the current one. *Incremental* checkpoints list only the changed logs, and are appended
+//! to the current file until it has grown enough for the next full one:
+//!
+//! ```text
+//!   file counter 1, suffix a:   header | full | incremental | incremental
+//!   file counter 2, suffix b:   header | full | incremental
+//!   file counter 3, suffix a:   header | full
+//! ```
+//!
+//! Each *generation* (run of the broker) has its own two files per shard.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -13,9 +13,9 @@
 //! whose records cannot be decoded is also retained unchanged. Its keys are unknown to the cleaner
 //! but may be readable by consumers, so no later tombstone is removed.
 //!
-//! A compaction pass first calls [`Filter::note`] for each batch that has not been compacted yet,
-//! which fills the *offset map* with each key's latest offset. It then calls [`Filter::apply`] for
-//! every batch from the start of the log.
+//! A compaction pass first calls [`Filter::add_keys_to_map`] for each batch that has not been
+//! compacted yet, which fills the *offset map* with each key's latest offset. It then calls
+//! [`Filter::apply`] for every batch from the start of the log.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -62,7 +62,7 @@ pub(super) struct Filter {
     /// First and last offsets of the aborted transactions, by producer ID.
     aborted: BTreeMap<i64, Vec<(i64, i64)>>,
     /// Producers whose latest transaction still has retained records.
-    with_records: BTreeSet<i64>,
+    producers_with_records: BTreeSet<i64>,
     pub(super) workspace: Workspace,
     /// Memory limits for decompressing a batch.
     limits: Limits,
@@ -99,7 +99,7 @@ impl Filter {
             keeps_expired: false,
             last_batches: None,
             aborted: BTreeMap::new(),
-            with_records: BTreeSet::new(),
+            producers_with_records: BTreeSet::new(),
             workspace: Workspace::new(),
             limits,
             out: Vec::new(),
@@ -137,7 +137,7 @@ impl Filter {
 
     /// Adds the batch's keys at or above offset `from` to the map. Returns the first offset that
     /// did not fit, if any.
-    pub(super) async fn note(
+    pub(super) async fn add_keys_to_map(
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
@@ -212,13 +212,13 @@ impl Filter {
         let scan = if self.is_aborted(header) {
             Some(BatchScan::default())
         } else {
-            self.decide(header, batch, yield_budget).await?
+            self.scan_records(header, batch, yield_budget).await?
         };
 
         // While records of a transaction remain, its marker must remain too.
         let has_records = scan.as_ref().is_none_or(|scan| scan.kept > 0);
         if has_records && header.attributes.is_transactional() {
-            self.with_records.insert(header.producer_id);
+            self.producers_with_records.insert(header.producer_id);
         }
 
         // Avoid rewriting the batch if it is unreadable, empty or unchanged.
@@ -263,9 +263,13 @@ impl Filter {
         batch: &[u8],
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<BatchRetention, CleanerError> {
+        // The marker ends its producer's transaction, so forget that transaction's records.
+        let transaction_has_records = self.producers_with_records.remove(&header.producer_id);
+
         // Keep the marker of a transaction that still has records. A marker that was emptied
         // earlier is kept only as its producer's last batch.
-        if self.with_records.remove(&header.producer_id) || header.record_count == 0 {
+        let is_emptied = header.record_count == 0;
+        if transaction_has_records || is_emptied {
             let is_needed = header.record_count > 0 || self.is_last_of_producer(header);
             return Ok(if is_needed {
                 BatchRetention::Keep
@@ -318,7 +322,7 @@ impl Filter {
 
     /// Decides which records of the batch to retain. Returns `None` if the records cannot be
     /// decoded.
-    async fn decide(
+    async fn scan_records(
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
@@ -327,6 +331,8 @@ impl Filter {
         let mut scan = BatchScan::default();
         self.is_retained.clear();
         let has_horizon = header.attributes.has_delete_horizon();
+
+        // After an unreadable batch, no tombstone expires: it may delete a key in that batch.
         let expired = has_horizon && self.is_expired(header) && !self.saw_unreadable_batch;
 
         let Ok(mut stream) = RecordStream::new(batch, header, &self.limits, &mut self.workspace)
@@ -356,8 +362,11 @@ impl Filter {
                         mutant::mutate(Mutant::NewestRecordDropped, offset, |offset| offset - 1);
                     let expired =
                         mutant::mutate(Mutant::TombstoneRemovedTooEarly, expired, |_| true);
-                    newest.is_none_or(|newest| offset >= newest) && !(is_tombstone && expired)
+                    let is_latest_of_key = newest.is_none_or(|newest| offset >= newest);
+                    let is_expired_tombstone = is_tombstone && expired;
+                    is_latest_of_key && !is_expired_tombstone
                 }
+                // The record has no key, or lies beyond the offsets that the map covers.
                 _ => true,
             };
             self.is_retained.push(is_retained);

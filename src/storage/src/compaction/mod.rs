@@ -1,17 +1,17 @@
 //! Log compaction: with `cleanup.policy=compact`, removes all but the latest record of each key.
 //! The surviving records are written to new files, which then replace the old ones.
 //!
-//! - A segment is *fully flushed* once all its records have been copied from the write-ahead log
-//!   (WAL) to its file.
-//! - A *checkpoint* stores each log's list of segments for recovery.
-//! - An *orphan* is a file that belongs to no segment of its log.
-//! - A *sweep* deletes a log's orphans.
+//! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class:
 //!
-//! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class.
-//! It reads closed, fully flushed segments, writes new files under new names, and swaps them in
-//! with one synchronous call ([`Log::replace`]). The old files are deleted only after a checkpoint
-//! has made the swap durable and their last reader has finished. The offset map holds as many key
-//! hashes as fit in the cleaner's memory budget, and the cleaner makes as many passes as it needs.
+//! 1. It flushes the log's closed segments, so that none of their records is only in the
+//!    write-ahead log (WAL).
+//! 2. It reads those segments and writes new files under new names. The offset map holds as many
+//!    key hashes as fit in the cleaner's memory budget, and the cleaner makes as many passes as it
+//!    needs.
+//! 3. It swaps each new file in with one synchronous call ([`Log::replace`]).
+//! 4. It takes a *checkpoint*, which stores each log's list of segments for recovery, and so makes
+//!    the swap durable.
+//! 5. It deletes each old file once its last reader has finished.
 //!
 //! Invariants:
 //!
@@ -21,8 +21,8 @@
 //! - A checkpoint without the old file is durable before that file is deleted.
 //!
 //! The process may therefore crash at any point: every file in the last checkpoint exists and is
-//! complete, and any other file is an orphan that the first sweep after startup removes. See
-//! docs/decisions/compaction.md.
+//! complete, and any other file is an *orphan*, which belongs to no segment. After startup, one
+//! *sweep* of each log deletes its orphans. See docs/decisions/compaction.md.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -42,7 +42,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Task, count, dir, fatal, wall_clock_ms, yield_now};
 
-pub(crate) use self::prefix::copy_below;
+pub(crate) use self::prefix::{CopiedPrefix, copy_below};
 use crate::background::pause;
 use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint};
 use crate::error::{Corrupt, ReadError, StorageError};
@@ -291,13 +291,13 @@ async fn clean(
     old: &mut ObsoleteSegments,
 ) -> Result<(), CleanerError> {
     sweep_once(shared, log).await?;
-    write_closed(shared, log).await?;
+    flush_closed_segments(shared, log).await?;
     pass::clean(shared, log, old).await
 }
 
 /// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors
 /// are handled as segment flush errors.
-async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), CleanerError> {
+async fn flush_closed_segments(shared: &Rc<StorageShard>, log: &Log) -> Result<(), CleanerError> {
     let _all_flushes = shared.lock_all_flushes().await;
     if log.is_dropped() || !log.has_unflushed_closed_segment() {
         return Ok(());
@@ -310,7 +310,8 @@ async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), Cleane
 /// log does not reference yet.
 pub(crate) async fn sweep_once(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let _sweeping = shared.cleaner.sweeping.acquire(1).await;
-    if log.take_unswept() {
+    let is_first_sweep = log.mark_swept();
+    if is_first_sweep {
         sweep(shared, log).await?;
     }
     Ok(())
@@ -330,6 +331,8 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let existing: BTreeSet<&str> = entries.iter().map(|entry| &*entry.name).collect();
     for name in with_file {
         let file = format!("{}.log", name.stem());
+
+        // A file may also be missing because its segment or the log was deleted during the listing.
         if !existing.contains(&*file) && log.has_segment(name) && !log.is_dropped() {
             return Err(CleanerError::Corrupt(Corrupt {
                 file: directory.join(file),

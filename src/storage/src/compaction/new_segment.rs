@@ -28,7 +28,7 @@ use crate::segment::{Lease, Segment, SegmentName, index_path, log_path};
 use crate::storage::StorageShard;
 
 /// Size of every write except the last: one chunk, the unit for which the index stores a checksum.
-const PIECE_BYTES: usize = CHUNK_BYTES as usize;
+const WRITE_BYTES: usize = CHUNK_BYTES as usize;
 
 /// The output segment of a compaction, while it is being written.
 pub(super) struct NewSegment<'a> {
@@ -38,7 +38,7 @@ pub(super) struct NewSegment<'a> {
     path: PathBuf,
     /// Created on the first write, so that a segment with no retained batches has no file.
     file: Option<File>,
-    /// The start of the next write, less than [`PIECE_BYTES`].
+    /// The start of the next write, less than [`WRITE_BYTES`].
     pending: Vec<u8>,
     /// Bytes written to the file, without padding.
     written: u64,
@@ -84,15 +84,16 @@ impl<'a> NewSegment<'a> {
         *bound = header.max_timestamp.max(*bound);
         self.len += batch.len() as u64;
 
-        // Write every piece that the batch completes, pausing after each, and buffer the rest.
+        // Write every chunk that the batch completes, and buffer the rest. Pause after each write,
+        // to leave the disk to appends.
         let mut rest = batch;
-        while let Some((piece, after)) = rest.split_at_checked(PIECE_BYTES - self.pending.len()) {
+        while let Some((piece, after)) = rest.split_at_checked(WRITE_BYTES - self.pending.len()) {
             self.pending.extend_from_slice(piece);
             self.write().await?;
             if let Some(file) = &self.file {
-                file.write_step(self.shared.flush_demand(0), 0)
-                    .pause()
-                    .await;
+                // Pace the writes like a segment flush that has no backlog of its own.
+                let demand = self.shared.flush_demand(0);
+                file.write_step(demand, 0).pause().await;
             }
             rest = after;
         }
@@ -104,7 +105,7 @@ impl<'a> NewSegment<'a> {
     async fn write(&mut self) -> Result<(), CleanerError> {
         // Check for a drop while holding the permit. Dropping a log waits for the permit, so no
         // file is created afterwards.
-        let _step = self.shared.cleaner.writing.acquire(1).await;
+        let _writing_permit = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(CleanerError::Stopped);
         }
@@ -146,7 +147,7 @@ impl<'a> NewSegment<'a> {
             self.write().await?;
         }
 
-        let _step = self.shared.cleaner.writing.acquire(1).await;
+        let _writing_permit = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(CleanerError::Stopped);
         }

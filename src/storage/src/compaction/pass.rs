@@ -179,10 +179,10 @@ async fn build_offset_map(
             if header.next_offset() <= first_dirty {
                 continue;
             }
-            let noted = filter
-                .note(&header, batch, first_dirty, yield_budget)
+            let first_unmapped = filter
+                .add_keys_to_map(&header, batch, first_dirty, yield_budget)
                 .await?;
-            if let Some(first_unmapped) = noted {
+            if let Some(first_unmapped) = first_unmapped {
                 // The map is full.
                 filter.covered_upto = first_unmapped;
                 reader.close().await;

@@ -13,15 +13,22 @@ use crate::log::{CleanSource, Log};
 use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
 
+/// The result of [`copy_below`].
+pub(crate) struct CopiedPrefix {
+    /// The new segment, or `None` if all of its batches would be below the log start offset.
+    pub(crate) segment: Option<Segment>,
+    /// The end offset of the copied batches.
+    pub(crate) end: i64,
+}
+
 /// Creates a durable segment from the batches entirely below `offset`, in the timeline (truncation
-/// count) that the log will have after the truncation. Returns the segment and its end offset. The
-/// segment is `None` if all of those batches are below the log start offset.
+/// count) that the log will have after the truncation.
 pub(crate) async fn copy_below(
     shared: &Rc<StorageShard>,
     log: &Log,
     source: &CleanSource,
     offset: i64,
-) -> Result<(Option<Segment>, i64), CleanerError> {
+) -> Result<CopiedPrefix, CleanerError> {
     if shared.is_full() || !shared.disk_budget.take(source.len) {
         return Err(CleanerError::NoSpace);
     }
@@ -42,15 +49,19 @@ pub(crate) async fn copy_below(
             end = header.next_offset();
         }
         reader.close().await;
+
+        // No segment is needed if none of the copied records is still in the log.
         if end <= log.log_start() {
-            return Ok((None, end));
+            return Ok(CopiedPrefix { segment: None, end });
         }
-        Ok((new.finish(std::slice::from_ref(source)).await?, end))
+        let segment = new.finish(std::slice::from_ref(source)).await?;
+        Ok(CopiedPrefix { segment, end })
     };
 
     // Delete the new file if the copy failed or is not needed.
     let copied = copied.await;
-    if !matches!(copied, Ok((Some(_), _))) {
+    let has_segment = copied.as_ref().is_ok_and(|prefix| prefix.segment.is_some());
+    if !has_segment {
         new.abandon().await;
     }
     copied

@@ -33,9 +33,10 @@ pub(super) struct SegmentReader<'a> {
     timeline: Timeline,
     path: PathBuf,
     file: File,
+    /// The bytes that were read from the file, up to position `read_upto`.
     bytes: Vec<u8>,
     /// Length of the consumed prefix of `bytes`.
-    taken: usize,
+    consumed_len: usize,
     /// The file position up to which bytes have been read.
     read_upto: u64,
     /// File position of the next batch.
@@ -83,7 +84,7 @@ impl<'a> SegmentReader<'a> {
             path,
             file,
             bytes: Vec::new(),
-            taken: 0,
+            consumed_len: 0,
             read_upto: 0,
             position: 0,
             offset: source.name.base,
@@ -94,8 +95,8 @@ impl<'a> SegmentReader<'a> {
         self.file.close().await;
     }
 
-    fn rest(&self) -> &[u8] {
-        self.bytes.get(self.taken..).unwrap_or_default()
+    fn unconsumed(&self) -> &[u8] {
+        self.bytes.get(self.consumed_len..).unwrap_or_default()
     }
 
     /// Returns the error for invalid data at the current position, which is `Stopped` if the log
@@ -115,9 +116,9 @@ impl<'a> SegmentReader<'a> {
 
     /// Reads until `need` bytes are buffered or the segment ends.
     async fn fill(&mut self, need: usize) -> Result<(), CleanerError> {
-        while self.rest().len() < need && self.read_upto < self.source.len {
-            self.bytes.drain(..self.taken);
-            self.taken = 0;
+        while self.unconsumed().len() < need && self.read_upto < self.source.len {
+            self.bytes.drain(..self.consumed_len);
+            self.consumed_len = 0;
 
             let left = usize::try_from(self.source.len - self.read_upto).unwrap_or(usize::MAX);
             let len = left.min(READ_BYTES);
@@ -136,7 +137,8 @@ impl<'a> SegmentReader<'a> {
                 return Err(self.corrupted("segment file is shorter than expected"));
             };
             let index = self.index.as_ref();
-            if index.is_some_and(|index| index.changed_chunk(self.read_upto, read).is_some()) {
+            if index.is_some_and(|index| index.first_corrupt_chunk(self.read_upto, read).is_some())
+            {
                 return Err(self.corrupted(CHUNK_CRC_MISMATCH));
             }
             self.bytes.extend_from_slice(read);
@@ -152,13 +154,14 @@ impl<'a> SegmentReader<'a> {
         }
 
         self.fill(HEADER_BYTES).await?;
-        let Ok(header) = BatchHeader::parse(self.rest()) else {
+        let Ok(header) = BatchHeader::parse(self.unconsumed()) else {
             return Err(self.corrupted("invalid record batch header"));
         };
         let len = header.total_bytes();
         self.fill(len).await?;
 
-        // Check the batch's offsets, leader epoch and checksum.
+        // Check the batch's offsets, leader epoch and checksum. The base offset may be above the
+        // expected one only where compaction, here or on the leader, has left gaps.
         let in_order =
             self.source
                 .name
@@ -172,7 +175,7 @@ impl<'a> SegmentReader<'a> {
                 self.corrupted("record batch leader epoch does not match the log's epoch history")
             );
         }
-        let begin = self.taken;
+        let begin = self.consumed_len;
         let Some(batch) = self.bytes.get(begin..begin + len) else {
             return Err(self.corrupted("record batch extends past the end of the segment"));
         };
@@ -180,7 +183,7 @@ impl<'a> SegmentReader<'a> {
             return Err(self.corrupted("record batch CRC mismatch"));
         }
 
-        self.taken += len;
+        self.consumed_len += len;
         self.position += len as u64;
         self.offset = header.next_offset();
         Ok(self

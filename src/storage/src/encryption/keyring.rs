@@ -60,9 +60,17 @@ struct Shared {
 
 struct Topics {
     keys: BTreeMap<Uuid, DataKey>,
-    /// The topics whose key file a task is working on. The value is `true` if that task must check
-    /// (again) whether the key is unused, because a partition directory was removed.
-    busy: BTreeMap<Uuid, bool>,
+    /// The topics whose key file a task is working on.
+    busy: BTreeMap<Uuid, Busy>,
+}
+
+/// The state of a topic whose key file a task is working on.
+#[derive(PartialEq, Eq)]
+enum Busy {
+    /// The task is creating the key or checking whether it is unused, and no request is waiting.
+    Working,
+    /// A partition directory was removed, so the key may have become unused since the last check.
+    CheckRequested,
 }
 
 /// The channel through which the task that creates a topic's key reports its result.
@@ -159,7 +167,7 @@ impl Keyring {
                     if let Some(key) = topics.keys.get(&topic) {
                         return Ok(key.clone());
                     }
-                    topics.busy.insert(topic, false);
+                    topics.busy.insert(topic, Busy::Working);
                     break;
                 }
             }
@@ -203,7 +211,11 @@ impl Keyring {
         // Request a check. If the topic is busy already, there is nothing more to do: either
         // another task is in the loop below and will see the request, or a key is being created
         // because a partition needs it.
-        let was_busy = self.topics().busy.insert(topic, true).is_some();
+        let was_busy = self
+            .topics()
+            .busy
+            .insert(topic, Busy::CheckRequested)
+            .is_some();
         if was_busy {
             return;
         }
@@ -212,8 +224,8 @@ impl Keyring {
         loop {
             {
                 let mut topics = self.topics();
-                let was_requested = topics.busy.insert(topic, false);
-                if was_requested == Some(false) {
+                let previous = topics.busy.insert(topic, Busy::Working);
+                if previous == Some(Busy::Working) {
                     topics.busy.remove(&topic);
                     return;
                 }

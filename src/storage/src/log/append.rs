@@ -1,15 +1,14 @@
 //! The append path. Assigns a batch's offsets, segment position and WAL order synchronously,
 //! without copying data.
 //!
-//! The write-ahead log (WAL) is shared by all logs of a shard. The *bypass* writes a large append
-//! directly to its segment file instead of to the WAL. A *write-cached* append (`write.caching`) is
-//! acknowledged before its fsync. A *mark* is a WAL entry without records, such as a new log start
-//! offset or the start of a leader epoch.
+//! [`Log::append`] and [`Log::append_as_follower`] both choose the batch's *stamp*: the base offset
+//! and leader epoch that are written into its header when it is copied. A follower append keeps
+//! those that the batch has in the log being replicated.
 //!
-//! [`Log::append`] and [`Log::append_as_follower`] both lead to `append_stamped`, which queues the
-//! batch for the WAL or, if it is large, for the bypass. A batch's *stamp* is the base offset and
-//! leader epoch that are written into its header when it is copied. A follower append keeps the
-//! offsets and the leader epoch that the batch has in the log being replicated.
+//! `append_stamped` then queues the batch for the write-ahead log (WAL), which all logs of a shard
+//! share. A large batch is instead queued for the *bypass*, which writes it directly to its segment
+//! file. A *write-cached* append (`write.caching`) is acknowledged before its fsync, so that fsync
+//! may be delayed.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -17,6 +16,7 @@ use bytes::Bytes;
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 
+use super::segments::BatchPlacement;
 use super::{AbortedTransaction, Appended, Durability, Log};
 use crate::bypass::queue::{Queued, QueuedBatch};
 use crate::config::BATCH_BYTES_MAX;
@@ -81,14 +81,16 @@ impl Log {
         if stamp.base_offset > previous_end {
             self.inner.offsets.record_gap(stamp.base_offset);
         }
-        self.record_stable_end(previous_end);
+
+        // If the append has rolled the segment, the new one starts at the previous log end offset.
+        self.record_stable_end_if_rolled(previous_end);
         Ok(appended)
     }
 
     /// Records the last stable offset in the active segment, if that segment starts at `base`,
     /// which means that the latest append has created it. After a truncation, the replay of
     /// producer state can start at that offset.
-    fn record_stable_end(&self, base: i64) {
+    fn record_stable_end_if_rolled(&self, base: i64) {
         let stable_end = self.cleanable_end();
         let mut segments = self.inner.segments.borrow_mut();
         segments.set_stable_end(base, stable_end);
@@ -112,7 +114,8 @@ impl Log {
         self.inner.epochs.begin(epoch, offset);
         self.mark_changed();
 
-        // The mark has no WAL batch yet if it has to wait behind large appends in the bypass queue.
+        // Persist the epoch's start with a *mark*, a WAL entry without records. The mark has no WAL
+        // batch yet if it has to wait behind large appends in the bypass queue.
         let wait = match self.queue_mark(&shared, Mark::EpochStart(epoch), offset) {
             Some(wal_seq) => shared.wal.durable(wal_seq),
             None => self.wait_for_queued_marks(&shared),
@@ -227,7 +230,7 @@ impl Log {
 
         // Position 0 means that the batch has started a new segment.
         if span.position == 0 && self.inner.is_replica.get() {
-            self.record_stable_end(span.segment_base);
+            self.record_stable_end_if_rolled(span.segment_base);
         }
         self.mark_changed();
         Ok(Appended {
@@ -258,8 +261,10 @@ impl Log {
             segments.roll(Segment::new(base, timeline, now_ms));
         }
 
-        let (segment_base, position) =
-            segments.append(stamp.base_offset, len, header.max_timestamp, now_ms);
+        let BatchPlacement {
+            segment_base,
+            position,
+        } = segments.append(stamp.base_offset, len, header.max_timestamp, now_ms);
         inner.offsets.advance_end(end);
         LogSpan {
             timeline,

@@ -2,22 +2,23 @@
 //! segment file instead of to the write-ahead log (WAL). This module routes the log's changes to
 //! the bypass or the WAL, and reads bypassed records back.
 //!
-//! - The *bypass queue* is where the log's large appends wait for a writer task.
-//! - A *round* is the appends that the task takes for one write and one fsync.
-//! - A *run* is a series of batches that are each too small for the bypass, but are written
-//!   together.
-//! - A *mark* is a change without records, such as a new log start offset.
-//! - An *external entry* is what the WAL gets after each round. It *commits* the records once it is
-//!   durable.
-//! - An *external extent* is how the log tracks the records of an external entry.
-//! - An extent has *moved* if a flush, a copy to a newer WAL file, a truncation or a deletion has
-//!   changed its location.
+//! A large append takes this path:
 //!
-//! While the queue is open, the log's small batches and its marks go through it too, so that they
-//! reach the WAL in order.
+//! 1. [`Log::queue_batch`] puts it in the log's *bypass queue*.
+//! 2. A writer task takes the leading batches of the queue (a *round*), writes them to the segment
+//!    file and fsyncs the file.
+//! 3. The task gives the WAL an *external entry*, which describes the round's records.
+//! 4. Once that entry is durable, the records are *committed*: recovery keeps them. See
+//!    [`LogInner::commit_external`].
 //!
-//! An external extent's records are in the segment file, except for the last partial block, which
-//! is in the entry. Reading the extent joins the two parts.
+//! The queue opens when its writer task starts, and closes when the task has emptied it. While it
+//! is open, the log's small batches and its *marks* (changes without records, such as a new log
+//! start offset) go through it too, so that they reach the WAL in order.
+//!
+//! The log tracks the records of an external entry as an *external extent*. They are in the segment
+//! file, except for the last partial block, which is in the entry. [`Log::read_external`] joins the
+//! two parts. It returns `None` if the extent has *moved* during the read, which means that a
+//! flush, a copy to a newer WAL file, a truncation or a deletion has changed its location.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -40,8 +41,9 @@ use crate::wal::file::{read_unaligned, usize_of};
 use crate::wal::write_queue::{Mark, PendingEntry};
 use crate::wal::{WalSeq, WalWait};
 
-/// The most batches that may be needed to start a run. A producer of smaller batches wants low
-/// latency, and has enough in flight for a run only after a stall.
+/// The most batches that it may take to reach `run_bytes_min`: a batch below 1/8 of that size
+/// starts no [run](Log::is_part_of_run). A producer of such small batches wants low latency. It has
+/// `run_bytes_min` in flight only after a stall, and the bypass would then delay it further.
 const RUN_BATCHES_MAX: usize = 8;
 
 /// A segment whose file lacks some of its appends.
@@ -64,8 +66,8 @@ impl Log {
         }
     }
 
-    /// Returns whether appends of this log have not reached the WAL yet, so that later appends to
-    /// other logs of the shard can become durable before them.
+    /// Returns whether the log's bypass queue is open. Its appends may then not have reached the
+    /// WAL yet, and later appends to other logs of the shard can become durable before them.
     #[must_use]
     #[inline]
     pub fn is_bypassing_wal(&self) -> bool {
@@ -90,31 +92,48 @@ impl Log {
         queue
     }
 
-    /// Returns whether a small batch should bypass the WAL together with its neighbours. That pays
-    /// off if the disk lacks the bandwidth to write everything twice, and the log's producers keep
-    /// enough in flight to fill a round.
+    /// Returns whether a batch should bypass the WAL as part of a *run*: a series of batches that
+    /// are each too small for the bypass, but are written together. That pays off if the disk lacks
+    /// the bandwidth to write everything twice, and the log's producers keep enough in flight to
+    /// fill a round.
     #[inline]
     pub(super) fn is_part_of_run(&self, shared: &StorageShard, batch: &QueuedBatch) -> bool {
-        let in_flight = || self.inner.flush.pending_bytes() + batch.body.len();
-        let continues_run = || {
-            self.inner
-                .bypass
-                .get()
-                .is_some_and(|queue| queue.has_run.get())
-        };
+        let is_large_enough = batch.body.len() * RUN_BATCHES_MAX >= shared.bypass.run_bytes_min;
+        if !is_large_enough {
+            return false;
+        }
 
-        batch.body.len() * RUN_BATCHES_MAX >= shared.bypass.run_bytes_min
-            && !batch.is_cached
-            && is_wal_bandwidth_scarce()
-            && !shared.wal.is_pending_full()
-            && (continues_run() || in_flight() >= shared.bypass.run_bytes_min)
+        // A write-cached batch (`write.caching`) need not wait for an fsync, but in the bypass it
+        // would wait for the segment's.
+        if batch.is_cached {
+            return false;
+        }
+        if !is_wal_bandwidth_scarce() {
+            return false;
+        }
+
+        // While the shard is at its limit on pending bytes, it admits small appends only for logs
+        // whose queue is closed. Opening the queue would block this log's next appends.
+        if shared.wal.is_pending_full() {
+            return false;
+        }
+
+        // Continue a run, or start one if this log has enough bytes in flight.
+        let queue = self.inner.bypass.get();
+        let continues_run = queue.is_some_and(|queue| queue.was_last_round_large.get());
+        continues_run
+            || self.inner.flush.pending_bytes() + batch.body.len() >= shared.bypass.run_bytes_min
     }
 
-    /// Queues a batch for the bypass.
+    /// Queues a batch for the bypass, and counts it against the shard's limit on pending bytes, at
+    /// which producers wait.
     pub(super) fn queue_batch(&self, shared: &Rc<StorageShard>, batch: QueuedBatch) {
-        let charge = shared.bypass.charge_of(batch.body.len());
-        if self.open_bypass(shared).push(Queued::Batch(batch)) {
-            shared.wal.charge_bypassing(charge);
+        let counted_bytes = shared.bypass.charge_of(batch.body.len());
+
+        // The queue rejects the batch if its writer has given up, as it does at shutdown.
+        let is_queued = self.open_bypass(shared).push(Queued::Batch(batch));
+        if is_queued {
+            shared.wal.charge_bypassing(counted_bytes);
         }
     }
 
@@ -156,21 +175,22 @@ impl Log {
         }
     }
 
-    /// Queues an entry of this log for the WAL, and returns the number of its WAL batch. `cached`
-    /// is how long a write-cached entry may wait for its fsync; `None` requests the fsync at once.
+    /// Queues an entry of this log for the WAL, and returns the number of its WAL batch.
+    /// `fsync_delay` is how long a write-cached entry may wait for its fsync; `None` requests the
+    /// fsync at once.
     #[inline]
     pub(crate) fn push_to_wal(
         &self,
         shared: &StorageShard,
         entry: PendingEntry,
-        cached: Option<Duration>,
+        fsync_delay: Option<Duration>,
     ) -> WalSeq {
         let end = entry.span().map(|span| span.end);
         let bytes = match &entry {
             PendingEntry::Batch { body, .. } => body.len(),
             _ => 0,
         };
-        let wal_seq = shared.wal.push(entry, cached);
+        let wal_seq = shared.wal.push(entry, fsync_delay);
         if let Some(end) = end {
             self.inner.flush.add_pending(end, bytes, wal_seq);
         }
@@ -196,8 +216,8 @@ impl Log {
         self.wait_behind_bypass(shared, queue.pushed(), true)
     }
 
-    /// Waits until the first `count` items of the bypass queue have reached the WAL, and returns a
-    /// WAL batch that is not before theirs.
+    /// Waits until the first `count` items of the bypass queue have reached the WAL. Returns the
+    /// WAL batch of the last of them, or a later one. Once that batch is durable, so are the items.
     async fn handed_over(&self, count: u64) -> Result<WalSeq, StorageError> {
         let queue = self.inner.bypass.get().expect("items were queued");
         match queue.wait(count).await {
@@ -209,8 +229,8 @@ impl Log {
         }
     }
 
-    /// Waits until the bypass queue's current items have reached the WAL. If the log accepts no
-    /// more appends, the bypass then writes to none of its files again.
+    /// Waits until the bypass queue's current items have reached the WAL. If the caller has
+    /// stopped the log's appends, no bypass write can then race with its changes to the files.
     ///
     /// # Errors
     /// Fails if the items were discarded instead.
@@ -226,7 +246,7 @@ impl Log {
     pub(crate) fn unflushed_segment(&self, base: i64) -> UnflushedSegment {
         let segments = self.inner.segments.borrow();
         let found = segments.by_base(base);
-        let (segment, _) = found.expect("a segment is not removed before its appends");
+        let segment = found.expect("a segment is not removed before its appends");
         UnflushedSegment {
             name: segment.name(),
             durable_len: segment.durable_len,
@@ -240,8 +260,8 @@ impl Log {
         self.mark_changed();
     }
 
-    /// Reads the body of an external extent's entry from the WAL. Returns `None` if the extent has
-    /// moved meanwhile.
+    /// Reads the body of an external extent's entry from the WAL, and checks that it decodes.
+    /// Returns `None` if the extent has moved meanwhile.
     pub(crate) async fn read_external_body(
         &self,
         extent: &WalExtent,
@@ -311,22 +331,28 @@ impl Log {
         // Read the whole blocks from the segment file, and append the last block to them.
         let tp = self.inner.tp;
         let position = extent.span.position;
-        let in_segment = decoded.last_block_position.min(extent.end_position()) - position;
+        let bytes_in_segment = decoded.last_block_position.min(extent.end_position()) - position;
         let name = self.unflushed_segment(extent.span.segment_base).name;
         let path = log_path(&shared.config.data_dir, tp, name);
         let read = async {
             let file = shared.cache.file(tp, name, &path).await?;
             // The length comes from the disk, so check it before allocating that much.
-            if file.size().await? < position + in_segment {
+            if file.size().await? < position + bytes_in_segment {
                 return Err(std::io::ErrorKind::UnexpectedEof.into());
             }
-            let blocks =
-                read_unaligned(&file, IoClass::TailRead, position, usize_of(in_segment)).await?;
+            let blocks = read_unaligned(
+                &file,
+                IoClass::TailRead,
+                position,
+                usize_of(bytes_in_segment),
+            )
+            .await?;
             let len = blocks.len() + decoded.last_block.len();
             let joined = DmaBuf::gathered_in_steps(len, [&blocks, decoded.last_block]).await;
             let mut bytes = joined.freeze().bytes();
             bytes.truncate(extent.len as usize);
-            Ok(extent_is_valid(&bytes, extent, self).await.then_some(bytes))
+            let is_valid = extent_is_valid(&bytes, extent, self).await;
+            Ok(is_valid.then_some(bytes))
         };
         let read: std::io::Result<_> = read.await;
 
@@ -357,13 +383,12 @@ impl LogInner {
     /// Returns whether the log's newest records bypassed the WAL while an earlier segment still has
     /// records only in the WAL. That segment needs a flush, but bypassed records add almost nothing
     /// to the byte count that normally triggers one.
-    pub(super) fn has_bypassed_closed_segment(&self) -> bool {
+    pub(super) fn has_unflushed_segment_before_bypass(&self) -> bool {
         let tail = self.tail.borrow();
-        let last = tail
-            .unflushed()
-            .next_back()
-            .filter(|last| last.is_external());
-        last.is_some_and(|last| tail.first_unflushed_segment() != Some(last.span.segment_base))
+        let Some(newest) = tail.unflushed().next_back() else {
+            return false;
+        };
+        newest.is_external() && tail.first_unflushed_segment() != Some(newest.span.segment_base)
     }
 
     /// Releases the pending bytes and the memory of the external entry that ends at offset `end`,

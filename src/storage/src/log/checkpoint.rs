@@ -15,7 +15,9 @@ use tailwater_codec::disk::{Reader, Writer};
 use tailwater_codec::{DecodeError, MalformedReason};
 use tailwater_record::EndTxnMarker;
 
-use super::{Aborted, AbortedTransaction, BatchSummary, RecoveredProducers, RemoteCheckpoint};
+use super::{
+    Aborted, AbortedTransaction, BatchSummary, EpochStart, RecoveredProducers, RemoteCheckpoint,
+};
 use crate::error::Corrupt;
 use crate::ids::{Timeline, TopicPartition};
 use crate::segment::{Segment, SegmentName};
@@ -128,7 +130,7 @@ pub(crate) struct LogCheckpoint {
     pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
     /// Each leader epoch with its start offset.
-    pub(crate) epochs: Vec<(i32, i64)>,
+    pub(crate) epochs: Vec<EpochStart>,
     pub(crate) producers: RecoveredProducers,
     pub(crate) aborted: Aborted,
     /// The reason why the log is offline, if it is.
@@ -157,12 +159,12 @@ const NO_TIMESTAMPS: u8 = 4;
 /// Flag: the entry includes the aborted transactions, and each producer batch's role in its
 /// transaction.
 const TRANSACTIONS: u8 = 8;
-/// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines
+/// Flag: the log is or was a follower, so the entry has extra fields: the timelines
 /// (truncation counts), the end of the last offset gap, and each segment's stable offset.
 const FOLLOWER: u8 = 16;
 /// Flag: the high watermark follows the follower's fields.
 const HIGH_WATERMARK: u8 = 32;
-/// Flag: the entry ends with the list of earlier timelines.
+/// Flag: the entry includes the list of earlier timelines.
 const EARLIER_TIMELINES: u8 = 64;
 /// Flag: the state of a tiered log follows all other fields.
 const REMOTE: u8 = 128;
@@ -251,9 +253,9 @@ impl LogCheckpoint {
         }
 
         w.count(self.epochs.len());
-        for (epoch, start) in &self.epochs {
-            w.i32(*epoch);
-            w.i64(*start);
+        for entry in &self.epochs {
+            w.i32(entry.leader_epoch);
+            w.i64(entry.start_offset);
         }
 
         encode_producers(&self.producers, w);
@@ -285,11 +287,12 @@ impl LogCheckpoint {
         if flags & FOLLOWER != 0 {
             self.encode_follower_fields(w);
         }
-        self.encode_replica_fields(w);
+        self.encode_trailing_sections(w);
     }
 
-    /// Encodes the last three optional sections.
-    fn encode_replica_fields(&self, w: &mut Writer) {
+    /// Encodes the last three optional sections: the high watermark, the earlier timelines and the
+    /// tiered storage state.
+    fn encode_trailing_sections(&self, w: &mut Writer) {
         if self.high_watermark > 0 {
             w.i64(self.high_watermark);
         }
@@ -305,7 +308,11 @@ impl LogCheckpoint {
         }
     }
 
-    fn decode_replica_fields(&mut self, flags: u8, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+    fn decode_trailing_sections(
+        &mut self,
+        flags: u8,
+        r: &mut Reader<'_>,
+    ) -> Result<(), DecodeError> {
         if flags & HIGH_WATERMARK != 0 {
             self.high_watermark = r.i64()?;
         }
@@ -364,7 +371,10 @@ impl LogCheckpoint {
         let count = r.count(EPOCH_BYTES)?;
         let mut epochs = Vec::with_capacity(count);
         for _ in 0..count {
-            epochs.push((r.i32()?, r.i64()?));
+            epochs.push(EpochStart {
+                leader_epoch: r.i32()?,
+                start_offset: r.i64()?,
+            });
         }
 
         let mut producers = decode_producers(r)?;
@@ -417,7 +427,7 @@ impl LogCheckpoint {
         if flags & FOLLOWER != 0 {
             record.decode_follower_fields(r)?;
         }
-        record.decode_replica_fields(flags, r)?;
+        record.decode_trailing_sections(flags, r)?;
 
         if !record.is_consistent() {
             return Err(r.error(MalformedReason::Invalid("log state")));
@@ -471,10 +481,10 @@ impl LogCheckpoint {
         if !has_valid_offsets || !has_valid_timelines {
             return false;
         }
-        if self
+        let has_valid_remote_offsets = self
             .remote
-            .is_some_and(|remote| remote != remote.clamped(self.end))
-        {
+            .is_none_or(|remote| remote == remote.clamped(self.end));
+        if !has_valid_remote_offsets {
             return false;
         }
 
@@ -485,13 +495,9 @@ impl LogCheckpoint {
                 && segment.durable_len <= segment.len
                 && (is_complete || segment.version == 0)
         };
+        let mut all_but_last = self.segments.iter().rev().skip(1);
         self.segments.is_sorted_by_key(|segment| segment.base)
-            && self
-                .segments
-                .iter()
-                .rev()
-                .skip(1)
-                .all(|segment| segment.closed)
+            && all_but_last.all(|segment| segment.closed)
             && self.segments.iter().all(is_valid)
     }
 }

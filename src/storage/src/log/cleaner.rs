@@ -1,18 +1,16 @@
 //! Tracks how far one log has been compacted, and selects the segments to compact next. This module
 //! does no I/O.
 //!
-//! - The *cleaner* is the shard's compaction task.
-//! - Records are *dirty* until a compaction has processed them, as in Kafka.
-//! - A segment is *fully flushed* once all its records have been copied from the write-ahead log
-//!   (WAL) to its file.
-//! - An *orphan* is a file that belongs to no segment of its log.
-//! - A *sweep* deletes a log's orphans.
+//! The *cleaner*, which is the shard's compaction task, asks [`CleanerState::dirty_stats`] whether
+//! a log is due, and [`CleanerState::sources`] which segments to rewrite. As in Kafka, records are
+//! *dirty* until a compaction has processed them.
 //!
-//! The cleaner asks [`CleanerState::dirty_stats`] whether a log is due, and
-//! [`CleanerState::sources`] which segments to rewrite.
-//!
-//! Only closed, fully flushed segments other than the last are eligible, so compaction never
+//! A segment is eligible only if it is closed, is not the last, and is *fully flushed*: all its
+//! records have been copied from the write-ahead log (WAL) to its file. Compaction therefore never
 //! touches the active segment or data that depends on the WAL.
+//!
+//! A crash can leave *orphans*, files that belong to no segment. If [`CleanerState::needs_sweep`]
+//! says that the log may have some, the cleaner deletes them in one *sweep* per broker run.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -21,7 +19,7 @@ use std::cell::Cell;
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::offsets::LogOffsets;
-use super::segments::SegmentList;
+use super::segments::{BoundedSegment, SegmentList};
 use crate::config::{Compaction, LogConfig};
 use crate::ids::Timeline;
 use crate::segment::{Lease, Segment, SegmentName};
@@ -120,8 +118,8 @@ impl CleanerState {
         // A segment's version counts its compactions.
         let cleaned = segments
             .with_ends(log_end)
-            .filter(|(segment, _)| segment.version > 0);
-        let ends = cleaned.map(|(_, end)| end);
+            .filter(|bounded| bounded.segment.version > 0);
+        let ends = cleaned.map(|bounded| bounded.end);
         ends.max().unwrap_or(0).max(self.cleaned_upto())
     }
 
@@ -155,9 +153,12 @@ impl CleanerState {
     /// sweep has removed yet.
     pub(super) fn needs_sweep(&self, config: &LogConfig, timeline: Timeline) -> bool {
         // A timeline (truncation count) above the first means that the log has been truncated.
-        (config.compact.is_some() || self.may_have_orphans.get() || timeline > Timeline::FIRST)
-            && !self.swept.get()
-            && !self.is_uncleanable()
+        let was_truncated = timeline > Timeline::FIRST;
+        let may_have_orphans =
+            config.compact.is_some() || self.may_have_orphans.get() || was_truncated;
+
+        // The files of a corrupt log are left alone: an orphan may hold its missing records.
+        may_have_orphans && !self.swept.get() && !self.is_uncleanable()
     }
 
     /// Requests a sweep, because an earlier process may have left a segment file whose records were
@@ -167,7 +168,7 @@ impl CleanerState {
     }
 
     /// Marks the log as swept. Returns `true` on the first call only.
-    pub(super) fn take_unswept(&self) -> bool {
+    pub(super) fn mark_swept(&self) -> bool {
         !self.swept.replace(true)
     }
 
@@ -193,7 +194,7 @@ impl CleanerState {
         let mut clean_bytes = 0;
         let mut dirty_bytes = 0;
         let mut overdue = false;
-        for (segment, end) in segments.closed_below(cleanable_end) {
+        for BoundedSegment { segment, end } in segments.closed_below(cleanable_end) {
             if end <= first_dirty {
                 clean_bytes += segment.len;
                 continue;
@@ -231,11 +232,12 @@ impl CleanerState {
         // Stop at the first segment that is not fully flushed, or that is dirty and too young.
         let mut sources: Vec<CleanSource> = segments
             .closed_below(cleanable_end)
-            .take_while(|(segment, end)| {
+            .take_while(|BoundedSegment { segment, end }| {
                 let young = is_young(segment, compaction, now_ms);
-                segment.is_complete() && !(*end > first_dirty && young)
+                let is_dirty = *end > first_dirty;
+                segment.is_complete() && !(is_dirty && young)
             })
-            .map(|(segment, end)| CleanSource::new(segment, end))
+            .map(|BoundedSegment { segment, end }| CleanSource::new(segment, end))
             .collect();
 
         if mutant::is_injected(Mutant::ActiveSegmentCleaned)

@@ -29,7 +29,7 @@ use super::shorten::TruncationPoint;
 use super::{Log, Read};
 use crate::error::{Corrupt, ReadError};
 use crate::ids::Timeline;
-use crate::segment::cache::{CHUNK_BYTES, Key};
+use crate::segment::cache::{CHUNK_BYTES, Key, Lookup};
 use crate::segment::index::{CHUNK_CRC_MISMATCH, IndexEntry, MemIndex};
 use crate::segment::{SegmentName, index_path, log_path};
 use crate::storage::StorageShard;
@@ -76,6 +76,11 @@ impl SegmentSource {
     /// Returns the length of chunk `n`, cut off at the read limit.
     pub(super) fn chunk_len(&self, n: u64) -> usize {
         self.limit.saturating_sub(n * CHUNK_BYTES).min(CHUNK_BYTES) as usize
+    }
+
+    /// Returns whether the segment is complete and the read limit is its end.
+    fn reaches_segment_end(&self) -> bool {
+        self.complete_len == Some(self.limit)
     }
 }
 
@@ -171,9 +176,9 @@ impl<'a> SegmentWindow<'a> {
 
         // Use the cached chunk, or wait for another task's read of it. Otherwise this task reads
         // it, and others wait until the guard is dropped.
-        let _loading = match self.shared.cache.bytes_or_load(key, len).await {
-            Ok(bytes) => return Ok(bytes.slice(..len)),
-            Err(loading) => loading,
+        let _loading_guard = match self.shared.cache.bytes_or_load(key, len).await {
+            Lookup::Cached(bytes) => return Ok(bytes.slice(..len)),
+            Lookup::MustLoad(guard) => guard,
         };
 
         let tp = self.log.topic_partition();
@@ -199,7 +204,7 @@ impl<'a> SegmentWindow<'a> {
         // still be being written.
         let bytes = bytes.slice(..len);
         let index = self.index.as_ref();
-        if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
+        if let Some(at) = index.and_then(|index| index.first_corrupt_chunk(begin, &bytes)) {
             return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
         }
 
@@ -274,12 +279,13 @@ impl<'a> SegmentWindow<'a> {
             return Err(self.corrupted(position, "invalid record batch header"));
         };
 
+        // The CRC does not cover the base offset, so compare it with the expected one. It may be
+        // higher in a compacted segment, and up to `gaps_upto`, the end of the last gap that this
+        // log has copied from a compacted leader.
         let gaps_upto = self.log.gaps_upto();
-        if !self
-            .source
-            .name
-            .follows(offset, header.base_offset, gaps_upto)
-        {
+        let name = self.source.name;
+        let has_expected_offset = name.follows(offset, header.base_offset, gaps_upto);
+        if !has_expected_offset {
             return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
 
@@ -306,7 +312,7 @@ impl<'a> SegmentWindow<'a> {
 
     /// Verifies the CRC of the batch at `position`. A mismatch takes the log offline, unless the
     /// read is speculative.
-    async fn check(&mut self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
+    async fn verify_crc(&mut self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
         let end = position + header.total_bytes() as u64;
         self.hold_until(end).await?;
 
@@ -362,13 +368,22 @@ impl<'a> SegmentWindow<'a> {
             }
         }
 
-        // Use the cached index, or else load the index file or rebuild the index.
+        let index = self.load_index().await?;
+        Ok(cursor_of(&index).unwrap_or(start))
+    }
+
+    /// Returns the segment's index from the cache, from the index file, or else by rebuilding it.
+    /// The window keeps the index, to check chunks against its checksums.
+    async fn load_index(&mut self) -> Result<Rc<MemIndex>, ReadError> {
+        let source = self.source;
         let tp = self.log.topic_partition();
         let shared = Rc::clone(&self.shared);
         let index = match shared.cache.index_or_load(tp, source.name).await {
-            Ok(index) => index,
-            Err(_loading) => {
-                let loaded = match source.complete_len {
+            Lookup::Cached(index) => index,
+            // Other tasks that need this index wait until the guard is dropped.
+            Lookup::MustLoad(_loading_guard) => {
+                // Only a complete segment has an index file.
+                let from_file = match source.complete_len {
                     Some(len) => {
                         let path = index_path(&shared.config.data_dir, tp, source.name);
                         let base = source.name.base;
@@ -376,7 +391,7 @@ impl<'a> SegmentWindow<'a> {
                     }
                     None => None,
                 };
-                let index = match loaded {
+                let index = match from_file {
                     Some(index) => index,
                     None => self.rebuild_index().await?,
                 };
@@ -386,18 +401,16 @@ impl<'a> SegmentWindow<'a> {
             }
         };
 
-        let cursor = cursor_of(&index).unwrap_or(start);
-        self.index = Some(index);
-        Ok(cursor)
+        self.index = Some(Rc::clone(&index));
+        Ok(index)
     }
 
     /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede
     /// reading a chunk.
     async fn load_checksums(&mut self) -> Result<(), ReadError> {
-        // Only a compacted segment (version above 0) has checksums. Selecting no entry just loads
-        // the index.
+        // Only a compacted segment (version above 0) has checksums. They are part of its index.
         if self.source.name.version > 0 {
-            self.find(|_| None).await?;
+            self.load_index().await?;
         }
         Ok(())
     }
@@ -482,7 +495,7 @@ impl<'a> SegmentCheck<'a> {
             .scan_memory
             .acquire(header.total_bytes() as u64)
             .await;
-        window.check(position, &header).await?;
+        window.verify_crc(position, &header).await?;
         self.cursor.skip(&header);
         window.release_before(self.cursor.position);
         Ok(Some(header.total_bytes()))
@@ -513,12 +526,14 @@ pub(super) async fn load_chunks(
     }
 }
 
-/// Adds the batches of one segment from offset `at` to `read`, and advances `at` past them. Returns
-/// `false` if one of the `limits` was reached.
+/// Adds the batches of one segment to `read`, starting at `next_offset`, and advances `next_offset`
+/// past them. Returns `false` if one of the `limits` was reached.
+///
+/// `source.limit` is the file position at which to stop, and `limits.upto` the offset.
 pub(super) async fn read_segment(
     log: &Log,
     read: &mut Read,
-    at: &mut i64,
+    next_offset: &mut i64,
     source: SegmentSource,
     limits: &ReadLimits,
 ) -> Result<bool, ReadError> {
@@ -526,70 +541,77 @@ pub(super) async fn read_segment(
     window.is_uncached = limits.is_uncached;
 
     // Find the first batch. A sequential reader has saved its position.
-    let from = *at;
-    let first = match window.shared.read_ahead.cursor(log, &source, from) {
-        Some(cursor) => window.load_checksums().await.map(|()| cursor)?,
-        None => window.seek(from).await?,
+    let start_offset = *next_offset;
+    let start_cursor = match window.shared.read_ahead.cursor(log, &source, start_offset) {
+        Some(saved_cursor) => {
+            window.load_checksums().await?;
+            saved_cursor
+        }
+        None => window.seek(start_offset).await?,
     };
-    window.release_before(first.position);
+    window.release_before(start_cursor.position);
     if limits.is_uncached {
         // There is no read-ahead without the cache, so request the chunks together.
-        let wanted = limits.max_bytes.saturating_sub(read.bytes) as u64;
-        window
-            .hold_until(first.position.saturating_add(wanted).min(source.limit))
-            .await?;
+        let wanted_bytes = limits.max_bytes.saturating_sub(read.bytes) as u64;
+        let end_position = start_cursor.position.saturating_add(wanted_bytes);
+        window.hold_until(end_position.min(source.limit)).await?;
     }
 
     // Validate batches until a limit or the end of the readable data is reached.
     let mut taken_bytes = 0;
-    let mut next = first;
-    let mut end_offset = from;
-    let mut more = true;
-    while next.position < source.limit {
-        let header = window.header(next).await?;
-        next.batch_bytes = header.total_bytes();
-        if !limits.admit(read, taken_bytes, header.next_offset(), next.batch_bytes) {
-            // Compaction may have removed every record up to the requested end offset.
+    let mut cursor = start_cursor;
+    let mut end_offset = start_offset;
+    let mut is_within_limits = true;
+    while cursor.position < source.limit {
+        let header = window.header(cursor).await?;
+        cursor.batch_bytes = header.total_bytes();
+        if !limits.admit(read, taken_bytes, header.next_offset(), cursor.batch_bytes) {
+            // If this batch starts at or after the requested end offset, then compaction has
+            // removed any records that are missing before it, and the request is complete.
             if header.base_offset >= limits.upto {
                 end_offset = limits.upto;
             }
-            more = false;
+            is_within_limits = false;
             break;
         }
-        window.check(next.position, &header).await?;
-        taken_bytes += next.batch_bytes;
-        next.skip(&header);
-        end_offset = next.offset;
+        window.verify_crc(cursor.position, &header).await?;
+        taken_bytes += cursor.batch_bytes;
+        cursor.skip(&header);
+        end_offset = cursor.offset;
     }
 
     // Return the validated range as slices of its chunks.
-    if next.position > first.position {
-        for (chunk, part) in window.parts(first.position..next.position) {
+    if cursor.position > start_cursor.position {
+        for (chunk, part) in window.parts(start_cursor.position..cursor.position) {
             read.push(chunk.slice(part));
         }
     }
 
-    if more && source.complete_len == Some(source.limit) {
-        // Compaction may have removed the records at the end of the segment.
-        end_offset = source.next.map_or(end_offset, |next| next.max(end_offset));
+    // Compaction may have removed the records at the end of the segment. After its last batch,
+    // continue at the next segment's base offset.
+    if is_within_limits
+        && source.reaches_segment_end()
+        && let Some(next_segment_base) = source.next
+    {
+        end_offset = end_offset.max(next_segment_base);
     }
-    *at = end_offset;
+    *next_offset = end_offset;
     log.check_timeline(window.timeline)?;
 
     // Tell the read-ahead where this reader will continue.
     if limits.is_uncached {
-        return Ok(more);
+        return Ok(is_within_limits);
     }
     let completed = SegmentRead {
-        offsets: from..end_offset,
-        first,
-        next,
+        offsets: start_offset..end_offset,
+        first: start_cursor,
+        next: cursor,
         bytes_max: limits.max_bytes,
         has_waited: window.has_waited,
     };
     let shared = &window.shared;
     shared.read_ahead.advance(log, &shared.cache, &completed);
-    Ok(more)
+    Ok(is_within_limits)
 }
 
 /// Finds the end of the segment's last batch that is entirely below `offset`.
@@ -598,21 +620,22 @@ pub(super) async fn truncation_point(
     source: &SegmentSource,
     offset: i64,
 ) -> Result<TruncationPoint, ReadError> {
-    let segment = source.name.base;
+    let segment_base = source.name.base;
     let point_at = |cursor: Cursor| TruncationPoint {
         end: cursor.offset,
-        segment,
+        segment: segment_base,
         position: cursor.position,
     };
-    if offset == segment {
+    if offset == segment_base {
         return Ok(point_at(Cursor::start_of(source.name)));
     }
 
     let mut window = SegmentWindow::new(log, source)?;
-    // Start one index entry earlier than a read would, because the batch at that entry may itself
-    // contain the offset.
+    // Start one index entry earlier than a read would. The batch at the read's entry may be the
+    // first one to be cut, and the result is the end offset of the batch before it. After an offset
+    // gap that end is below the entry's offset, so the earlier batch has to be read.
     let previous_entry = |index: &MemIndex| {
-        let entry = index.at_offset(offset - segment)?;
+        let entry = index.at_offset(offset - segment_base)?;
         index.at_offset(i64::from(entry.relative) - 1)
     };
 
@@ -623,7 +646,7 @@ pub(super) async fn truncation_point(
         if header.next_offset() > offset {
             break;
         }
-        window.check(cursor.position, &header).await?;
+        window.verify_crc(cursor.position, &header).await?;
         cursor.skip(&header);
     }
     Ok(point_at(cursor))
@@ -638,7 +661,7 @@ pub(super) async fn offset_before_timestamp(
 ) -> Result<i64, ReadError> {
     let source = {
         let segments = log.inner.segments.borrow();
-        let Some((segment, _)) = segments.by_base(base) else {
+        let Some(segment) = segments.by_base(base) else {
             return Ok(base);
         };
         SegmentSource {
@@ -656,7 +679,7 @@ pub(super) async fn offset_before_timestamp(
         let segments = log.inner.segments.borrow();
         let Some(index) = segments
             .by_base(base)
-            .and_then(|(segment, _)| segment.index.as_ref())
+            .and_then(|segment| segment.index.as_ref())
         else {
             return Ok(base);
         };

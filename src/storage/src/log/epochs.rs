@@ -1,11 +1,51 @@
 //! A log's leader epochs and their start offsets, like Kafka's leader epoch checkpoint.
 //!
 //! Appends add to the history, and truncation and retention shorten it. It answers
-//! OffsetForLeaderEpoch, and lets reads check each batch's epoch. For example, the history `[(2,
-//! 0), (5, 100)]` says that epoch 2 has the offsets 0..100, and epoch 5 the rest. A request for
-//! epoch 3 is then answered with epoch 2 and end offset 100.
+//! OffsetForLeaderEpoch, and lets reads check each batch's epoch. For example, the history
+//! `[(2, 0), (5, 100)]` says that epoch 2 has the offsets 0..100, and epoch 5 the rest. A request
+//! for epoch 3 is then answered with epoch 2 and end offset 100.
 
 use std::cell::{Cell, RefCell};
+
+/// The start of a leader epoch in a log: one entry of the log's epoch history (KIP-101).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EpochStart {
+    /// The epoch.
+    pub leader_epoch: i32,
+    /// The offset of the epoch's first record.
+    pub start_offset: i64,
+}
+
+impl EpochStart {
+    /// Creates the entry of an epoch that starts at `start_offset`.
+    #[must_use]
+    pub const fn new(leader_epoch: i32, start_offset: i64) -> Self {
+        Self {
+            leader_epoch,
+            start_offset,
+        }
+    }
+}
+
+/// The end of a leader epoch in a log (KIP-101, KIP-279).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EpochEnd {
+    /// The highest epoch that is not above the requested one, or -1 if there is none.
+    pub leader_epoch: i32,
+    /// The end offset of that epoch, or -1 if there is none.
+    pub end_offset: i64,
+}
+
+impl EpochEnd {
+    /// Creates the end of an epoch whose records lie below `end_offset`.
+    #[must_use]
+    pub const fn new(leader_epoch: i32, end_offset: i64) -> Self {
+        Self {
+            leader_epoch,
+            end_offset,
+        }
+    }
+}
 
 /// A log's current leader epoch and its epoch history.
 ///
@@ -31,12 +71,12 @@ impl LeaderEpochs {
     }
 
     /// Returns the latest epoch that has a start offset, and that offset.
-    pub(super) fn latest(&self) -> Option<(i32, i64)> {
+    pub(super) fn latest(&self) -> Option<EpochStart> {
         self.history.borrow().entries().last().copied()
     }
 
     /// Returns each epoch in the history with its start offset, oldest first.
-    pub(super) fn to_vec(&self) -> Vec<(i32, i64)> {
+    pub(super) fn to_vec(&self) -> Vec<EpochStart> {
         self.history.borrow().entries().to_vec()
     }
 
@@ -47,7 +87,7 @@ impl LeaderEpochs {
 
     /// Works like [`Epochs::end_of`], but also covers the epochs between the history and the
     /// current epoch.
-    pub(super) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
+    pub(super) fn end_of(&self, epoch: i32, end: i64) -> Option<EpochEnd> {
         let history = self.history.borrow();
         if let Some(found) = history.end_of(epoch, end) {
             return Some(found);
@@ -56,7 +96,7 @@ impl LeaderEpochs {
         // The history does not have the epoch, but the log knows of it. No records follow the
         // history's latest epoch, so that epoch ends at `end`.
         if (0..=self.current()).contains(&epoch) {
-            return Some((history.latest().unwrap_or(epoch), end));
+            return Some(EpochEnd::new(history.latest().unwrap_or(epoch), end));
         }
         None
     }
@@ -102,10 +142,8 @@ impl LeaderEpochs {
         assert!(
             history
                 .entries()
-                .is_sorted_by(
-                    |(epoch, start), (next_epoch, next_start)| epoch < next_epoch
-                        && start < next_start
-                ),
+                .is_sorted_by(|entry, next| entry.leader_epoch < next.leader_epoch
+                    && entry.start_offset < next.start_offset),
             "epochs and their start offsets must be strictly increasing"
         );
         assert!(
@@ -122,27 +160,28 @@ impl LeaderEpochs {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Epochs {
     /// Each epoch with its start offset.
-    entries: Vec<(i32, i64)>,
+    entries: Vec<EpochStart>,
 }
 
 impl Epochs {
-    pub(crate) fn from_entries(entries: Vec<(i32, i64)>) -> Self {
+    pub(crate) fn from_entries(entries: Vec<EpochStart>) -> Self {
         let mut epochs = Self::default();
-        for (epoch, start) in entries {
-            epochs.begin(epoch, start);
+        for entry in entries {
+            epochs.begin(entry.leader_epoch, entry.start_offset);
         }
         epochs
     }
 
-    pub(crate) fn entries(&self) -> &[(i32, i64)] {
+    pub(crate) fn entries(&self) -> &[EpochStart] {
         &self.entries
     }
 
     pub(crate) fn latest(&self) -> Option<i32> {
-        self.entries.last().map(|(epoch, _)| *epoch)
+        self.entries.last().map(|entry| entry.leader_epoch)
     }
 
     /// Records that `epoch` starts at offset `start`. Earlier epochs without records are removed.
+    /// Does nothing unless `epoch` is newer than the latest one.
     pub(crate) fn begin(&mut self, epoch: i32, start: i64) {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
@@ -151,7 +190,7 @@ impl Epochs {
         while self
             .entries
             .last()
-            .is_some_and(|(_, entry_start)| *entry_start >= start)
+            .is_some_and(|entry| entry.start_offset >= start)
         {
             self.entries.pop();
         }
@@ -160,41 +199,44 @@ impl Epochs {
             // Most logs have only one epoch.
             self.entries.reserve_exact(1);
         }
-        self.entries.push((epoch, start));
+        self.entries.push(EpochStart::new(epoch, start));
     }
 
     /// Removes the epochs that start at or after `end`.
     pub(crate) fn truncate_from_end(&mut self, end: i64) {
-        self.entries.retain(|(_, start)| *start < end);
+        self.entries.retain(|entry| entry.start_offset < end);
     }
 
     /// Returns the leader epoch of the record at `offset`.
     pub(crate) fn at(&self, offset: i64) -> Option<i32> {
-        let after = self.entries.partition_point(|(_, start)| *start <= offset);
+        let after = self
+            .entries
+            .partition_point(|entry| entry.start_offset <= offset);
         after
             .checked_sub(1)
             .and_then(|index| self.entries.get(index))
-            .map(|(epoch, _)| *epoch)
+            .map(|entry| entry.leader_epoch)
     }
 
     /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and the start
     /// offset of the next epoch, or `end` for the latest epoch. Returns `None` if `epoch` is newer
     /// than all known epochs.
-    pub(crate) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
+    pub(crate) fn end_of(&self, epoch: i32, end: i64) -> Option<EpochEnd> {
         if epoch < 0 {
             return None;
         }
 
         let after = self
             .entries
-            .partition_point(|(entry_epoch, _)| *entry_epoch <= epoch);
-        let floor_epoch = self.entries[..after]
-            .last()
-            .map(|(entry_epoch, _)| *entry_epoch);
+            .partition_point(|entry| entry.leader_epoch <= epoch);
+        let floor_epoch = self.entries[..after].last().map(|entry| entry.leader_epoch);
         match self.entries.get(after) {
             // An epoch that is older than the whole history is reported unchanged.
-            Some((_, next_start)) => Some((floor_epoch.unwrap_or(epoch), end.min(*next_start))),
-            None if floor_epoch == Some(epoch) => Some((epoch, end)),
+            Some(next) => Some(EpochEnd::new(
+                floor_epoch.unwrap_or(epoch),
+                end.min(next.start_offset),
+            )),
+            None if floor_epoch == Some(epoch) => Some(EpochEnd::new(epoch, end)),
             None => None,
         }
     }
@@ -204,14 +246,14 @@ impl Epochs {
     pub(crate) fn trim_start(&mut self, log_start: i64) {
         let after = self
             .entries
-            .partition_point(|(_, start)| *start <= log_start);
+            .partition_point(|entry| entry.start_offset <= log_start);
         if after > 1 {
             self.entries.drain(..after - 1);
         }
-        if let Some((_, start)) = self.entries.first_mut()
-            && *start < log_start
+        if let Some(first) = self.entries.first_mut()
+            && first.start_offset < log_start
         {
-            *start = log_start;
+            first.start_offset = log_start;
         }
     }
 }
@@ -222,34 +264,48 @@ mod tests {
 
     #[test]
     fn epoch_ends_at_start_of_next_epoch() {
-        let epochs = Epochs::from_entries(vec![(2, 0), (5, 10), (7, 20)]);
-        assert_eq!(epochs.end_of(2, 30), Some((2, 10)));
-        assert_eq!(epochs.end_of(3, 30), Some((2, 10)));
-        assert_eq!(epochs.end_of(5, 30), Some((5, 20)));
-        assert_eq!(epochs.end_of(7, 30), Some((7, 30)));
+        let epochs = Epochs::from_entries(vec![
+            EpochStart::new(2, 0),
+            EpochStart::new(5, 10),
+            EpochStart::new(7, 20),
+        ]);
+        assert_eq!(epochs.end_of(2, 30), Some(EpochEnd::new(2, 10)));
+        assert_eq!(epochs.end_of(3, 30), Some(EpochEnd::new(2, 10)));
+        assert_eq!(epochs.end_of(5, 30), Some(EpochEnd::new(5, 20)));
+        assert_eq!(epochs.end_of(7, 30), Some(EpochEnd::new(7, 30)));
         assert_eq!(epochs.end_of(8, 30), None);
-        assert_eq!(epochs.end_of(1, 30), Some((1, 0)));
+        assert_eq!(epochs.end_of(1, 30), Some(EpochEnd::new(1, 0)));
         assert_eq!(epochs.end_of(-1, 30), None);
     }
 
     #[test]
     fn empty_epoch_is_replaced() {
-        let mut epochs = Epochs::from_entries(vec![(2, 0), (5, 10)]);
+        let mut epochs = Epochs::from_entries(vec![EpochStart::new(2, 0), EpochStart::new(5, 10)]);
         epochs.begin(6, 10);
-        assert_eq!(epochs.entries(), [(2, 0), (6, 10)]);
+        assert_eq!(
+            epochs.entries(),
+            [EpochStart::new(2, 0), EpochStart::new(6, 10)]
+        );
         epochs.begin(4, 12);
         assert_eq!(
             epochs.entries(),
-            [(2, 0), (6, 10)],
+            [EpochStart::new(2, 0), EpochStart::new(6, 10)],
             "an older epoch must be ignored"
         );
     }
 
     #[test]
     fn trims_epochs_below_log_start() {
-        let mut epochs = Epochs::from_entries(vec![(2, 0), (5, 10), (7, 20)]);
+        let mut epochs = Epochs::from_entries(vec![
+            EpochStart::new(2, 0),
+            EpochStart::new(5, 10),
+            EpochStart::new(7, 20),
+        ]);
         epochs.trim_start(15);
-        assert_eq!(epochs.entries(), [(5, 15), (7, 20)]);
+        assert_eq!(
+            epochs.entries(),
+            [EpochStart::new(5, 15), EpochStart::new(7, 20)]
+        );
         assert_eq!(epochs.at(14), None);
         assert_eq!(epochs.at(25), Some(7));
     }

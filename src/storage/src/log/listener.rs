@@ -58,7 +58,7 @@ impl WalListener for LogInner {
         // request a flush if an earlier segment still has records only in the WAL.
         let is_external = self.commit_external(&shared, end);
         if self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
-            || (is_external && self.has_bypassed_closed_segment())
+            || (is_external && self.has_unflushed_segment_before_bypass())
         {
             shared.needs_segment_flush.borrow_mut().insert(self.tp);
             shared.wal.signals.needs_segment_flush.notify_one();

@@ -1,17 +1,18 @@
 //! The operations that background tasks perform on a log: segment flush, relocation, retention,
 //! compaction and checkpoints.
 //!
-//! Terms:
+//! An append first lands in the write-ahead log (WAL), as part of an *extent*: a run of the log's
+//! record batches. The log's *tail* lists its recent extents. From there:
 //!
-//! - *Extent*: a run of the log's record batches in the write-ahead log (WAL). The log's *tail* is
-//!   its list of recent extents.
-//! - *Segment flush*: copying extents to their segment file. Until then they are *unflushed*. A
-//!   segment is *complete* once it is closed and entirely flushed.
-//! - *Relocation*: copying unflushed extents to the newest WAL file, so that an old one can be
-//!   freed.
-//! - *Checkpoint*: the stored state of the shard's logs, from which recovery starts.
-//! - *Observer*: the partition that owns the log.
-//! - *Sweep*: deleting the *orphans*, the files that belong to no segment.
+//! - A *segment flush* copies extents to their segment file ([`Log::next_flush`], then
+//!   [`Log::complete_flush`]). Until then they are *unflushed*. A segment is *complete* once it is
+//!   closed and entirely flushed.
+//! - *Relocation* instead copies unflushed extents to the newest WAL file, so that an old one can
+//!   be freed ([`Log::relocation_groups`]).
+//! - Retention removes segments ([`Log::retained_from`], then [`Log::trim`]), and compaction
+//!   replaces them ([`Log::clean_sources`], then [`Log::replace`]). Both stop at offsets that come
+//!   from the *observer*, the partition that owns the log.
+//! - A *checkpoint* stores the resulting state for recovery ([`Log::checkpoint_entry`]).
 //!
 //! This module deletes no files. [`Log::trim`] returns only segments below the durable local log
 //! start offset, which may be deleted at once. The files returned by [`Log::replace`] may be
@@ -51,11 +52,12 @@ impl Log {
         self.inner.flush.unflushed_bytes()
     }
 
-    /// Returns whether the log has enough unflushed data to justify a write and an fsync.
+    /// Returns whether the log has enough unflushed data to justify a write and an fsync, or has
+    /// left an unflushed segment behind while its newer records bypass the WAL.
     pub(crate) fn needs_flush(&self) -> bool {
         let shared = self.inner.shared.upgrade();
         shared.is_some_and(|shared| self.unflushed() >= shared.config.segment_flush_bytes)
-            || self.inner.has_bypassed_closed_segment()
+            || self.inner.has_unflushed_segment_before_bypass()
     }
 
     /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at
@@ -69,19 +71,21 @@ impl Log {
         // Find the oldest segment with unflushed data, and how much of it is durable in the WAL.
         let segments = inner.segments.borrow();
         let tail = inner.tail.borrow();
-        let (segment, next_base) = segments.by_base(tail.first_unflushed_segment()?)?;
-        let durable_bytes = tail.durable_position(segment.base, inner.offsets.durable())?;
+        let segment = segments.by_base(tail.first_unflushed_segment()?)?;
+        let next_base = segments.next_base(segment.base);
+        let durable_in_wal = tail.durable_position(segment.base, inner.offsets.durable())?;
 
-        // Only the flush that completes a segment may write a partial block.
-        let completes = segment.closed && durable_bytes == segment.len && !self.awaits_replay();
+        // Only the flush that completes a segment may write a partial block. Other flushes round
+        // their end position down to a whole block.
+        let completes = segment.closed && durable_in_wal == segment.len && !self.awaits_replay();
         let upto = if completes {
-            durable_bytes
+            durable_in_wal
         } else if self.is_replicated() {
             // Leave at least one byte unflushed, so that a later flush has to complete the segment.
             // That flush writes the index, and so replaces any index file from before a truncation.
-            (durable_bytes - 1) / BLOCK * BLOCK
+            (durable_in_wal - 1) / BLOCK * BLOCK
         } else {
-            durable_bytes - durable_bytes % BLOCK
+            durable_in_wal - durable_in_wal % BLOCK
         };
 
         let is_due = upto > segment.durable_len || (completes && !segment.is_complete());
@@ -161,7 +165,7 @@ impl Log {
 
     /// Returns the durable, unflushed extents in WAL files that match `is_old`, grouped for
     /// relocation in pieces of about `bytes_max`.
-    pub(crate) fn extents_only_in(
+    pub(crate) fn relocation_groups(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
         bytes_max: u64,
@@ -177,7 +181,7 @@ impl Log {
         let segments = self.inner.segments.borrow();
         first
             .and_then(|base| segments.by_base(base))
-            .is_some_and(|(segment, _)| segment.closed)
+            .is_some_and(|segment| segment.closed)
     }
 
     /// Closes the active segment, so that the next append starts a new one.
@@ -223,7 +227,7 @@ impl Log {
 
     /// Returns the first segment's newest timestamp if that timestamp is in the future and is the
     /// only reason why `retention.ms` does not delete the segment. Reports each segment only once.
-    pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
+    pub(crate) fn take_future_timestamp_warning(&self, now_ms: i64) -> Option<i64> {
         let inner = &self.inner;
         let segments = inner.segments.borrow();
         let config = inner.config.borrow();
@@ -274,6 +278,8 @@ impl Log {
 impl Log {
     /// Returns the compaction settings, or `None` if the log is not compacted or cannot be.
     pub(crate) fn compaction(&self) -> Option<Compaction> {
+        // Besides damage and pauses, records that exist only in remote storage rule compaction out,
+        // because it sees only the local segments.
         let cleaner = &self.inner.cleaner;
         if !self.inner.health.is_available()
             || cleaner.is_uncleanable()
@@ -344,8 +350,9 @@ impl Log {
         self.inner.cleaner.mark_uncleanable();
     }
 
-    /// Returns whether the log still needs a sweep for orphan files left by a compaction or
-    /// truncation. This also applies if compaction has since been disabled.
+    /// Returns whether the log still needs a *sweep*, which deletes the files that belong to no
+    /// segment. A compaction or truncation can leave such files, so this also applies if compaction
+    /// has since been disabled.
     pub(crate) fn wants_sweep(&self) -> bool {
         let inner = &self.inner;
         inner
@@ -355,8 +362,8 @@ impl Log {
     }
 
     /// Marks the log as swept. Returns `true` on the first call only.
-    pub(crate) fn take_unswept(&self) -> bool {
-        self.inner.cleaner.take_unswept()
+    pub(crate) fn mark_swept(&self) -> bool {
+        self.inner.cleaner.mark_swept()
     }
 
     /// Returns the names of the segments that have durable data in a file.

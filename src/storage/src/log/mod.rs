@@ -1,14 +1,13 @@
 //! The log of one partition: its segments, tail, leader epochs and offsets.
 //!
-//! Terms:
+//! An append goes to the shard's write-ahead log (WAL) first, as part of an *extent*: a run of the
+//! log's record batches. The extent joins the *tail*, the log's list of recent extents. It becomes
+//! *written* (it survives a process crash) and then *durable* (fsynced), and the log reports each
+//! step to its *observer*, the partition that owns it. The extent is *unflushed* until a *segment
+//! flush* copies it to its segment file. A large append takes the *bypass* instead, and is written
+//! directly to its segment file.
 //!
-//! - *Extent*: a run of the log's record batches in the shard's write-ahead log (WAL), to which
-//!   appends go first. The log's *tail* is its list of recent extents.
-//! - *Segment flush*: copying extents to their segment file. Until then they are *unflushed*.
-//! - *Bypass*: writing a large append directly to its segment file instead of to the WAL.
-//! - *Written*: survives a process crash. *Durable*: fsynced.
-//! - *Timeline*: a counter that increases with every truncation.
-//! - *Observer*: the partition that owns the log.
+//! A truncation lets offsets be reused, so it increments a counter, the log's *timeline*.
 //!
 //! A log tracks the order and location of its partition's batches. The high watermark does not
 //! limit reads; callers pass the upper bound of each. Appends and offset updates are synchronous,
@@ -75,6 +74,7 @@ pub(crate) use self::cleaner::CleanSource;
 use self::cleaner::CleanerState;
 pub(crate) use self::epochs::Epochs;
 use self::epochs::LeaderEpochs;
+pub use self::epochs::{EpochEnd, EpochStart};
 pub(crate) use self::flush::FlushRange;
 use self::flush::FlushState;
 use self::health::Health;
@@ -90,7 +90,7 @@ pub use self::remote::{LocalRetention, RemoteSummary, UploadBacklog};
 pub use self::scan::ScanStep;
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;
-pub(crate) use self::shorten::whole_batches_below;
+pub(crate) use self::shorten::{WholeBatches, whole_batches_below};
 use self::tail::Tail;
 pub use self::txn_index::AbortedTransaction;
 use self::txn_index::TxnIndex;
@@ -169,19 +169,20 @@ impl LogInner {
 
     /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable.
     ///
-    /// The log must then be in the next checkpoint. That checkpoint may free the WAL entries from
-    /// which recovery would replay the log according to the previous checkpoint.
+    /// The caller must then include the log in the next checkpoint. That checkpoint may free the
+    /// WAL entries of these extents, and the log's previous checkpoint entry still depends on them.
     fn release_flushed(&self) {
         let segments = self.segments.borrow();
         let mut tail = self.tail.borrow_mut();
 
         // Go through the segments in order. Stop when the same segment comes up twice, because it
         // still has unflushed extents.
-        let mut previous = None;
+        let mut previous_base = None;
         while let Some(base) = tail.first_unflushed_segment()
-            && previous.replace(base) != Some(base)
-            && let Some((segment, _)) = segments.by_base(base)
+            && previous_base != Some(base)
+            && let Some(segment) = segments.by_base(base)
         {
+            previous_base = Some(base);
             let released = tail.mark_flushed(base, segment.durable_len, self.offsets.durable());
             self.flush.release(released);
         }
@@ -211,7 +212,7 @@ impl Log {
                 cleaner.expect_orphans();
             }
             unflushed += extent.wal_bytes();
-            extent.location.file.note(tp);
+            extent.location.file.record_entry_of(tp);
             tail.push(extent);
         }
 
@@ -414,7 +415,7 @@ impl Log {
     /// Returns the latest leader epoch that has a start offset in this log.
     #[must_use]
     pub fn last_epoch(&self) -> Option<i32> {
-        self.inner.epochs.latest().map(|(epoch, _)| epoch)
+        self.inner.epochs.latest().map(|latest| latest.leader_epoch)
     }
 
     /// Returns the leader epoch of the record at `offset`.
@@ -426,7 +427,7 @@ impl Log {
     /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and its end
     /// offset, which is `upto` for the latest epoch. Returns `None` if the result is undefined.
     #[must_use]
-    pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<(i32, i64)> {
+    pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<EpochEnd> {
         self.inner.epochs.end_of(epoch, upto)
     }
 

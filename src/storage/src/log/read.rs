@@ -1,19 +1,17 @@
 //! The read path: recent extents come from memory, evicted extents from the WAL, and older data
 //! from segment files.
 //!
-//! Terms:
-//!
-//! - *Extent*: a run of the log's record batches in the write-ahead log (WAL). The log's *tail* is
-//!   its list of recent extents. An extent has *moved* if it was copied to its segment or to a
-//!   newer WAL file, truncated or deleted.
-//! - *External extent*: a large append that was written directly to its segment file. The WAL holds
-//!   only its batch headers and its last block.
-//! - *Timeline*: a counter that increases with every truncation.
-//!
 //! [`Log::read`] repeats two steps until it reaches a limit: it looks up the [`ReadSource`] of the
-//! next offset, and takes as many batches from that source as it may. Data can move while the read
-//! waits for the disk, so every disk read is followed by a check that its source is still valid.
-//! [`Log::try_read`] is the synchronous path for data in memory.
+//! next offset, and takes as many batches from that source as it may. [`Log::try_read`] is the
+//! synchronous path for data in memory.
+//!
+//! An *extent* is a run of the log's record batches in the write-ahead log (WAL), and the log's
+//! *tail* is its list of recent extents. An *external* extent is a large append that was written
+//! directly to its segment file. The WAL holds only its batch headers and its last block.
+//!
+//! While a read waits for the disk, an extent can *move*: it is copied to its segment or to a newer
+//! WAL file, truncated or deleted. Every disk read is therefore followed by a check that its source
+//! is still valid. A truncation shows in the log's *timeline*, a counter that it increases.
 //!
 //! Reads return slices that together form whole batches. No records are copied, except that a log's
 //! last external extent is joined from its segment and the WAL.
@@ -21,6 +19,7 @@
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use super::scrub::CheckRequest;
+use super::segments::Floor;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{batches, crc_is_valid_in_steps};
@@ -31,7 +30,7 @@ use super::txn_index::{self, AbortedLookup};
 use super::{AbortedTransaction, Log, Read, WalExtent, cold};
 use crate::bypass::ROUND_BYTES_MAX;
 use crate::error::{Corrupt, ReadError};
-use crate::segment::cache::Key;
+use crate::segment::cache::{Key, Lookup};
 use crate::segment::{Lease, SegmentName, aborted_path};
 use crate::wal::file::usize_of;
 use crate::wal::listener::WalPosition;
@@ -165,7 +164,7 @@ impl Log {
             self.check_range(from)?;
 
             while at < upto && limits.bytes_left(read.bytes) > 0 {
-                let before = at;
+                let step_start = at;
                 self.check_timeline(timeline)?;
                 if read.bytes == 0 {
                     // The offset may have been deleted during the disk read. Report that as out of
@@ -179,26 +178,22 @@ impl Log {
                     ReadSource::Memory(extent, mem) => {
                         self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
                     }
-                    // A huge external extent is a single batch. Do not load it only to reject it.
-                    ReadSource::Wal(extent)
-                        if exceeds_bypass_round(&extent)
-                            && !limits.admit(
-                                &mut read,
-                                0,
-                                extent.span.end,
-                                extent.len as usize,
-                            ) =>
-                    {
-                        break;
-                    }
-                    ReadSource::Wal(extent) => match self.read_extent(&extent).await {
-                        Ok(Some(mem)) => {
-                            self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
+                    ReadSource::Wal(extent) => {
+                        // Do not load a huge batch only to reject it.
+                        if is_single_huge_batch(&extent)
+                            && !limits.admit(&mut read, 0, extent.span.end, extent.len as usize)
+                        {
+                            break;
                         }
-                        // The extent has moved. Look it up again.
-                        Ok(None) => continue,
-                        Err(error) => Err(error),
-                    },
+                        match self.read_extent(&extent).await {
+                            Ok(Some(mem)) => {
+                                self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
+                            }
+                            // The extent has moved. Look it up again.
+                            Ok(None) => continue,
+                            Err(error) => Err(error),
+                        }
+                    }
                     ReadSource::Gap(next) => {
                         at = next;
                         continue;
@@ -214,9 +209,9 @@ impl Log {
 
                 self.check_timeline(timeline)?;
 
-                // Continue only if the source was read to its end and made progress.
+                // Continue only if no limit was reached, and the offset has advanced.
                 match step {
-                    Ok(true) if at > before => {}
+                    Ok(true) if at > step_start => {}
                     Ok(_) => break,
                     Err(error) => {
                         // Report concurrently deleted data as out of range, not as corrupt.
@@ -407,7 +402,7 @@ impl Log {
 
         let at = mutant::mutate(Mutant::ReadStuckAtRoll, at, |at| at - 1);
         let segments = self.inner.segments.borrow();
-        let (segment, next_base) = segments.floor(at);
+        let Floor { segment, next_base } = segments.floor(at);
 
         // A read may skip missing offsets only in a compacted log. In any other log they indicate
         // lost data.
@@ -470,7 +465,7 @@ impl Log {
         let mut begin = None;
         let mut end = 0;
         let mut taken_bytes = 0;
-        let mut more = true;
+        let mut is_within_limits = true;
         for batch in batches(mem) {
             let Ok(batch) = batch else {
                 return Err(self.corrupt_extent(extent, "invalid record batch header"));
@@ -484,7 +479,7 @@ impl Log {
                 batch.header.next_offset(),
                 batch.range.len(),
             ) {
-                more = false;
+                is_within_limits = false;
                 break;
             }
             begin.get_or_insert(batch.range.start);
@@ -496,7 +491,7 @@ impl Log {
         if let Some(begin) = begin {
             read.push(mem.slice(begin..end));
         }
-        Ok(more)
+        Ok(is_within_limits)
     }
 
     /// Takes the log offline because an extent is corrupt in the WAL, and returns the error.
@@ -521,8 +516,8 @@ impl Log {
         // An extent can be as large as a batch, so concurrent readers share one read.
         let _loading = match shared.cache.bytes_or_load(key, len).await {
             // A truncation may have shortened the extent since it was cached.
-            Ok(bytes) => return Ok(Some(bytes.slice(..len))),
-            Err(loading) => loading,
+            Lookup::Cached(bytes) => return Ok(Some(bytes.slice(..len))),
+            Lookup::MustLoad(guard) => guard,
         };
 
         let read = if extent.is_external() {
@@ -531,10 +526,12 @@ impl Log {
             self.read_from_wal(extent).await?
         };
 
-        // An external extent has been validated already. Validation yields, so invalid bytes prove
-        // corruption only if the extent is still in place.
         let Some(bytes) = read else { return Ok(None) };
+
+        // Validate the bytes, unless `read_external` has done so.
         if !extent.is_external() && !extent_is_valid(&bytes, extent, self).await {
+            // Validation yields, and a truncation in the meantime changes the expected epochs.
+            // Invalid bytes therefore prove corruption only if the extent is still in place.
             if self.has_moved(extent)? {
                 return Ok(None);
             }
@@ -587,9 +584,9 @@ impl Log {
     }
 }
 
-/// Returns whether an extent is external and larger than the limit for one write of several
-/// batches. It then consists of a single huge batch.
-fn exceeds_bypass_round(extent: &WalExtent) -> bool {
+/// Returns whether an extent is known to be one huge batch. An external extent of several batches
+/// is at most [`ROUND_BYTES_MAX`] long, so a longer one has only one.
+fn is_single_huge_batch(extent: &WalExtent) -> bool {
     extent.is_external() && extent.len as usize > ROUND_BYTES_MAX
 }
 
@@ -604,13 +601,16 @@ pub(super) async fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log
             return false;
         };
 
-        // A batch must start at the expected offset. It may start later only within the range in
-        // which a follower append has left gaps.
+        // A batch must start where the previous one ended. A follower of a compacted log receives
+        // batches with offset gaps, so a batch may start later, up to the end of the last such gap.
         let header = &batch.header;
         let epoch = log.epoch_at(header.last_offset());
-        if !(next_offset..=log.gaps_upto().max(next_offset)).contains(&header.base_offset)
+        let base_offset_max = log.gaps_upto().max(next_offset);
+        let has_expected_offset = (next_offset..=base_offset_max).contains(&header.base_offset);
+        let has_expected_epoch = epoch.is_none_or(|epoch| epoch == header.partition_leader_epoch);
+        if !has_expected_offset
             || !crc_is_valid_in_steps(body, yield_now).await
-            || epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch)
+            || !has_expected_epoch
         {
             return false;
         }

@@ -37,8 +37,16 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// The minimum time between two searches for idle readers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A log, its timeline (truncation count), and the offset at which a reader's next read starts.
-type ReaderKey = (TopicPartition, Timeline, i64);
+/// The identity of a sequential reader.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReaderKey {
+    /// The log.
+    tp: TopicPartition,
+    /// The log's timeline (truncation count).
+    timeline: Timeline,
+    /// The offset at which the reader's next read starts.
+    offset: i64,
+}
 
 /// The state of one sequential reader.
 struct Reader {
@@ -101,21 +109,27 @@ impl Prefetch {
 }
 
 fn key_of(log: &Log, offset: i64) -> ReaderKey {
-    (log.topic_partition(), log.timeline(), offset)
+    ReaderKey {
+        tp: log.topic_partition(),
+        timeline: log.timeline(),
+        offset,
+    }
 }
 
 /// Returns the reader that continues at `key` or whose last read started there, with its cursor for
 /// that offset.
 fn find(readers: &BTreeMap<ReaderKey, Reader>, key: ReaderKey) -> Option<(ReaderKey, Cursor)> {
-    let (tp, timeline, offset) = key;
-
     // Only the nearest reader at or after the offset is considered.
-    let (found, reader) = readers.range(key..=(tp, timeline, i64::MAX)).next()?;
+    let last_of_log = ReaderKey {
+        offset: i64::MAX,
+        ..key
+    };
+    let (found, reader) = readers.range(key..=last_of_log).next()?;
     if *found == key {
         return Some((key, reader.cursor));
     }
     match reader.previous {
-        Some((start, cursor)) if start == offset => Some((*found, cursor)),
+        Some((start, cursor)) if start == key.offset => Some((*found, cursor)),
         _ => None,
     }
 }
@@ -131,6 +145,30 @@ impl Reader {
             pinned: Vec::new(),
             used: now(),
         }
+    }
+
+    /// Remembers where `read` started, and grows the window if the reader is sequential.
+    fn record_read(&mut self, read: &SegmentRead) {
+        let previous = self.previous.replace((read.offsets.start, read.first));
+        let has_waited = std::mem::take(&mut self.has_waited) || read.has_waited;
+
+        // Neither a first read nor its repetition shows that the reader is sequential. A window
+        // that has grown means that earlier reads have shown it.
+        let has_advanced = previous.is_some_and(|(start, _)| start < read.offsets.start);
+        let is_sequential = has_advanced || self.window > 1;
+        if !is_sequential {
+            return;
+        }
+
+        // The window doubles after a wait. It covers at least one read, which may start and end
+        // with a partial chunk.
+        let grown = if has_waited {
+            self.window * 2
+        } else {
+            self.window
+        };
+        let chunks_per_read = read.next.bytes_needed(read.bytes_max) / CHUNK_BYTES as usize + 2;
+        self.window = grown.max(chunks_per_read).min(WINDOW_MAX);
     }
 
     /// Pins the chunks of `runs` in order, as far as the cache allows, and starts to load those
@@ -167,9 +205,11 @@ impl Reader {
     /// Unpins the chunks that are not in `runs`.
     fn unpin_others(&mut self, runs: &[ChunkRun]) {
         self.pinned.retain(|pinned| {
-            runs.iter().any(|run| {
-                matches!(pinned.key(), Key::Chunk(_, name, n) if name == run.source.name && run.chunks.contains(&n))
-            })
+            let Key::Chunk(_, name, chunk) = pinned.key() else {
+                return false;
+            };
+            runs.iter()
+                .any(|run| run.source.name == name && run.chunks.contains(&chunk))
         });
     }
 }
@@ -202,22 +242,8 @@ impl ReadAhead {
             None => return,
         };
 
-        // Grow the window of a reader that has proved to be sequential. It doubles after a wait,
-        // and covers at least one read, which may touch two partial chunks.
         if !read.offsets.is_empty() {
-            let previous = reader.previous.replace((read.offsets.start, read.first));
-            let has_waited = std::mem::take(&mut reader.has_waited) || read.has_waited;
-            let continues = previous.is_some_and(|(start, _)| start < read.offsets.start);
-            if continues || reader.window > 1 {
-                let grown = if has_waited {
-                    reader.window * 2
-                } else {
-                    reader.window
-                };
-                let chunks_per_read =
-                    read.next.read_bytes(read.bytes_max) / CHUNK_BYTES as usize + 2;
-                reader.window = grown.max(chunks_per_read).min(WINDOW_MAX);
-            }
+            reader.record_read(read);
         }
         reader.cursor = read.next;
         reader.used = now();
@@ -229,10 +255,12 @@ impl ReadAhead {
         }
 
         // Forget a reader that has caught up with the records in memory or the write-ahead log.
-        // Move any other reader's window, within its share of the cache.
         let ReadSource::Segment(source) = log.source(read.offsets.end) else {
             return;
         };
+
+        // Move the window, within the reader's share of the cache. If the read has finished its
+        // segment, the window begins at the start of the next one.
         let position = if source.name == read.next.segment {
             read.next.position
         } else {
@@ -240,7 +268,7 @@ impl ReadAhead {
         };
 
         let window = reader.window.min(cache.pins_max() / (readers.len() + 1));
-        let (mut runs, _) = chunks_from(log, source, position, usize::MAX, window);
+        let mut runs = chunks_from(log, source, position, usize::MAX, window).runs;
         reader.unpin_others(&runs);
         reader.pin(log, cache, &mut runs);
         readers.insert(key, reader);
@@ -290,7 +318,7 @@ fn chunks_from(
     mut position: u64,
     bytes: usize,
     chunks_max: usize,
-) -> (Vec<ChunkRun>, usize) {
+) -> Prefetch {
     let mut runs = Vec::new();
     let mut bytes_left = bytes as u64;
     let mut chunks_left = chunks_max as u64;
@@ -311,7 +339,10 @@ fn chunks_from(
         source = next;
         position = 0;
     }
-    (runs, bytes - bytes_left as usize)
+    Prefetch {
+        runs,
+        bytes: bytes - bytes_left as usize,
+    }
 }
 
 /// Returns the segment in which a read continues after the end of `source`, if it does.
@@ -319,7 +350,12 @@ fn next_source(log: &Log, source: &SegmentSource) -> Option<SegmentSource> {
     if source.complete_len != Some(source.limit) {
         return None;
     }
-    let (_, next_base) = log.inner.segments.borrow().floor(source.name.base);
+    let next_base = log
+        .inner
+        .segments
+        .borrow()
+        .floor(source.name.base)
+        .next_base;
     match log.source(next_base?) {
         ReadSource::Segment(next) if next.name.base > source.name.base => Some(next),
         _ => None,
@@ -338,7 +374,7 @@ fn are_cached(log: &Log, cache: &ReadCache, runs: &[ChunkRun]) -> bool {
 impl Cursor {
     /// Returns how far a read of `bytes_max` bytes looks from here: at least one batch, and the
     /// header that follows.
-    fn read_bytes(&self, bytes_max: usize) -> usize {
+    fn bytes_needed(&self, bytes_max: usize) -> usize {
         bytes_max.max(self.batch_bytes).saturating_add(HEADER_BYTES)
     }
 }
@@ -357,9 +393,9 @@ impl Log {
             return true;
         };
 
-        let bytes = cursor.read_bytes(max_bytes);
+        let bytes = cursor.bytes_needed(max_bytes);
         let chunks_max = shared.cache.pins_max();
-        let (runs, _) = chunks_from(self, source, cursor.position, bytes, chunks_max);
+        let runs = chunks_from(self, source, cursor.position, bytes, chunks_max).runs;
         !are_cached(self, &shared.cache, &runs)
     }
 
@@ -385,18 +421,19 @@ impl Log {
         let cursor = match read_ahead.cursor(self, &source, from) {
             Some(cursor) => cursor,
             None => {
-                // The pin limits how many searches hold a chunk at a time.
-                let _index = cache.pin(Key::Index(self.topic_partition(), source.name))?;
+                // The search for the offset holds a chunk in memory. Count it against the limit on
+                // pins, and skip the prefetch at that limit, so that such searches are bounded.
+                let _search_pin = cache.pin(Key::Index(self.topic_partition(), source.name))?;
                 cold::locate(self, &source, from).await?
             }
         };
 
         self.check_timeline(timeline).ok()?;
-        let bytes = cursor.read_bytes(max_bytes);
-        let (runs, bytes) = chunks_from(self, source, cursor.position, bytes, cache.pins_max());
+        let bytes = cursor.bytes_needed(max_bytes);
+        let wanted = chunks_from(self, source, cursor.position, bytes, cache.pins_max());
         Some(Prefetch {
-            runs: read_ahead.prefetch(self, cache, from, cursor, runs),
-            bytes: bytes.saturating_sub(HEADER_BYTES),
+            runs: read_ahead.prefetch(self, cache, from, cursor, wanted.runs),
+            bytes: wanted.bytes.saturating_sub(HEADER_BYTES),
         })
     }
 

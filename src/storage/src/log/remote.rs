@@ -2,10 +2,17 @@
 //! deletion of local segments that have a remote copy. The log's owner talks to the bucket. See
 //! docs/decisions/tiered-storage.md.
 //!
-//! A *manifest* is a numbered list, in the bucket, of a partition's remote segments. The *owner* is
-//! the partition. It records each manifest that it has checked with [`Log::set_remote`], and calls
-//! [`Log::apply_local_retention`] to delete the local copies. A *checkpoint* stores the state of a
-//! shard's logs, so that recovery does not need the older part of the write-ahead log (WAL).
+//! The *owner*, which is the partition, uploads closed segments and lists them in a numbered
+//! *manifest* in the bucket. It records each manifest that it has checked with [`Log::set_remote`],
+//! and calls [`Log::apply_local_retention`] to delete the local copies:
+//!
+//! ```text
+//!   log start       local log start        `RemoteSummary::end_offset`       log end
+//!   |  only remote  |  remote and local    |  only local                     |
+//! ```
+//!
+//! Segments whose local copies have expired are *offloaded*. A *checkpoint* stores the state of a
+//! shard's logs, including these offsets, for recovery.
 //!
 //! Invariants:
 //!
@@ -21,7 +28,8 @@ use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 
-use super::Log;
+use super::segments::BoundedSegment;
+use super::{EpochStart, Log};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::error::StorageError;
 use crate::segment::Segment;
@@ -54,14 +62,15 @@ pub struct LocalRetention {
 
 impl LocalRetention {
     /// Returns whether a segment exceeds the limits, if `later_bytes` follow it. A timestamp in the
-    /// future does not keep it on disk.
+    /// future does not keep it on disk: its age then counts from its last append.
     fn is_exceeded_by(self, segment: &Segment, later_bytes: u64, now_ms: i64) -> bool {
         let newest_ms = match segment.newest_ms() {
             newest_ms if newest_ms > now_ms => segment.modified_ms,
             newest_ms => newest_ms,
         };
-        (self.ms >= 0 && now_ms.saturating_sub(newest_ms) > self.ms)
-            || u64::try_from(self.bytes).is_ok_and(|keep| later_bytes >= keep)
+        let is_too_old = self.ms >= 0 && now_ms.saturating_sub(newest_ms) > self.ms;
+        let is_beyond_size = u64::try_from(self.bytes).is_ok_and(|keep| later_bytes >= keep);
+        is_too_old || is_beyond_size
     }
 }
 
@@ -148,7 +157,7 @@ impl Log {
 
     /// Returns each leader epoch from the log start offset on with its start offset, oldest first.
     #[must_use]
-    pub fn epochs(&self) -> Vec<(i32, i64)> {
+    pub fn epochs(&self) -> Vec<EpochStart> {
         self.inner.epochs.to_vec()
     }
 
@@ -210,15 +219,18 @@ impl Log {
     pub fn upload_backlog(&self, from: i64) -> Option<UploadBacklog> {
         let segments = self.inner.segments.borrow();
         let all = segments.with_ends(self.inner.offsets.end());
-        let mut closed = all.filter(|(segment, end)| segment.closed && *end > from);
-        let (first, first_end_offset) = closed.next()?;
+        let mut closed = all.filter(|bounded| bounded.segment.closed && bounded.end > from);
+        let BoundedSegment {
+            segment: first,
+            end: first_end_offset,
+        } = closed.next()?;
 
         // A segment was closed at about the time when the next one was created.
         let next = segments.by_base(first_end_offset);
         Some(UploadBacklog {
             first_end_offset,
-            bytes: first.len + closed.map(|(segment, _)| segment.len).sum::<u64>(),
-            since_ms: next.map_or(first.modified_ms, |(next, _)| next.created_ms),
+            bytes: first.len + closed.map(|bounded| bounded.segment.len).sum::<u64>(),
+            since_ms: next.map_or(first.modified_ms, |next| next.created_ms),
         })
     }
 
@@ -235,8 +247,7 @@ impl Log {
     #[must_use]
     pub fn segment_newest_ms(&self, offset: i64) -> Option<i64> {
         let segments = self.inner.segments.borrow();
-        let (segment, _) = segments.floor(offset);
-        segment.map(Segment::newest_ms)
+        segments.floor(offset).segment.map(Segment::newest_ms)
     }
 
     /// Returns the local log start offset that `retention` calls for if the records below
@@ -254,7 +265,7 @@ impl Log {
 
         let mut from = self.local_log_start();
         let mut later_bytes = segments.bytes();
-        for (segment, end) in segments.with_ends(self.inner.offsets.end()) {
+        for BoundedSegment { segment, end } in segments.with_ends(self.inner.offsets.end()) {
             later_bytes -= segment.len;
             if end <= from {
                 continue;
@@ -320,14 +331,15 @@ impl Log {
     pub async fn attach_remote(
         &self,
         log_start: i64,
-        epochs: &[(i32, i64)],
+        epochs: &[EpochStart],
         summary: RemoteSummary,
         on_replaced: impl FnOnce(i64),
     ) -> Result<(), StorageError> {
         let end = summary.end_offset;
 
-        // Require `0 <= log_start <= end`, with `end` far from overflow.
-        if ![0, log_start, end, i64::MAX / 2].is_sorted() {
+        let is_in_order = (0..=end).contains(&log_start);
+        let is_near_overflow = end > i64::MAX / 2;
+        if !is_in_order || is_near_overflow {
             return Err(StorageError::OffsetOutOfRange {
                 offset: log_start,
                 log_start: 0,
@@ -340,8 +352,10 @@ impl Log {
         let attach = |end| {
             let inner = &self.inner;
             inner.offsets.extend_back_to(log_start);
-            for (epoch, start) in epochs.iter().filter(|(_, start)| *start < end) {
-                inner.epochs.record_batch(*epoch, *start);
+            for entry in epochs.iter().filter(|entry| entry.start_offset < end) {
+                inner
+                    .epochs
+                    .record_batch(entry.leader_epoch, entry.start_offset);
             }
             inner.epochs.trim_start(log_start);
             self.store_remote(RemoteCheckpoint {
@@ -382,7 +396,7 @@ impl Log {
         self.inner.cleaner.expect_orphans();
     }
 
-    /// Replaces the state, limited to the log end offset.
+    /// Replaces the state in memory, with its offsets clamped to the log end offset.
     pub(super) fn store_remote(&self, remote: RemoteCheckpoint) -> &RemoteState {
         let state = self.inner.remote.get_or_init(Box::default);
         state
@@ -391,6 +405,7 @@ impl Log {
         state
     }
 
+    /// Forgets the manifest and the local log start offset in memory.
     pub(super) fn reset_remote(&self) {
         if let Some(state) = self.inner.remote.get() {
             state.current.set(None);

@@ -9,7 +9,7 @@
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::offsets::LogOffsets;
-use super::segments::SegmentList;
+use super::segments::{BoundedSegment, SegmentList};
 use crate::config::LogConfig;
 use crate::segment::Segment;
 
@@ -25,8 +25,8 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
 
 /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the
 /// current log start offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole
-/// segments expire. If the active segment has expired too, the result is the durable offset. No
-/// segment that ends above `committed` expires.
+/// segments expire, and only if they have records, all of which are below the offset `committed`.
+/// If the active segment has expired too, the result is the log end offset.
 pub(super) fn retained_from(
     segments: &SegmentList,
     offsets: &LogOffsets,
@@ -42,14 +42,16 @@ pub(super) fn retained_from(
     // Let segments expire from the oldest on, and stop at the first that must stay. A negative
     // limit means unlimited.
     let mut bytes = segments.bytes();
-    for (segment, end) in segments.with_ends(offsets.end()) {
+    for BoundedSegment { segment, end } in segments.with_ends(offsets.end()) {
         let too_old =
             config.retention_ms >= 0 && age(now_ms, segment.newest_ms()) > config.retention_ms;
         // The size limit never deletes the active segment, nor brings the log below the limit.
         let is_active = end == offsets.end();
         let too_large = u64::try_from(config.retention_bytes)
             .is_ok_and(|keep| !is_active && bytes - segment.len >= keep);
-        if end > committed || segment.len == 0 || !(too_old || too_large) {
+        let may_expire = end <= committed && segment.len > 0;
+        let has_expired = may_expire && (too_old || too_large);
+        if !has_expired {
             break;
         }
         bytes -= segment.len;

@@ -175,8 +175,8 @@ impl Pacer {
 }
 
 impl Log {
-    /// Makes the log a suspect. A request for records replaces any earlier request that is still
-    /// waiting; other requests leave it in place.
+    /// Makes the log a suspect. A log has one waiting request. Every check covers the existence of
+    /// the files, so only a request that names records replaces an earlier one.
     pub(super) fn request_check(&self, request: CheckRequest) {
         if let Ok(shared) = self.shared()
             && self.is_available()
@@ -210,9 +210,12 @@ impl Log {
     fn needed_files(&self) -> BTreeMap<SegmentName, i64> {
         let segments = self.inner.segments.borrow();
         let all = segments.with_ends(self.inner.offsets.end());
-        let needed =
-            all.filter(|(segment, end)| segment.durable_len > 0 && *end > self.local_log_start());
-        needed.map(|(segment, end)| (segment.name(), end)).collect()
+        let needed = all.filter(|bounded| {
+            bounded.segment.durable_len > 0 && bounded.end > self.local_log_start()
+        });
+        needed
+            .map(|bounded| (bounded.segment.name(), bounded.end))
+            .collect()
     }
 
     /// Carries out a check, and returns the damage that it finds. Transient errors are not damage.

@@ -32,6 +32,30 @@ impl From<Segment> for ObsoleteSegment {
     }
 }
 
+/// A segment with its end offset, which the segment itself does not store.
+pub(super) struct BoundedSegment<'a> {
+    /// The segment.
+    pub(super) segment: &'a Segment,
+    /// The base offset of the next segment, or the log end offset for the last one.
+    pub(super) end: i64,
+}
+
+/// The segments on both sides of an offset.
+pub(super) struct Floor<'a> {
+    /// The last segment that starts at or below the offset.
+    pub(super) segment: Option<&'a Segment>,
+    /// The base offset of the first segment that starts above the offset.
+    pub(super) next_base: Option<i64>,
+}
+
+/// The place of an appended batch.
+pub(super) struct BatchPlacement {
+    /// The base offset of the batch's segment.
+    pub(super) segment_base: i64,
+    /// The batch's byte position in that segment.
+    pub(super) position: u64,
+}
+
 /// The segments of a log, oldest first. A segment ends where the next one starts, and the last one
 /// (the active segment) at the log end offset.
 ///
@@ -68,18 +92,21 @@ impl SegmentList {
     }
 
     /// Iterates over the segments, each with its end offset.
-    pub(super) fn with_ends(&self, log_end: i64) -> impl Iterator<Item = (&Segment, i64)> {
+    pub(super) fn with_ends(&self, log_end: i64) -> impl Iterator<Item = BoundedSegment<'_>> {
         let ends = self.iter().skip(1).map(|next| next.base);
-        self.iter().zip(ends.chain([log_end]))
+        self.iter()
+            .zip(ends.chain([log_end]))
+            .map(|(segment, end)| BoundedSegment { segment, end })
     }
 
     /// Iterates over the closed segments, except the last segment, that end at or below `upto`,
     /// each with its end offset.
-    pub(super) fn closed_below(&self, upto: i64) -> impl Iterator<Item = (&Segment, i64)> {
+    pub(super) fn closed_below(&self, upto: i64) -> impl Iterator<Item = BoundedSegment<'_>> {
         let ends = self.iter().skip(1).map(|next| next.base);
         self.iter()
             .zip(ends)
             .take_while(move |(segment, end)| segment.closed && *end <= upto)
+            .map(|(segment, end)| BoundedSegment { segment, end })
     }
 
     /// Returns the total size in bytes, including unflushed data.
@@ -93,31 +120,35 @@ impl SegmentList {
             .partition_point(|segment| segment.base < offset)
     }
 
-    /// Returns the segment with this base offset, and the base offset of the next segment.
-    pub(super) fn by_base(&self, base: i64) -> Option<(&Segment, Option<i64>)> {
+    /// Returns the segment with this base offset.
+    pub(super) fn by_base(&self, base: i64) -> Option<&Segment> {
         let index = self.count_below(base);
-        let segment = self
-            .segments
-            .get(index)
-            .filter(|found| found.base == base)?;
-        Some((segment, self.segments.get(index + 1).map(|next| next.base)))
+        self.segments.get(index).filter(|found| found.base == base)
+    }
+
+    /// Returns the base offset of the segment that follows the one with this base offset.
+    pub(super) fn next_base(&self, base: i64) -> Option<i64> {
+        let next = self.segments.get(self.count_below(base) + 1)?;
+        Some(next.base)
     }
 
     pub(super) fn by_name(&self, name: SegmentName) -> Option<&Segment> {
-        let (segment, _) = self.by_base(name.base)?;
+        let segment = self.by_base(name.base)?;
         (segment.name() == name).then_some(segment)
     }
 
-    /// Returns the last segment that starts at or below `offset`, and the base offset of the first
-    /// one that starts above it.
-    pub(super) fn floor(&self, offset: i64) -> (Option<&Segment>, Option<i64>) {
+    /// Finds the segments on both sides of `offset`.
+    pub(super) fn floor(&self, offset: i64) -> Floor<'_> {
         let after = self
             .segments
             .partition_point(|segment| segment.base <= offset);
         let floor = after
             .checked_sub(1)
             .and_then(|index| self.segments.get(index));
-        (floor, self.segments.get(after).map(|next| next.base))
+        Floor {
+            segment: floor,
+            next_base: self.segments.get(after).map(|next| next.base),
+        }
     }
 
     /// Returns whether a batch of `len` bytes that ends at offset `end` needs a new segment.
@@ -160,7 +191,7 @@ impl SegmentList {
         len: u64,
         max_timestamp: i64,
         now_ms: i64,
-    ) -> (i64, u64) {
+    ) -> BatchPlacement {
         let segment = self.segments.back_mut().expect("an active segment exists");
         let position = segment.len;
         segment.len += len;
@@ -170,7 +201,10 @@ impl SegmentList {
             let relative = base_offset - segment.base;
             index.borrow_mut().note(relative, position, max_timestamp);
         }
-        (segment.base, position)
+        BatchPlacement {
+            segment_base: segment.base,
+            position,
+        }
     }
 
     /// Sets [`Segment::stable_end`] of the active segment, if that segment starts at `base`.
@@ -268,8 +302,8 @@ impl SegmentList {
     }
 
     /// Keeps the first `len` bytes of the segment at `base`, and removes the segments after it. The
-    /// segment stays open unless that would overwrite durable bytes of its file. Returns the files
-    /// of the removed segments.
+    /// segment stays open unless that would overwrite durable bytes of its file. If `len` is 0, it
+    /// is removed too. Returns the files of the removed segments.
     pub(super) fn shorten(&mut self, base: i64, len: u64) -> Vec<ObsoleteSegment> {
         let mut kept = self.count_below(base);
         if len > 0 {

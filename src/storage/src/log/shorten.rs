@@ -1,12 +1,13 @@
 //! Truncation without copying, for a cluster node's logs. See docs/decisions/truncation.md.
 //!
 //! [`Log::shorten`] is one of the two ways in which `Log::truncate_to` changes a log in memory; the
-//! caller then makes the change durable. An *extent* is a run of one log's record batches that is
-//! stored as one entry of the write-ahead log (WAL). A *segment flush* copies extents to their
-//! segment file. A segment is *complete* once it is closed and entirely durable in its file.
+//! caller then makes the change durable. The records below the truncation point stay where they
+//! are, in the write-ahead log (WAL) or in their segment file. Only the recorded lengths change, so
+//! the cost does not depend on the size of the segment.
 //!
-//! The records below the truncation point stay where they are, in the WAL or in their segment file.
-//! Only the recorded lengths change, so the cost does not depend on the size of the segment.
+//! An *extent* is a run of one log's record batches that is stored as one WAL entry. A *segment
+//! flush* copies extents to their segment file. A segment is *complete* once it is closed and
+//! entirely durable in its file.
 //!
 //! Invariant: a byte that is durable in a segment file is never written again. A segment that is
 //! truncated within its durable part is therefore closed.
@@ -51,7 +52,7 @@ impl Log {
         shared: &Rc<StorageShard>,
         target: Target,
     ) -> Result<Leftovers, CleanerError> {
-        self.sync_all(shared).await?;
+        self.wait_until_quiescent(shared).await?;
 
         let restart_offset = match target {
             Target::EmptyAt(at) => at,
@@ -79,21 +80,20 @@ impl Log {
         let _exclusive = shared.lock_all_flushes().await;
         self.check_still_available()?;
 
-        // A segment that is cut within its durable part is closed. It then skips its last flush,
-        // which would have written the index, so write the index here.
-        let closed = {
+        // A segment that is cut within its durable part becomes complete. It then skips its last
+        // flush, which would have written the index, so write the index here. A segment that was
+        // complete before has an index file already, and one that is cut at position 0 is removed.
+        let unwritten_index = {
             let segments = self.inner.segments.borrow();
-            match segments.by_base(point.segment) {
-                Some((segment, _))
-                    if (1..=segment.durable_len).contains(&point.position)
-                        && !segment.is_complete() =>
-                {
-                    segment.index.clone().map(|index| (segment.name(), index))
+            segments.by_base(point.segment).and_then(|segment| {
+                let is_cut_in_durable_part = (1..=segment.durable_len).contains(&point.position);
+                if !is_cut_in_durable_part || segment.is_complete() {
+                    return None;
                 }
-                _ => None,
-            }
+                Some((segment.name(), segment.index.clone()?))
+            })
         };
-        if let Some((name, index)) = closed {
+        if let Some((name, index)) = unwritten_index {
             let mut index = index.borrow().clone();
             index.truncate(point.position);
             let written = write_index(shared, self, name, &index.into(), point.position).await;
@@ -119,12 +119,12 @@ impl Log {
 
         // The file of a segment that is now complete may have bytes beyond the segment's end.
         let shortened = match segments.by_base(point.segment) {
-            Some((last, _)) if last.is_complete() => Some((last.name(), last.len)),
+            Some(last) if last.is_complete() => Some((last.name(), last.len)),
             _ => None,
         };
 
         inner.txn_index.truncate(point.segment, aborted);
-        self.end_at(point.end);
+        self.truncate_offsets_and_epochs(point.end);
         drop(segments);
         drop(tail);
         inner.release_flushed();
@@ -165,7 +165,10 @@ impl Log {
 
 /// Returns the truncation point for `offset` within an extent whose records are `bytes`.
 fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationPoint {
-    let (end, len) = whole_batches_below(bytes, offset).unwrap_or((extent.span.base, 0));
+    let WholeBatches { end, len } = whole_batches_below(bytes, offset).unwrap_or(WholeBatches {
+        end: extent.span.base,
+        len: 0,
+    });
     TruncationPoint {
         end,
         segment: extent.span.segment_base,
@@ -173,10 +176,21 @@ fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationP
     }
 }
 
+/// The whole batches at the start of a buffer.
+pub(crate) struct WholeBatches {
+    /// The end offset of the last batch.
+    pub(crate) end: i64,
+    /// The size of the batches, in bytes.
+    pub(crate) len: usize,
+}
+
 /// Returns the end offset and the size of the leading batches that are entirely below `offset`, if
 /// there are any.
-pub(crate) fn whole_batches_below(bytes: &[u8], offset: i64) -> Option<(i64, usize)> {
+pub(crate) fn whole_batches_below(bytes: &[u8], offset: i64) -> Option<WholeBatches> {
     let ends = batches(bytes).map_while(Result::ok);
-    let ends = ends.map(|batch| (batch.header.next_offset(), batch.range.end));
-    ends.take_while(|(end, _)| *end <= offset).last()
+    let ends = ends.map(|batch| WholeBatches {
+        end: batch.header.next_offset(),
+        len: batch.range.end,
+    });
+    ends.take_while(|leading| leading.end <= offset).last()
 }

@@ -2,25 +2,22 @@
 //! are copied to their segment file later, so a reader finds them in memory or in the WAL. This
 //! module does no I/O.
 //!
-//! - An *extent* is a run of the log's record batches in the WAL.
-//! - An extent is *flushed* once its records have been copied to their segment file.
-//! - An *external* extent is a large append that was written directly to the segment file. The WAL
-//!   holds only its batch headers and its last block.
-//! - *Relocation* copies a log's unflushed records to the newest WAL file, so that an old file can
-//!   be freed.
-//! - A log's *timeline* is a counter that increases with every truncation.
-//!
-//! An extent's `span` has its offsets (`base..end`), its segment (`segment_base`), and its byte
-//! position in that segment (`position`).
-//!
-//! The tail holds the extents that are not yet flushed to a segment. They are preceded by flushed
-//! extents that are still cached in memory for caught-up consumers.
+//! The tail is a list of *extents*, which are runs of the log's record batches in the WAL. An
+//! extent is *flushed* (`in_segment`) once its records have been copied to their segment file. It
+//! then stays in the tail only while it is cached in memory for caught-up consumers:
 //!
 //! ```text
 //!   oldest                                                    newest
 //!   | flushed, in memory | unflushed: in the WAL, perhaps in memory |
 //!     dropped on eviction  read from the WAL after eviction
 //! ```
+//!
+//! An extent's `span` has its offsets (`base..end`), its segment (`segment_base`), its byte
+//! position in that segment (`position`), and the log's truncation count (`timeline`).
+//!
+//! *Relocation* copies unflushed extents to the newest WAL file, so that an old file can be freed.
+//! An *external* extent is a large append that was written directly to the segment file. The WAL
+//! holds only its batch headers and its last block.
 //!
 //! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in
 //! memory; timelines never decrease.
@@ -116,18 +113,18 @@ impl Tail {
     }
 
     /// Returns the byte position up to which the segment's data is durable in the WAL, if it has
-    /// unflushed extents below the offset `durable`.
-    pub(crate) fn durable_position(&self, segment: i64, durable: i64) -> Option<u64> {
-        let mut upto = None;
+    /// unflushed extents below `durable_offset`.
+    pub(crate) fn durable_position(&self, segment_base: i64, durable_offset: i64) -> Option<u64> {
+        let mut position = None;
         for extent in self.unflushed() {
-            if extent.span.end > durable || extent.span.segment_base > segment {
+            if extent.span.end > durable_offset || extent.span.segment_base > segment_base {
                 break;
             }
-            if extent.span.segment_base == segment {
-                upto = Some(extent.end_position());
+            if extent.span.segment_base == segment_base {
+                position = Some(extent.end_position());
             }
         }
-        upto
+        position
     }
 
     /// Returns whether any unflushed extent is in a WAL file that matches `is_old`.
@@ -173,9 +170,14 @@ impl Tail {
         groups
     }
 
-    /// Records that the first `upto` bytes of the segment file are durable, for the extents below
-    /// the offset `durable`. Returns the WAL bytes that are no longer needed.
-    pub(crate) fn mark_flushed(&mut self, segment: i64, upto: u64, durable: i64) -> u64 {
+    /// Marks the extents as flushed that lie within the first `flushed_len` bytes of the segment
+    /// file and below `durable_offset`. Returns the WAL bytes that are no longer needed.
+    pub(crate) fn mark_flushed(
+        &mut self,
+        segment_base: i64,
+        flushed_len: u64,
+        durable_offset: i64,
+    ) -> u64 {
         let mut bytes = 0;
         let begin = self.extents.partition_point(|extent| extent.in_segment);
         for index in begin..self.extents.len() {
@@ -185,10 +187,9 @@ impl Tail {
                 extent.end_position(),
                 |_| extent.span.position,
             );
-            if extent.span.segment_base != segment
-                || end_position > upto
-                || extent.span.end > durable
-            {
+            let is_in_file =
+                extent.span.segment_base == segment_base && end_position <= flushed_len;
+            if !is_in_file || extent.span.end > durable_offset {
                 break;
             }
             extent.in_segment = true;
@@ -238,7 +239,7 @@ impl Tail {
 
     /// Replaces the extents that exactly cover `span` with the single extent at `location`, their
     /// merged copy in a newer WAL file. Returns `false`, without a change, if no extents cover
-    /// exactly that span any more.
+    /// exactly that span any more. `lsn` identifies the copy's WAL batch, and `mem` has its bytes.
     pub(crate) fn relocated(
         &mut self,
         span: &LogSpan,
@@ -346,6 +347,7 @@ impl Tail {
         while let Some(timeline) = self.extents.get(index).map(|extent| extent.span.timeline)
             && timeline < current
         {
+            // Jump to the first extent of a later timeline. The one before it ends this timeline.
             index = self
                 .extents
                 .partition_point(|extent| extent.span.timeline <= timeline);

@@ -1,7 +1,7 @@
 //! Offset lookup by timestamp, for ListOffsets. Finds the segment by its largest timestamp, the
 //! batch by the index and batch headers, and then the record within the batch.
 //!
-//! Only *local* records are searched, which with tiered storage are those from `offloaded_end` on.
+//! Only *local* records are searched, not those that tiered storage keeps only remotely.
 //! The entry points are [`Log::offset_for_timestamp`] and, for the MAX_TIMESTAMP query (KIP-734),
 //! [`Log::max_timestamp`].
 
@@ -59,7 +59,7 @@ impl Log {
         upto: i64,
     ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
         Box::pin(async move {
-            let mut bounds: Vec<(i64, i64)> = {
+            let mut maxima: Vec<(i64, i64)> = {
                 let segments = self.inner.segments.borrow();
                 let local = segments
                     .iter()
@@ -72,25 +72,25 @@ impl Log {
             // Visit segments by descending maximum timestamp, earliest segment first on ties. A
             // segment's maximum may come from batches that are not readable yet. The largest
             // readable timestamp in that segment is then lower, so other segments are checked too.
-            bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
+            maxima.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
             let mut best: Option<TimestampHit> = None;
-            for (bound, base) in bounds {
+            for (segment_max, base) in maxima {
                 // Stop at segments without timestamps (-1), or once no remaining segment can beat
                 // the best hit.
-                if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
+                if segment_max < 0 || best.is_some_and(|best| best.timestamp > segment_max) {
                     break;
                 }
                 // The best hit already has this timestamp at a lower offset, so this segment cannot
                 // improve on it.
-                if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
+                if best.is_some_and(|best| best.timestamp == segment_max && best.offset < base) {
                     continue;
                 }
 
                 // Look for a record with the segment's maximum. If none is readable, scan for the
                 // largest timestamp that is.
-                let from = Box::pin(offset_before_timestamp(self, base, bound)).await?;
+                let from = Box::pin(offset_before_timestamp(self, base, segment_max)).await?;
                 let found = self
-                    .search(from.max(self.local_log_start()), upto, bound)
+                    .search(from.max(self.local_log_start()), upto, segment_max)
                     .await?;
                 let found = match found {
                     Some(hit) => Some(hit),

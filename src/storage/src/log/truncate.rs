@@ -2,17 +2,15 @@
 //! write-ahead log (WAL), so recovery must be able to tell them from the records that reuse their
 //! offsets. See docs/decisions/truncation.md.
 //!
-//! - A log's *timeline* is a counter that increases with every truncation.
-//! - A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older
-//!   part of the WAL.
-//! - A *mark* is a WAL entry without records.
-//! - A *segment flush* copies records from the WAL to their segment file.
-//! - The *bypass* writes large appends directly to their segment file.
+//! [`Log::truncate_to`] has these steps:
 //!
-//! [`Log::truncate_to`] first waits until none of the log's changes is in flight. It then changes
-//! the log in memory and starts a new timeline, takes a checkpoint, and writes a mark to the WAL.
-//! Only then are the old files deleted. A cluster node usually [shortens](super::shorten) the
-//! affected segment. Otherwise the segment's surviving part is copied to a new file.
+//! 1. Wait until none of the log's changes is in flight.
+//! 2. Change the log in memory. A cluster node usually [shortens](super::shorten) the affected
+//!    segment. Otherwise the segment's surviving part is first copied to a new file.
+//! 3. Increase the log's *timeline*, the counter by which recovery tells old records from new ones.
+//! 4. Take a *checkpoint*, which stores the state of the shard's logs for recovery.
+//! 5. Write a *mark*, an entry without records, to the WAL.
+//! 6. Delete the old files.
 //!
 //! Invariants:
 //!
@@ -30,7 +28,7 @@ use tailwater_shards::spawn;
 
 use super::{AbortedTransaction, CleanSource, Log, ObsoleteSegment, Tail};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
-use crate::compaction::{self, CleanerError};
+use crate::compaction::{self, CleanerError, CopiedPrefix};
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
 use crate::segment::writer::{flush_segments, remove_segment, shrink_segment};
@@ -106,11 +104,12 @@ impl Log {
         assert!(offset >= 0, "offset must not be negative");
         self.inner.health.check_writable()?;
 
-        // There is nothing to do if no record and no empty epoch is at or above the offset.
+        // There is nothing to do if no record is at or above the offset, and no leader epoch starts
+        // there. An epoch without records can start at the log end offset.
         let end = self.inner.offsets.end();
         let latest_epoch = self.inner.epochs.latest();
         let offset = offset.min(end);
-        if offset == end && latest_epoch.is_none_or(|(_, start)| start < offset) {
+        if offset == end && latest_epoch.is_none_or(|latest| latest.start_offset < offset) {
             return Ok(end);
         }
 
@@ -148,6 +147,8 @@ impl Log {
     /// open at `offset`.
     #[must_use]
     pub fn replay_from(&self, offset: i64) -> i64 {
+        // No transaction below a segment's `stable_end` was open when the segment was created, so
+        // none is open at any later offset either. Take the highest such bound.
         let segments = self.inner.segments.borrow();
         let before = segments.iter().filter(|segment| segment.base < offset);
         before
@@ -242,7 +243,7 @@ impl Log {
         shared: &Rc<StorageShard>,
         target: Target,
     ) -> Result<Leftovers, CleanerError> {
-        let remainder = self.prepare(shared, target).await?;
+        let remainder = self.prepare_remainder(shared, target).await?;
         self.check_still_available()?;
         let (keep_below, partial, end) = match remainder {
             Remainder::Nothing { at } => return Ok(self.apply_restart(at)),
@@ -260,23 +261,27 @@ impl Log {
             .txn_index
             .truncate(keep_below, aborted.unwrap_or_default());
         inner.tail.replace(Tail::default());
-        self.end_at(end);
+        self.truncate_offsets_and_epochs(end);
         Ok(Leftovers {
             obsolete,
             shortened: None,
         })
     }
 
-    /// Waits until none of the log's changes is queued or in flight.
-    pub(super) async fn sync_all(&self, shared: &StorageShard) -> Result<(), StorageError> {
+    /// Waits until none of the log's changes is queued or in flight. Large appends that bypass the
+    /// WAL come first, because each ends with a WAL entry.
+    pub(super) async fn wait_until_quiescent(
+        &self,
+        shared: &StorageShard,
+    ) -> Result<(), StorageError> {
         if !mutant::is_injected(Mutant::TruncationOvertakesBypass) {
             self.drain_bypass().await?;
         }
         shared.wal.durable(shared.wal.last_wal_seq()).await
     }
 
-    /// Fails if the log went offline or was dropped. The next timeline may then belong to a new log
-    /// of the partition.
+    /// Fails if the log went offline or was dropped. The truncation must then stop, because the
+    /// timeline that it would start may belong to a new log of the partition.
     pub(super) fn check_still_available(&self) -> Result<(), CleanerError> {
         Ok(self.inner.health.check_readable()?)
     }
@@ -293,17 +298,18 @@ impl Log {
         Ok(aborted)
     }
 
-    /// Performs all fallible steps of a truncation, without any change that is visible to readers.
-    async fn prepare(
+    /// Finds what survives the truncation, and copies the surviving part of a segment that is cut.
+    /// These are all the steps that can fail, and none makes a change that is visible to readers.
+    async fn prepare_remainder(
         &self,
         shared: &Rc<StorageShard>,
         target: Target,
     ) -> Result<Remainder, CleanerError> {
-        self.sync_all(shared).await?;
+        self.wait_until_quiescent(shared).await?;
         self.complete_segments(shared).await?;
 
-        // Delete the files that belong to no segment now. Later, that sweep could take the new copy
-        // for one.
+        // Delete the files that belong to no segment now. If that sweep ran later, it could delete
+        // the new copy, which belongs to no segment until the truncation is applied.
         compaction::sweep_once(shared, self).await?;
 
         let offset = match target {
@@ -322,7 +328,8 @@ impl Log {
 
         let base = source.name.base;
         let aborted = self.aborted_in(base, offset).await?;
-        let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
+        let CopiedPrefix { segment, end } =
+            compaction::copy_below(shared, self, &source, offset).await?;
         Ok(if end > self.log_start() {
             Remainder::Prefix {
                 keep_below: base,
@@ -337,6 +344,8 @@ impl Log {
     /// Flushes all of the log's data to segments, so that no flush can run during the truncation.
     async fn complete_segments(&self, shared: &Rc<StorageShard>) -> Result<(), CleanerError> {
         let _exclusive = shared.lock_all_flushes().await;
+
+        // Delete the segments that retention has released, rather than flush them.
         for name in self.trim() {
             remove_segment(shared, self, name).await?;
         }
@@ -364,9 +373,9 @@ impl Log {
     /// Returns the segment that has offsets on both sides of the truncation point.
     fn segment_around(&self, offset: i64) -> Option<CleanSource> {
         let segments = self.inner.segments.borrow();
-        let (segment, next) = segments.floor(offset - 1);
-        let segment = segment?;
-        let end = next.unwrap_or(self.inner.offsets.end());
+        let floor = segments.floor(offset - 1);
+        let segment = floor.segment?;
+        let end = floor.next_base.unwrap_or(self.inner.offsets.end());
         if offset >= end {
             return None;
         }
@@ -374,7 +383,7 @@ impl Log {
     }
 
     /// Ends the offsets, the epochs and the compacted range at `end`, and starts the next timeline.
-    pub(super) fn end_at(&self, end: i64) {
+    pub(super) fn truncate_offsets_and_epochs(&self, end: i64) {
         self.inner.offsets.truncate_to(end);
         self.inner.epochs.truncate_to(end);
         self.inner.cleaner.truncate_to(end);

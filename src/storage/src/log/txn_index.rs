@@ -1,14 +1,13 @@
 //! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers
 //! skip.
 //!
-//! A segment is *complete* once it is closed and entirely durable in its file. A transaction is
-//! *listed* while it is in memory, and *filed* once it is in its segment's index file.
+//! An aborted transaction belongs to the segment that contains its abort marker. At first it is
+//! *listed*: kept in an in-memory list that is part of every checkpoint. The last flush of a closed
+//! segment moves the segment's transactions to an `.aborted` file, after which they are *filed*.
+//! Only when that file is durable is the segment *complete*: closed and entirely durable on disk.
 //!
-//! An aborted transaction belongs to the segment that contains its abort marker. For incomplete
-//! segments, the transactions are kept in an in-memory list that is part of every checkpoint. A
-//! complete segment has them in an `.aborted` file, which must be durable before the segment is
-//! considered complete. Compaction removes all aborted records, so compacted segments have no such
-//! file. The transactions of a truncated segment stay in the list.
+//! Compaction removes all aborted records, so compacted segments have no such file. The
+//! transactions of a truncated segment stay in the list.
 //!
 //! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append
 //! rolls it. Entries of closed segments stay in the list until those are flushed, which the WAL
@@ -83,7 +82,7 @@ impl Aborted {
     }
 
     /// Records that the transactions with markers in `base..end` are now in an index file.
-    fn file(&mut self, base: i64, end: i64) {
+    fn mark_filed(&mut self, base: i64, end: i64) {
         let txns = self.ended_in(base, end);
         if let Some(lowest_first_offset) = txns.iter().map(|txn| txn.first_offset).min() {
             self.filed.insert(base, lowest_first_offset);
@@ -151,7 +150,7 @@ impl TxnIndex {
     pub(super) fn insert(&self, txn: AbortedTransaction, segments: &SegmentList) -> bool {
         let mut aborted = self.aborted.borrow_mut();
         let last_listed = aborted.listed.last().map_or(-1, |last| last.last_offset);
-        let (segment, _) = segments.floor(txn.last_offset);
+        let segment = segments.floor(txn.last_offset).segment;
         let is_filed = segment.is_some_and(|segment| {
             segment.is_complete() && aborted.filed.contains_key(&segment.base)
         });
@@ -167,6 +166,7 @@ impl TxnIndex {
     /// transactions that it must be rolled.
     #[inline]
     pub(super) fn must_roll(&self, active: i64) -> bool {
+        // Check the length of the whole list first, which usually saves the search.
         let aborted = self.aborted.borrow();
         aborted.listed.len() >= LISTED_MAX && aborted.ended_in(active, i64::MAX).len() >= LISTED_MAX
     }
@@ -181,9 +181,9 @@ impl TxnIndex {
         // ends above `from`.
         let mut filed = Vec::new();
         for (base, lowest_first_offset) in &aborted.filed {
-            if let Some((segment, next)) = segments.by_base(*base)
+            if let Some(segment) = segments.by_base(*base)
                 && *lowest_first_offset < upto
-                && next.unwrap_or(i64::MAX) > from
+                && segments.next_base(*base).unwrap_or(i64::MAX) > from
             {
                 filed.push(segment.name());
             }
@@ -232,14 +232,14 @@ impl TxnIndex {
         write_small(&path, &file, IoClass::SegmentFlush)
             .await
             .map_err(StorageError::io("cannot write", &path))?;
+
         // Make the directory entry durable too, because this file cannot be rebuilt.
         let parent = path.parent().expect("file is in a partition directory");
-
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
 
-        self.aborted.borrow_mut().file(base, end);
+        self.aborted.borrow_mut().mark_filed(base, end);
         Ok(())
     }
 
@@ -343,6 +343,8 @@ pub(crate) async fn read(path: &Path, base: i64) -> Result<Bytes, ReadError> {
     let mut read_retry = ReadRetry::default();
     let read = read_retry.read(&file, path, 0, len).await;
     file.close().await;
+
+    // A file that stays unreadable is decoded as an empty one, and so is reported as corrupt.
     let bytes = read.unwrap_or_default();
     decode(path, &bytes, base).map_err(ReadError::Corrupt)
 }
@@ -380,9 +382,9 @@ mod tests {
             listed: vec![aborted(1, 5), aborted(3, 12), aborted(11, 14)],
             ..Aborted::default()
         };
-        state.file(0, 10);
+        state.mark_filed(0, 10);
         assert_eq!(state.filed, BTreeMap::from([(0, 1)]));
-        state.file(10, 13);
+        state.mark_filed(10, 13);
         assert_eq!(state.filed, BTreeMap::from([(0, 1), (10, 3)]));
         assert_eq!(state.listed, [aborted(11, 14)]);
         let mut cut = state.clone();

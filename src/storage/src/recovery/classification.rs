@@ -3,13 +3,6 @@
 //!
 //! - Data is *torn* if the crash interrupted its write.
 //! - Data is *corrupt* if it was durable and was damaged later.
-//! - A *WAL batch* is one write to a shard's write-ahead log (WAL), and holds the appends of many
-//!   logs.
-//! - An *LSN* is a byte position in a shard's WAL.
-//! - A *generation* is one run of the broker.
-//! - A *seal* is a later generation's record of the LSN at which an earlier generation's WAL ends.
-//! - The *end marker* is a small file beside a WAL that records how far the WAL and each log were
-//!   durable.
 //!
 //! The modules in parentheses detect each case.
 //!
@@ -25,6 +18,15 @@
 //! | needed, unsealed WAL file with an unreadable start (`open`) | fatal | its batches cannot be placed in the LSN sequence |
 //! | unreadable seals of a generation that served requests (`seal`) | fatal | discarded WAL batches would reappear |
 //! | files of another node, directory or generation, or a missing WAL (`dir_lock`, `open`) | fatal | the flags or mounts are wrong |
+//!
+//! The terms in the table are:
+//!
+//! - *WAL batch*: one write to a shard's write-ahead log (WAL), with the appends of many logs.
+//! - *LSN*: a byte position in a shard's WAL.
+//! - *Generation*: one run of the broker.
+//! - *Seal*: a later generation's record of the LSN at which an earlier generation's WAL ends.
+//! - *End marker*: a small file beside a WAL that records how far the WAL and each log were
+//!   durable.
 //!
 //! The functions in this module decide the two cases that have more than one result.
 //! docs/guarantees.md lists the tests.

@@ -91,14 +91,14 @@ impl StartupCoordination {
     }
 
     /// Records that the calling shard has created and locked its WAL file.
-    pub(crate) fn started(&self) {
+    pub(crate) fn record_shard_started(&self) {
         if self.started.fetch_add(1, Ordering::AcqRel) + 1 == self.shards {
             self.all_started.trigger();
         }
     }
 
     /// Records that the calling shard no longer needs files of previous generations.
-    pub(crate) fn retired(&self) {
+    pub(crate) fn record_shard_retired(&self) {
         if self.retired.fetch_add(1, Ordering::AcqRel) + 1 == self.shards {
             self.all_retired.trigger();
         }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use tailwater_shards::wall_clock_ms;
 use uuid::Uuid;
 
-use super::previous::{scan_all, take_checkpoints};
+use super::previous::{merge_checkpoints, scan_all};
 use super::replay::Replay;
 use super::{
     MetadataReplay, RecoveredLog, RecoveryReport, RecoveryTopicInfo, dir_lock, is_live_partition,
@@ -22,7 +22,7 @@ use crate::checkpoint::reader;
 use crate::config::StorageConfig;
 use crate::dir_meta::DataDirMeta;
 use crate::encryption::{Keyring, StoredKeys};
-use crate::error::{Corrupt, StorageError};
+use crate::error::{Corrupt, MetadataDecodeError, StorageError};
 use crate::ids::TopicPartition;
 use crate::wal::end_marker;
 
@@ -38,9 +38,11 @@ pub(crate) struct Inspection {
     pub(crate) corruption: Vec<Corrupt>,
 }
 
-/// Callback that decodes the cluster metadata and returns the existing topics, or an error message.
-pub(crate) type KnownTopics<'a> =
-    Box<dyn FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a>;
+/// Callback that decodes the cluster metadata and returns the existing topics.
+pub(crate) type KnownTopics<'a> = Box<
+    dyn FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, MetadataDecodeError>
+        + 'a,
+>;
 
 /// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of
 /// existing topics. Unreadable metadata is reported as corruption, and all logs are returned in
@@ -56,11 +58,11 @@ pub(crate) async fn inspect(
     dir_lock::check_wal_dir(config, &dir_meta).await?;
 
     // Read the checkpoints and the end markers, which say how far each WAL must be valid.
-    let (slots, invalid_checkpoints) =
+    let (checkpoint_files, invalid_checkpoints) =
         reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
-    let checkpoints_read = slots.len();
+    let checkpoints_read = checkpoint_files.len();
     let mut replay = Replay::new(dir_meta.mode);
-    let mut checkpoints = take_checkpoints(slots, &mut replay);
+    let mut checkpoints = merge_checkpoints(checkpoint_files, &mut replay);
     checkpoints.invalid_checkpoints = invalid_checkpoints;
     let retired = checkpoints.retired_below;
     let wal_dir = config.wal_path();
@@ -121,7 +123,7 @@ fn topics_of(
     corruption: &mut Vec<Corrupt>,
 ) -> Result<Option<BTreeMap<Uuid, RecoveryTopicInfo>>, StorageError> {
     let entries = match replay.metadata_entries() {
-        Ok((entries, _)) => entries,
+        Ok(found) => found.entries,
         Err(StorageError::Corrupt(found)) => {
             corruption.push(found);
             return Ok(None);
@@ -134,11 +136,11 @@ fn topics_of(
     match known_topics.map(|known_topics| known_topics(&metadata)) {
         None => Ok(None),
         Some(Ok(known)) => Ok(Some(known)),
-        Some(Err(what)) => {
+        Some(Err(error)) => {
             corruption.push(Corrupt {
                 file: config.data_dir.clone(),
                 position: 0,
-                what: StorageError::MetadataUnreadable(what).to_string(),
+                what: StorageError::MetadataUnreadable(error).to_string(),
             });
             Ok(None)
         }

@@ -17,6 +17,7 @@ use std::path::Path;
 use tailwater_shards::dir;
 
 use super::previous::Checkpoints;
+use super::replay::FileLocation;
 use super::{RecoveredLog, RecoveryReport, checkpoint_validation};
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
@@ -33,13 +34,15 @@ pub(super) async fn check_replaced_segments(
     wal_corruption: &[Corrupt],
 ) -> Result<(), StorageError> {
     let invalid_locations = checkpoint_validation::invalid_locations(&config.data_dir, checkpoints);
-    let Some((file, position)) = invalid_locations.first() else {
+    let Some(FileLocation { file, position }) = invalid_locations.first() else {
         return Ok(());
     };
 
     for (tp, log) in logs.iter().filter(|(_, log)| log.corruption.is_none()) {
         if let Some(name) = find_missing_segment(config, *tp, log).await? {
-            let checkpoint_files = invalid_locations.iter().map(|(path, _)| path.as_path());
+            let checkpoint_files = invalid_locations
+                .iter()
+                .map(|location| location.file.as_path());
             let wal_files = wal_corruption.iter().map(|range| range.file.as_path());
             let causes = possible_causes(checkpoint_files.collect(), wal_files.collect());
             let what = format!("{causes}: segment {} of {tp} is missing", name.stem());
@@ -57,7 +60,7 @@ pub(super) async fn take_offline(
     report: &mut RecoveryReport,
 ) -> Result<(), StorageError> {
     let invalid_locations = checkpoint_validation::invalid_locations(&config.data_dir, checkpoints);
-    let Some((file, position)) = invalid_locations.first() else {
+    let Some(FileLocation { file, position }) = invalid_locations.first() else {
         return Ok(());
     };
 

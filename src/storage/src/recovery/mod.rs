@@ -79,11 +79,11 @@ pub use self::handoff::RecoveredShard;
 pub(crate) use self::handoff::{OldFileInfo, StartupCoordination};
 pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::previous::PreviousState;
-use self::replay::{Partition, Replay};
+use self::replay::{MetadataEntries, Partition, Replay};
 use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::Keyring;
-use crate::error::{Corrupt, StorageError};
+use crate::error::{Corrupt, MetadataDecodeError, StorageError};
 use crate::ids::{Generation, Timeline, TopicPartition, owner};
 use crate::log::{RecoveredExtent, RecoveredLog};
 use crate::wal::StreamStart;
@@ -165,7 +165,10 @@ pub fn recover<'a>(
     config: &'a StorageConfig,
     node_id: i32,
     shards: u16,
-    known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a,
+    known_topics: impl FnOnce(
+        &MetadataReplay,
+    ) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, MetadataDecodeError>
+    + 'a,
 ) -> LocalBoxFuture<'a, Result<Recovered, StorageError>> {
     recover_boxed(config, node_id, shards, Some(Box::new(known_topics)))
 }
@@ -219,6 +222,9 @@ async fn recover_all(
 ) -> Result<Recovered, StorageError> {
     assert!(shards > 0, "a broker has at least one shard");
     let mut report = RecoveryReport::default();
+
+    // Only a standalone broker has `known_topics`. This loss mark is that of a new directory; an
+    // existing one keeps the mark in its root file.
     let mode = match known_topics {
         Some(_) => Mode::Standalone,
         None => Mode::ClusterNode {
@@ -236,6 +242,9 @@ async fn recover_all(
     // Rebuild the logs, and decide which ones still exist.
     let selecting = select_logs(config, &mut state, known_topics, &mut report);
     let mut selected = Box::pin(selecting).await?;
+
+    // In an encrypted directory, the remaining logs must have their topics' keys, and the keys of
+    // the topics to be deleted are no longer needed.
     if let Some(keyring) = Keyring::current() {
         keyring.require_topic_keys(&selected.logs).await?;
         keyring.forget(&selected.remove);
@@ -342,7 +351,10 @@ async fn select_logs(
     };
 
     // Decode the metadata to learn which topics exist, and discard the logs of all others.
-    let (entries, metadata_next) = replay.metadata_entries()?;
+    let MetadataEntries {
+        entries,
+        next: metadata_next,
+    } = replay.metadata_entries()?;
     let snapshot = replay.metadata_snapshot.take().map(|(_, bytes)| bytes);
     let metadata = MetadataReplay { snapshot, entries };
     let topics = known_topics(&metadata).map_err(StorageError::MetadataUnreadable)?;
@@ -383,8 +395,8 @@ async fn begin_generation(
 
     // Remove the old staging buffers: they have been replayed into the WAL, and the new root file
     // will not reference them. Buffers outside the data directory are removed only if this
-    // directory created them, and not the original of which it is a copy. The lock file's device
-    // and inode numbers tell the two apart.
+    // directory created them. If this directory is a copy, they belong to the original, which may
+    // still need them. The lock file's device and inode numbers identify the directory.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
     let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;

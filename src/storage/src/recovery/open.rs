@@ -24,16 +24,18 @@ use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind, HeaderProblem};
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 use crate::read_retry::ReadRetry;
 use crate::wal::file::{WalFileHeader, WalName};
-use crate::wal::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
+use crate::wal::format::{DecodedHeader, WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::wal::reader::OldFile;
 
 /// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is
 /// `None`, the files are only read.
 ///
-/// Returns the WALs, and separately the files that hold batches but cannot be placed.
+/// Returns the WALs, and separately the *headerless* files, which hold batches but cannot be
+/// placed. A file that cannot be placed and shows no sign of use is only listed in its WAL's
+/// `unplaced`.
 pub(super) async fn open_wals(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,
@@ -57,7 +59,7 @@ pub(super) async fn open_wals(
     let mut unplaced = Vec::new();
     for FoundFile { name, path, file } in found {
         let old = match open_old(dir_meta.cluster_id, name, path, file).await? {
-            Opened::Whole(old) => old,
+            Opened::Placed(old) => old,
             Opened::HeaderlessFile(file) => {
                 headerless.push(file);
                 continue;
@@ -165,7 +167,7 @@ pub(super) struct HeaderlessFile {
 /// The result of determining a WAL file's LSN range.
 enum Opened {
     /// The range is known.
-    Whole(OldFile),
+    Placed(OldFile),
     /// The file holds batches, but its start is unreadable.
     HeaderlessFile(HeaderlessFile),
     /// The file has no valid header and no sign of use, as after a crash during its creation.
@@ -183,7 +185,7 @@ pub(super) fn reject_headerless(
     checkpoints: &Checkpoints,
 ) -> Result<(), StorageError> {
     for file in headerless {
-        let key = (file.name.generation, file.name.shard);
+        let key = WalId::new(file.name.generation, file.name.shard);
         let known = checkpoints.known.get(&key).copied().unwrap_or_default();
         if checkpoints.seal_of(&key).is_none() && file.end_lsn > known.from_lsn {
             let what =
@@ -206,12 +208,12 @@ async fn open_old(
     let mut read_retry = ReadRetry::default();
     let block = read_retry.read(&file, &path, 0, tailwater_shards::BLOCK_BYTES);
     let block = block.await;
-    let is_readable = block.is_ok();
+    let is_header_readable = block.is_ok();
     let header = match FileHeader::decode(FileKind::Wal, &path, &block.unwrap_or_default()) {
         Ok(header) => header,
         Err(HeaderProblem::Unsupported(error)) => return Err(error),
         Err(HeaderProblem::Invalid(what)) => {
-            return without_header(name, path, file, what, is_readable).await;
+            return place_by_first_batch(name, path, file, what, is_header_readable).await;
         }
     };
 
@@ -243,20 +245,20 @@ async fn open_old(
         size,
         file,
     );
-    Ok(Opened::Whole(old))
+    Ok(Opened::Placed(old))
 }
 
 /// Derives the LSN range of a file with an invalid header from its first batch. If the file was
 /// being recycled, that batch is stale and the file lies below the replay range.
 ///
-/// `what` describes the header's problem, and `is_readable` tells whether its block could be read
-/// at all.
-async fn without_header(
+/// `what` describes the header's problem, and `is_header_readable` tells whether its block could be
+/// read at all.
+async fn place_by_first_batch(
     name: WalName,
     path: PathBuf,
     file: File,
     what: &'static str,
-    is_readable: bool,
+    is_header_readable: bool,
 ) -> Result<Opened, StorageError> {
     let size = file.size().await;
     let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
@@ -265,13 +267,16 @@ async fn without_header(
     let len = tailwater_shards::BLOCK_BYTES;
     let mut read_retry = ReadRetry::default();
     let block = read_retry.read(&file, &path, BLOCK, len).await;
-    let is_readable = is_readable && block.is_ok();
-    let Some((first, _)) = WalBatchHeader::decode(&block.unwrap_or_default()) else {
+    let are_both_blocks_readable = is_header_readable && block.is_ok();
+    let Some(DecodedHeader { header: first, .. }) =
+        WalBatchHeader::decode(&block.unwrap_or_default())
+    else {
         // The first batch is invalid too. If both blocks could be read, the file counts as never
         // used. After an I/O error it may have been in use, so search the rest of it for a batch.
         // Skip the search for a copy that an earlier recovery made of a WAL's end: such a copy is
         // used only if its WAL has a recorded end LSN, which reveals any loss.
-        if is_readable || name.is_copy() || bytes <= BLOCK {
+        let has_room_for_batches = bytes > BLOCK;
+        if are_both_blocks_readable || name.is_copy() || !has_room_for_batches {
             return Ok(Opened::Unused(path));
         }
 
@@ -286,7 +291,7 @@ async fn without_header(
     }
     let mut old = OldFile::new(name, path, first.lsn, bytes, bytes, file);
     old.header_corruption = Some(what);
-    Ok(Opened::Whole(old))
+    Ok(Opened::Placed(old))
 }
 
 /// Searches a WAL file for any valid batch header. A file torn during creation has none. This is
@@ -296,7 +301,8 @@ async fn find_wal_batch(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {
         let block = old.at(BLOCK + at, WAL_BATCH_HEADER_BYTES).await;
-        if let Some((header, _)) = block.and_then(|block| WalBatchHeader::decode(&block))
+        if let Some(DecodedHeader { header, .. }) =
+            block.and_then(|block| WalBatchHeader::decode(&block))
             && header.generation == old.name.generation
             && header.shard == old.name.shard
             && let Some(start_lsn) = header.lsn.checked_sub(at)

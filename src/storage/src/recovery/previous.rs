@@ -1,19 +1,20 @@
 //! Reads the checkpoints and WALs of previous generations into the replay state.
 //!
-//! Terms:
+//! [`read_previous_generations`] has three steps:
 //!
-//! - *Generation*: one run of the broker. It has one write-ahead log (WAL) and one series of
-//!   checkpoints per shard, so `(Generation, u16)` identifies both. A generation is *retired* once
-//!   a checkpoint says that its files are no longer needed.
-//! - *LSN*: a byte position in a WAL.
-//! - *Seal*: a later generation's record of the LSN at which a WAL ends.
-//! - *End marker*: a small file beside a WAL that records how far the WAL and each log were
-//!   durable.
-//! - *Staging buffer*: a memory-mapped file in which unwritten WAL batches survive a process crash.
+//! 1. Merge all checkpoints. They give the *LSN* (byte position) at which the replay of each
+//!    write-ahead log (WAL) starts, and how far that WAL was durable.
+//! 2. Open the WALs, and complete them from the *staging buffers*, the memory-mapped files in which
+//!    unwritten WAL batches survive a process crash.
+//! 3. Scan the WALs, oldest generation first, and pass their entries to the [`Replay`].
 //!
-//! [`read_previous_generations`] first merges all checkpoints, which say where the replay of each
-//! WAL starts and how far that WAL was durable. It then scans the WALs one by one, oldest
-//! generation first, and passes their entries to the [`Replay`].
+//! A *generation* is one run of the broker. It has one WAL and one series of checkpoints per shard,
+//! so a [`WalId`] identifies both. It is *retired* once a checkpoint says that its files are no
+//! longer needed.
+//!
+//! Two more sources tell the scan how far a WAL must be valid. A *seal* is a later generation's
+//! record of the LSN at which the WAL ends. The *end marker* is a small file beside the WAL that
+//! records how far the WAL and each log were durable.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
@@ -25,7 +26,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use super::dir_lock::{self, DirLock, timed};
 use super::handoff::OldFileInfo;
 use super::open::{self, HeaderlessFile};
-use super::replay::Replay;
+use super::replay::{FileLocation, Replay};
 use super::rewrite_tail::UnsyncedTail;
 use super::scan::{KnownBounds, OldWal};
 use super::{RecoveryReport, checkpoint_validation, seal, staging_replay};
@@ -34,7 +35,7 @@ use crate::checkpoint::reader::{self, CheckpointFile, InvalidCheckpoint};
 use crate::config::StorageConfig;
 use crate::dir_meta::DataDirMeta;
 use crate::error::{Corrupt, StorageError};
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 use crate::wal::end_marker::{self, WalEndMarker};
 
 /// The shard whose WAL holds the metadata.
@@ -44,17 +45,17 @@ const METADATA_SHARD: u16 = 0;
 #[derive(Default)]
 pub(super) struct Checkpoints {
     /// Known LSN bounds of each WAL, by generation and shard.
-    pub(super) known: BTreeMap<(Generation, u16), KnownBounds>,
+    pub(super) known: BTreeMap<WalId, KnownBounds>,
     /// The end LSN of each WAL that a later generation has sealed.
-    pub(super) seals: BTreeMap<(Generation, u16), u64>,
+    pub(super) seals: BTreeMap<WalId, u64>,
     /// Files of generations below this one are obsolete, and are ignored.
     pub(super) retired_below: Generation,
-    pub(super) end_markers: BTreeMap<(Generation, u16), WalEndMarker>,
+    pub(super) end_markers: BTreeMap<WalId, WalEndMarker>,
     pub(super) invalid_checkpoints: Vec<InvalidCheckpoint>,
     /// Number of the last valid checkpoint of each generation and shard.
-    pub(super) read: BTreeMap<(Generation, u16), u64>,
+    pub(super) last_valid: BTreeMap<WalId, u64>,
     /// Number of the last checkpoint that a WAL batch references as durable.
-    pub(super) referenced: BTreeMap<(Generation, u16), u64>,
+    pub(super) last_referenced: BTreeMap<WalId, u64>,
 }
 
 /// Everything read from the previous generations' checkpoints and WALs.
@@ -82,10 +83,10 @@ pub(super) async fn read_previous_generations(
         dir_lock::lock_checkpoints(config, held),
     )
     .await?;
-    let (slots, invalid_checkpoints) =
+    let (checkpoint_files, invalid_checkpoints) =
         reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
-    let has_checkpoints = !slots.is_empty();
-    let mut checkpoints = take_checkpoints(slots, &mut replay);
+    let has_checkpoints = !checkpoint_files.is_empty();
+    let mut checkpoints = merge_checkpoints(checkpoint_files, &mut replay);
     checkpoints.invalid_checkpoints = invalid_checkpoints;
 
     // Open the WALs, and complete them from the staging buffers.
@@ -119,27 +120,33 @@ pub(super) async fn read_previous_generations(
 }
 
 /// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds
-/// of the WALs. `slots` are the current checkpoint files of all generations and shards, oldest
+/// of the WALs. `checkpoint_files` are the current files of all generations and shards, oldest
 /// generation first.
-pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) -> Checkpoints {
+pub(super) fn merge_checkpoints(
+    checkpoint_files: Vec<CheckpointFile>,
+    replay: &mut Replay,
+) -> Checkpoints {
     let mut all = Checkpoints::default();
 
     // Find the generation below which everything is retired, so that those files are skipped.
-    for slot in &slots {
-        for checkpoint_record in &slot.checkpoint_records {
+    for file in &checkpoint_files {
+        for checkpoint_record in &file.checkpoint_records {
             all.retired_below = all.retired_below.max(checkpoint_record.retired_below);
         }
     }
 
     // Apply the records oldest first, so that newer entries replace older ones.
-    for slot in slots {
-        if slot.generation < all.retired_below {
+    for file in checkpoint_files {
+        if file.generation < all.retired_below {
             continue;
         }
-        all.read
-            .insert((slot.generation, slot.shard), slot.number());
-        let known = all.known.entry((slot.generation, slot.shard)).or_default();
-        for checkpoint_record in slot.checkpoint_records {
+        all.last_valid
+            .insert(WalId::new(file.generation, file.shard), file.number());
+        let known = all
+            .known
+            .entry(WalId::new(file.generation, file.shard))
+            .or_default();
+        for checkpoint_record in file.checkpoint_records {
             known.from_lsn = known.from_lsn.max(checkpoint_record.replay_lsn);
             known.durable_lsn = known.durable_lsn.max(checkpoint_record.durable_lsn);
             for seal in checkpoint_record.seals {
@@ -168,16 +175,16 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
 /// Adds a seal, which records the end LSN of a previous run's WAL. If two later runs sealed the
 /// same WAL at different LSNs, which should not happen, the lower LSN wins, because no data beyond
 /// it was served.
-pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal) {
+pub(super) fn add_seal(seals: &mut BTreeMap<WalId, u64>, seal: Seal) {
     seals
-        .entry((seal.generation, seal.shard))
+        .entry(WalId::new(seal.generation, seal.shard))
         .and_modify(|end| *end = seal.end_lsn.min(*end))
         .or_insert(seal.end_lsn);
 }
 
 impl Checkpoints {
     /// Returns the end LSN that a later broker run recorded for this WAL in a seal, if any.
-    pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
+    pub(super) fn seal_of(&self, wal: &WalId) -> Option<u64> {
         if mutant::is_injected(Mutant::StaleBatchPastSeal) {
             return None;
         }
@@ -221,7 +228,7 @@ pub(super) async fn scan_all(
     // against the WAL directory.
     replay
         .fallback_location
-        .get_or_insert_with(|| (config.wal_path(), 0));
+        .get_or_insert_with(|| FileLocation::new(config.wal_path(), 0));
     report_missing_wals(wals, checkpoints, replay);
     Ok(previous)
 }
@@ -237,7 +244,7 @@ impl PreviousGenerations {
         report: &mut RecoveryReport,
     ) {
         // Collect what the checkpoints, the seals and the end marker say about this WAL.
-        let key = (wal.generation, wal.shard);
+        let key = wal.id();
         let mut known = checkpoints.known.get(&key).copied().unwrap_or_default();
         known.seal = checkpoints.seal_of(&key);
         let end_marker = checkpoints.end_markers.get(&key);
@@ -266,7 +273,7 @@ impl PreviousGenerations {
         replay.file_base = self.files.len();
         replay.has_metadata = wal.shard == METADATA_SHARD;
         let scanned = wal.scan(known, replay).await;
-        replay.compare(end_marker, known.from_lsn);
+        replay.apply_end_marker(end_marker, known.from_lsn);
 
         // If the WAL's last batches may never have been fsynced, recovery must copy them later.
         if let Some(from_lsn) = scanned.unsynced_lsn {
@@ -277,7 +284,7 @@ impl PreviousGenerations {
                 end_lsn: scanned.end_lsn,
             });
         }
-        checkpoints.referenced.insert(key, scanned.checkpoint);
+        checkpoints.last_referenced.insert(key, scanned.checkpoint);
         report.wal_batches += scanned.wal_batches;
         report.torn_tails += usize::from(scanned.torn);
         self.seals.push(Seal {
@@ -308,10 +315,10 @@ fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut 
         .map(|(key, end_marker)| (*key, end_marker.durable_lsn));
 
     for (key, end) in sealed.chain(checkpointed).chain(marked) {
-        let (generation, shard) = key;
+        let WalId { generation, shard } = key;
         let known = checkpoints.known.get(&key);
         let is_needed = end > known.map_or(0, |known| known.from_lsn);
-        let exists = wals.iter().any(|wal| (wal.generation, wal.shard) == key);
+        let exists = wals.iter().any(|wal| wal.id() == key);
         if !is_needed || exists || generation < checkpoints.retired_below {
             continue;
         }

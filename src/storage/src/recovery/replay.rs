@@ -1,12 +1,6 @@
 //! Rebuilds the cluster metadata and the state of each log after a restart. It starts from the
-//! stored state, and adds the later entries of the write-ahead log (WAL). This module does no I/O.
-//!
-//! - A *checkpoint* is the stored state of a shard's logs.
-//! - A *tombstone* is the checkpoint entry of a dropped log.
-//! - A log's *timeline* is a counter that increases with every truncation.
-//! - An *LSN* is a byte position in a shard's WAL.
-//! - The *end marker* is a small file beside a WAL that records how far the WAL and each log were
-//!   durable.
+//! *checkpoints*, which store that state, and adds the later entries of the write-ahead log (WAL).
+//! This module does no I/O.
 //!
 //! Replay has two phases. During the scans, [`Replay`] only collects each partition's entries, and
 //! what is known to be lost. Afterwards, [`Partition::assemble`] starts from the log's checkpoint
@@ -24,6 +18,14 @@
 //!   WAL file 9    100..............120            (relocated copy)
 //!   result        100..120 from file 9, and 120..130 from file 8
 //! ```
+//!
+//! Other terms:
+//!
+//! - A *tombstone* is the checkpoint entry of a dropped log.
+//! - A log's *timeline* is a counter that increases with every truncation.
+//! - An *LSN* is a byte position in a shard's WAL.
+//! - The *end marker* is a small file beside a WAL that records how far the WAL and each log were
+//!   durable.
 #![deny(clippy::indexing_slicing)]
 
 mod extents;
@@ -38,7 +40,7 @@ use super::reconcile::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, ScanSink};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::{BatchSummary, Epochs, LogCheckpoint, RecoveredExtent, RecoveredLog};
+use crate::log::{BatchSummary, EpochStart, Epochs, LogCheckpoint, RecoveredExtent, RecoveredLog};
 use crate::wal::end_marker::{LogEndEntry, WalEndMarker};
 use crate::wal::format::{EntryHeader, EntryKind};
 
@@ -54,11 +56,11 @@ pub(crate) struct Partition {
     /// the last such extent's last block. See [`RecoveredLog::last_blocks`].
     last_blocks: BTreeMap<i64, (u64, Bytes)>,
     /// Leader epochs that start inside extents, with their start offsets.
-    epochs: Vec<(i32, i64)>,
+    extent_epochs: Vec<EpochStart>,
     /// The batches in the extents that affect producer state.
     summaries: Vec<BatchSummary>,
     /// Leader epochs started by explicit WAL entries.
-    epoch_starts: Vec<(i32, i64)>,
+    explicit_epochs: Vec<EpochStart>,
     /// The end of the last offset gap in the extents.
     gaps_upto: i64,
     /// Whether a WAL or end marker shows a truncation that no checkpoint records.
@@ -100,20 +102,21 @@ pub(crate) struct Replay {
     pub(crate) metadata_snapshot: Option<(u64, Bytes)>,
     /// Metadata entries with a valid header but a corrupt body, by entry number.
     lost_metadata: BTreeMap<u64, Corrupt>,
-    /// Unreadable ranges of all WALs.
-    unread: Vec<Unread>,
+    /// Unreadable ranges of all WALs, from which an error picks the location of a loss.
+    unreadable: Vec<UnreadableRange>,
     /// The highest metadata entry number seen so far, plus one.
     metadata_seen_end: u64,
     /// Corruption that caused no data loss.
     pub(crate) harmless_corruption: Vec<Corrupt>,
     /// Corruption that may have lost data of unknown partitions.
     pub(crate) unattributed_losses: Vec<Corrupt>,
-    /// Unreadable ranges of the WAL being scanned, in LSN order.
+    /// Unreadable ranges of the WAL being scanned, in LSN order. [`Self::apply_end_marker`] takes
+    /// them after that scan, to match them with the marker's rows.
     lost_ranges: Vec<LostRange>,
     /// The metadata entry number below which all entries were durable.
     metadata_end: MarkedEnd<u64>,
     /// File and position to report for missing records whose location is unknown.
-    pub(crate) fallback_location: Option<(PathBuf, u64)>,
+    pub(crate) fallback_location: Option<FileLocation>,
     /// Offset added to file indexes, so that the files of all WALs are numbered consecutively.
     pub(crate) file_base: usize,
     /// Whether the WAL being scanned belongs to the metadata shard.
@@ -121,13 +124,47 @@ pub(crate) struct Replay {
 }
 
 /// A range of unreadable WAL batches.
-struct Unread {
+struct UnreadableRange {
     /// Index of the file among the files of all WALs, or `None` if the file is missing.
     file: Option<usize>,
     position: u64,
     /// Number of the next expected metadata entry, if the range may contain metadata.
     metadata: Option<u64>,
     corruption: Corrupt,
+}
+
+/// A place in a file, for a report of corruption.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileLocation {
+    /// The file's path.
+    pub(crate) file: PathBuf,
+    /// The byte position in the file.
+    pub(crate) position: u64,
+}
+
+impl FileLocation {
+    pub(crate) fn new(file: impl Into<PathBuf>, position: u64) -> Self {
+        Self {
+            file: file.into(),
+            position,
+        }
+    }
+}
+
+/// The metadata entries that follow the snapshot.
+pub(crate) struct MetadataEntries {
+    /// The entries, in order.
+    pub(crate) entries: Vec<Bytes>,
+    /// The number of the next entry to be written.
+    pub(crate) next: u64,
+}
+
+/// A log that was truncated after an extent had been written.
+struct Truncated<'a> {
+    /// The log.
+    partition: &'a mut Partition,
+    /// The offset at which the log was truncated.
+    end: i64,
 }
 
 /// A position in the files of all WALs, ordered by file and then by byte.
@@ -173,7 +210,7 @@ impl Gap {
     }
 }
 
-impl Unread {
+impl UnreadableRange {
     /// Returns whether the range may lie between the extents on both sides of `gap`. A missing file
     /// may lie anywhere.
     fn is_within(&self, gap: &Gap) -> bool {
@@ -218,10 +255,10 @@ impl ScanSink for Replay {
 
         // An extent from before a truncation counts only up to the offset of that truncation. Any
         // other entry must be from the log's current timeline.
-        if let Some((partition, end)) = self.truncated_at(header) {
+        if let Some(Truncated { partition, end }) = self.truncated_at(header) {
             return partition.add_below(end, header, body, file, position);
         }
-        if !self.counts(header.tp, header.timeline) {
+        if !self.accept_timeline(header.tp, header.timeline) {
             return;
         }
 
@@ -244,12 +281,14 @@ impl ScanSink for Replay {
                 let partition = self.partitions.entry(header.tp).or_default();
                 // This kind of entry stores its epoch in `segment_base`.
                 if let Ok(epoch) = i32::try_from(header.segment_base) {
-                    partition.epoch_starts.push((epoch, header.base));
+                    partition
+                        .explicit_epochs
+                        .push(EpochStart::new(epoch, header.base));
                 }
             }
             EntryKind::Truncated => {
                 // A truncation's entry is written after its checkpoint, so the log must have a
-                // checkpoint entry.
+                // checkpoint entry. If it has none, that checkpoint is lost.
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition.lacks_truncation |= partition.record.is_none();
             }
@@ -259,14 +298,14 @@ impl ScanSink for Replay {
     }
 
     fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt) {
-        if let Some((partition, end)) = self.truncated_at(header) {
+        if let Some(Truncated { partition, end }) = self.truncated_at(header) {
             partition.lost.push(LostExtent {
                 end: header.end.min(end),
                 corruption: corruption.clone(),
             });
             return;
         }
-        if !self.counts(header.tp, header.timeline) {
+        if !self.accept_timeline(header.tp, header.timeline) {
             return;
         }
 
@@ -294,8 +333,10 @@ impl ScanSink for Replay {
     }
 
     fn lost_range(&mut self, lost: LostRange) {
-        let next_metadata = self.metadata_seen_end.max(self.metadata_from());
-        self.unread.push(Unread {
+        let next_metadata = self
+            .metadata_seen_end
+            .max(self.first_metadata_after_snapshot());
+        self.unreadable.push(UnreadableRange {
             file: lost.file.map(|file| self.file_base + file),
             position: lost.corruption.position,
             metadata: self.has_metadata.then_some(next_metadata),
@@ -304,7 +345,7 @@ impl ScanSink for Replay {
 
         // If the end marker shows which logs the range changed, each of those logs is checked for
         // missing records later. Otherwise any log may have lost some.
-        let list = if lost.accounted {
+        let list = if lost.is_covered_by_end_marker {
             &mut self.harmless_corruption
         } else {
             &mut self.unattributed_losses
@@ -376,14 +417,14 @@ impl Partition {
         for segment in &mut log.segments {
             segment.set_default_append_time(now_ms);
         }
-        self.take_epochs_and_producers(&mut log, epochs);
+        self.add_epochs_and_producers(&mut log, epochs);
 
         // Check that nothing durable is missing. A log that is offline already keeps its reason.
         if log.corruption.is_none() {
-            log.corruption = self.corruption(tp, &log, gap, expected_end, replay);
+            log.corruption = self.find_loss(tp, &log, gap, expected_end, replay);
         }
         if log.corruption.is_none() && !length_fits(&log) {
-            let (file, position) = replay.fallback_location();
+            let FileLocation { file, position } = replay.fallback_location();
             log.corruption = Some(Corrupt {
                 file,
                 position,
@@ -452,17 +493,20 @@ impl Partition {
     /// Gives the log its leader epochs and producer batches: those of its checkpoint, followed by
     /// those from the WAL that lie within the recovered offsets. `known` are the checkpoint's
     /// epochs.
-    fn take_epochs_and_producers(&mut self, log: &mut RecoveredLog, known: Vec<(i32, i64)>) {
+    fn add_epochs_and_producers(&mut self, log: &mut RecoveredLog, known: Vec<EpochStart>) {
         let end = log.end;
         log.epochs = Epochs::from_entries(known);
-        self.epochs.retain(|(_, start)| *start < end);
-        self.epoch_starts
-            .retain(|(_, start)| (0..=end).contains(start));
-        self.epochs.append(&mut self.epoch_starts);
-        self.epochs
-            .sort_unstable_by_key(|(epoch, start)| (*start, *epoch));
-        for (epoch, start) in &self.epochs {
-            log.epochs.begin(*epoch, *start);
+
+        // An epoch from an extent needs a recovered record. An explicitly started one may have no
+        // records yet, so it may also start at the log end offset.
+        let wal_epochs = &mut self.extent_epochs;
+        wal_epochs.retain(|entry| entry.start_offset < end);
+        self.explicit_epochs
+            .retain(|entry| (0..=end).contains(&entry.start_offset));
+        wal_epochs.append(&mut self.explicit_epochs);
+        wal_epochs.sort_unstable_by_key(|entry| (entry.start_offset, entry.leader_epoch));
+        for entry in wal_epochs.iter() {
+            log.epochs.begin(entry.leader_epoch, entry.start_offset);
         }
 
         // Keep the batches after the producer snapshot, each once, although relocation may have
@@ -477,8 +521,9 @@ impl Partition {
     }
 
     /// Returns an error if acknowledged records are missing, with the best known location of the
-    /// loss.
-    fn corruption(
+    /// loss. `gap` is where the join of the extents stopped, and `expected_end` is the log end
+    /// offset in the checkpoint.
+    fn find_loss(
         &self,
         tp: TopicPartition,
         log: &RecoveredLog,
@@ -487,7 +532,7 @@ impl Partition {
         replay: &Replay,
     ) -> Option<Corrupt> {
         if self.lacks_truncation {
-            let (file, position) = replay.fallback_location();
+            let FileLocation { file, position } = replay.fallback_location();
             let what = format!("the checkpoint that records a truncation of {tp} is missing");
             return Some(Corrupt {
                 file,
@@ -505,7 +550,7 @@ impl Partition {
         // checkpoint or end marker says.
         let marked_end = self.marked_end.as_ref();
         let expected_end = expected_end.max(marked_end.map_or(0, |marked| marked.end));
-        let is_at_end = gap.is_none();
+        let is_loss_at_log_end = gap.is_none();
         let gap = match gap {
             Some(gap) => gap,
             None if log.end < expected_end => Gap {
@@ -520,14 +565,15 @@ impl Partition {
         // the log's last records, so prefer its range when records are missing from the end of the
         // log.
         let mut candidates = replay.unreadable_candidates(&gap).into_iter();
-        let mut likeliest = marked_end.and_then(|marked| marked.lost.as_ref());
-        let mut others = String::new();
-        if !is_at_end || likeliest.is_none() {
-            likeliest = candidates.next().or(likeliest);
-            others = format_other_locations(candidates);
-        }
-        let (file, position) = match likeliest {
-            Some(lost) => (lost.file.clone(), lost.position),
+        let named_by_marker = marked_end.and_then(|marked| marked.lost.as_ref());
+        let (likeliest, others) = if is_loss_at_log_end && named_by_marker.is_some() {
+            (named_by_marker, String::new())
+        } else {
+            let likeliest = candidates.next().or(named_by_marker);
+            (likeliest, format_other_locations(candidates))
+        };
+        let FileLocation { file, position } = match likeliest {
+            Some(lost) => FileLocation::new(&lost.file, lost.position),
             None => replay.fallback_location(),
         };
 
@@ -547,13 +593,13 @@ impl Replay {
     /// Takes the end offsets from the end marker of the WAL just scanned, so that
     /// [`Partition::assemble`] can detect missing records. The marker has one *row* per log. Rows
     /// below `from_lsn` are skipped, because the checkpoint covers them.
-    pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
+    pub(crate) fn apply_end_marker(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
         let Some(end_marker) = end_marker else { return };
         let last_lost = lost.last().map(|lost| &lost.corruption);
 
         for row in end_marker.rows.iter().filter(|row| row.lsn >= from_lsn) {
-            if !self.counts(row.tp, row.timeline) {
+            if !self.accept_timeline(row.tp, row.timeline) {
                 continue;
             }
 
@@ -579,20 +625,23 @@ impl Replay {
     /// records before and after the gap come first. All other ranges follow, because freeing a WAL
     /// file copies old records to positions after newer ones.
     fn unreadable_candidates(&self, gap: &Gap) -> Vec<&Corrupt> {
-        let mut unread: Vec<&Unread> = self.unread.iter().collect();
-        unread.sort_by_key(|unread| !unread.is_within(gap));
-        unread.iter().map(|unread| &unread.corruption).collect()
+        let mut unreadable: Vec<&UnreadableRange> = self.unreadable.iter().collect();
+        unreadable.sort_by_key(|unreadable| !unreadable.is_within(gap));
+        unreadable
+            .iter()
+            .map(|unreadable| &unreadable.corruption)
+            .collect()
     }
 
     /// Returns the location to report for missing data whose real location is unknown.
-    fn fallback_location(&self) -> (PathBuf, u64) {
+    fn fallback_location(&self) -> FileLocation {
         self.fallback_location
             .clone()
-            .unwrap_or_else(|| ("WAL".into(), 0))
+            .unwrap_or_else(|| FileLocation::new("WAL", 0))
     }
 
     /// Returns the number of the first metadata entry after the snapshot.
-    fn metadata_from(&self) -> u64 {
+    fn first_metadata_after_snapshot(&self) -> u64 {
         self.metadata_snapshot.as_ref().map_or(0, |(upto, _)| *upto)
     }
 
@@ -604,8 +653,8 @@ impl Replay {
     }
 
     /// Returns the metadata entries after the snapshot, in order, and the next entry number.
-    pub(crate) fn metadata_entries(&self) -> Result<(Vec<Bytes>, u64), StorageError> {
-        let mut next = self.metadata_from();
+    pub(crate) fn metadata_entries(&self) -> Result<MetadataEntries, StorageError> {
+        let mut next = self.first_metadata_after_snapshot();
         let mut entries = Vec::new();
         for (number, body) in self.metadata.range(next..) {
             if *number != next {
@@ -622,7 +671,7 @@ impl Replay {
         if next < upto {
             Err(self.metadata_lost(next, upto))
         } else {
-            Ok((entries, next))
+            Ok(MetadataEntries { entries, next })
         }
     }
 
@@ -632,19 +681,22 @@ impl Replay {
     fn metadata_lost(&self, from: u64, upto: u64) -> StorageError {
         let candidates = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
         let mut locations: Vec<&Corrupt> = candidates.collect();
-        if (locations.len() as u64) < upto - from {
+        let are_all_located = locations.len() as u64 >= upto - from;
+        if !are_all_located {
             let is_between = |next| (from..upto).contains(&next);
-            let unread = self.unread.iter();
-            let unread = unread.filter(|unread| unread.metadata.is_some_and(is_between));
-            locations.extend(unread.map(|unread| &unread.corruption));
+            let unreadable = self.unreadable.iter();
+            let unreadable =
+                unreadable.filter(|unreadable| unreadable.metadata.is_some_and(is_between));
+            locations.extend(unreadable.map(|unreadable| &unreadable.corruption));
         }
 
         // Report the first candidate, or else the best remaining guess.
         let location = locations.first().copied();
         let location = location.or(self.metadata_end.lost.as_ref());
         let location = location.or(self.unattributed_losses.first());
-        let location = location.map(|location| (location.file.clone(), location.position));
-        let (file, position) = location.unwrap_or_else(|| self.fallback_location());
+        let location =
+            location.map(|location| FileLocation::new(&location.file, location.position));
+        let FileLocation { file, position } = location.unwrap_or_else(|| self.fallback_location());
 
         let others = format_other_locations(locations.into_iter().skip(1));
         let what = format!(

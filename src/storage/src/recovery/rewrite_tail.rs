@@ -1,15 +1,14 @@
-//! Rewrites the tail of a previous WAL that is not known to have been fsynced.
-//!
-//! The write-ahead log (WAL) in question belongs to an earlier broker run. An *LSN* is a byte
-//! position in a shard's WAL. A WAL is *sealed* once a later run has durably recorded the LSN at
-//! which it ends. An *extent* is a run of one log's record batches in the WAL. Recovery calls
-//! [`rewrite_tail`] just before it writes the seals, and later recoveries call [`select_copies`].
+//! Rewrites the tail of an earlier run's write-ahead log (WAL), unless it is known to be fsynced.
 //!
 //! Data at the end of a WAL was written, but recovery cannot tell whether it was fsynced. If a
 //! failed fsync terminated the process, the data may be readable without being on disk, and a later
 //! fsync can succeed without persisting it. So before any request is served, the tail is copied
 //! block by block to a new file beside the original and fsynced there. Rewriting it in place would
 //! risk losing acknowledged blocks on power loss.
+//!
+//! Recovery calls [`rewrite_tail`] just before it *seals* the WAL, which durably records the *LSN*
+//! (byte position) at which the WAL ends. Later recoveries call [`select_copies`]. An *extent* is a
+//! run of one log's record batches in the WAL.
 //!
 //! Invariants:
 //!
@@ -30,7 +29,7 @@ use super::scan::OldWal;
 use super::{OldFileInfo, RecoveredLog};
 use crate::config::{BLOCK, StorageConfig};
 use crate::error::StorageError;
-use crate::ids::TopicPartition;
+use crate::ids::{TopicPartition, WalId};
 use crate::read_retry::ReadRetry;
 use crate::wal::file::{WalFileHeader, WalName, usize_of};
 use crate::wal::reader::OldFile;
@@ -52,11 +51,11 @@ pub(super) struct UnsyncedTail {
 /// Maps the tail of an original WAL file to its copy.
 struct Copied {
     /// Index of the original among all previous WAL files.
-    file: usize,
+    original_index: usize,
     /// The position in the original at which the copied tail starts.
-    position: u64,
+    tail_position: u64,
     /// Index of the copy among all previous WAL files.
-    to: usize,
+    copy_index: usize,
 }
 
 /// Selects the files to read for a WAL. Copies of its unsynced tail replace the original data if
@@ -109,12 +108,13 @@ pub(super) async fn rewrite_tail(
                 continue;
             }
 
-            held.previous
-                .push(copy(config, cluster_id, file, from, upto).await?);
+            // Keep the copy locked, like the other WAL files of earlier runs.
+            let locked_copy = write_copy(config, cluster_id, file, from, upto).await?;
+            held.previous.push(locked_copy);
             copies.push(Copied {
-                file: tail.file_base + index,
-                position: file.position_of(from),
-                to: previous.files.len(),
+                original_index: tail.file_base + index,
+                tail_position: file.position_of(from),
+                copy_index: previous.files.len(),
             });
             previous.files.push(OldFileInfo {
                 name: file.name.copy(),
@@ -133,14 +133,14 @@ pub(super) async fn rewrite_tail(
 
     // Point the extents in the copied ranges to the copies.
     for extent in logs.iter_mut().flat_map(|(_, log)| &mut log.extents) {
-        let copied = copies
-            .iter()
-            .find(|copied| copied.file == extent.file && copied.position <= extent.position);
+        let copied = copies.iter().find(|copied| {
+            copied.original_index == extent.file && copied.tail_position <= extent.position
+        });
         if let Some(copied) = copied {
-            extent.file = copied.to;
+            extent.file = copied.copy_index;
 
             // In the copy, the data starts after one header block.
-            extent.position = extent.position - copied.position + BLOCK;
+            extent.position = extent.position - copied.tail_position + BLOCK;
         }
     }
     Ok(())
@@ -161,7 +161,7 @@ async fn remove_unsealed(
         let Some(name) = WalName::parse(&entry.name).filter(WalName::is_copy) else {
             continue;
         };
-        let wal = (name.generation, name.shard);
+        let wal = WalId::new(name.generation, name.shard);
         if checkpoints.seal_of(&wal).is_some() || name.generation < checkpoints.retired_below {
             continue;
         }
@@ -177,7 +177,7 @@ async fn remove_unsealed(
 /// Copies an LSN range of a WAL file to a new file. The copy covers all LSNs up to the end of the
 /// original, so that the next file still follows without a gap. On return its data is durable, but
 /// its directory entry is not.
-async fn copy(
+async fn write_copy(
     config: &StorageConfig,
     cluster_id: Uuid,
     file: &OldFile,
@@ -194,9 +194,9 @@ async fn copy(
         return Err(StorageError::Locked { path });
     }
 
-    let bytes = BLOCK + (file.end_lsn() - from);
-    // Size the copy from the data actually present, because a header may declare an impossibly
-    // large file.
+    // The copy's header declares all LSNs up to the original's declared end. Its real size comes
+    // from the data actually present, because a header may declare an impossibly large file.
+    let declared_bytes = BLOCK + (file.end_lsn() - from);
     let file_len = BLOCK + (file.search_end().max(upto) - from);
     target
         .truncate(file_len)
@@ -233,7 +233,7 @@ async fn copy(
         shard: name.shard,
         seq: name.seq,
         start_lsn: from,
-        bytes,
+        bytes: declared_bytes,
     };
     let block = header.encode(cluster_id, name.generation).freeze();
     target

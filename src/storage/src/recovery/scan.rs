@@ -1,11 +1,7 @@
 //! Scans one WAL of a previous generation, from its checkpoint's replay LSN to its end.
 //!
-//! A *generation* is one run of the broker. A *WAL batch* is one write to the WAL, and holds the
-//! appends of many logs. An *LSN* is a byte position in a shard's WAL. A *seal* is a later
-//! generation's record of the LSN at which an earlier generation's WAL ends. The *end marker* is a
-//! small file beside a WAL that records how far the WAL and each log were durable.
-//!
-//! [`OldWal::scan`] follows the chain of batches: each header has the LSN and the checksum of its
+//! [`OldWal::scan`] follows the chain of *WAL batches*, each of which is one write with the appends
+//! of many logs. A batch's header has the *LSN* (byte position in the WAL) and the checksum of its
 //! predecessor, so stale data in a recycled file is never taken for the next batch. Where the chain
 //! breaks, the scan searches ahead for valid headers, each of which says up to which LSN the WAL
 //! was durable when that batch was built.
@@ -21,9 +17,14 @@
 //!   valid    invalid    valid, durable_lsn = 8192    corrupt: reported, and the scan continues
 //! ```
 //!
+//! A *generation* is one run of the broker. A *seal* is a later generation's record of the LSN at
+//! which an earlier generation's WAL ends. The *end marker* is a small file beside a WAL that
+//! records how far the WAL and each log were durable.
+//!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -32,12 +33,12 @@ use tailwater_shards::mutant::{self, Mutant};
 use super::classification::Classification;
 use crate::config::{BLOCK, blocks};
 use crate::error::Corrupt;
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 use crate::wal::end_marker::LsnRange;
 use crate::wal::file::usize_of;
 use crate::wal::format::{
-    BatchLink, ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES, WalBatchHeader,
-    entry_headers, repair_body, repair_entry_header, repair_header,
+    BatchLink, DecodedHeader, ENTRY_HEADER_BYTES, EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES,
+    WalBatchHeader, entry_headers, repair_body, repair_entry_header, repair_header,
 };
 use crate::wal::reader::OldFile;
 
@@ -82,7 +83,7 @@ impl KnownBounds {
     /// Returns whether the end marker covers every log changed by the WAL batches in `from..upto`.
     fn accounts_for(&self, from: u64, upto: u64) -> bool {
         self.marker_coverage
-            .is_some_and(|reach| reach.accounts_for(from, upto))
+            .is_some_and(|coverage| coverage.accounts_for(from, upto))
     }
 }
 
@@ -94,7 +95,7 @@ pub(crate) struct LostRange {
     /// Index of the WAL file that held the batches, or `None` if the file is missing.
     pub(crate) file: Option<usize>,
     /// Whether the end marker shows which logs the batches changed.
-    pub(crate) accounted: bool,
+    pub(crate) is_covered_by_end_marker: bool,
     pub(crate) corruption: Corrupt,
 }
 
@@ -113,7 +114,7 @@ struct ScanState {
     content_end: u64,
     /// The valid batches after the first invalid position. The search for them runs only once, and
     /// later invalid positions reuse the result.
-    ahead: Option<Vec<LaterBatch>>,
+    later_batches: Option<Vec<LaterBatch>>,
 }
 
 /// Result of a WAL scan.
@@ -170,6 +171,7 @@ enum ReadOutcome {
     Broken(WalBatchHeader, u32, Option<Bytes>),
     /// The WAL continues in the next file, at this LSN.
     Jump(u64),
+    /// No valid header continues the chain, neither here nor at the start of the next file.
     Nothing,
 }
 
@@ -182,6 +184,10 @@ struct SuspectNextFile {
 }
 
 impl OldWal {
+    pub(crate) fn id(&self) -> WalId {
+        WalId::new(self.generation, self.shard)
+    }
+
     /// Returns the index of the file that covers `lsn`.
     fn index_of(&self, lsn: u64) -> Option<usize> {
         self.files.iter().position(|file| file.covers(lsn))
@@ -197,29 +203,32 @@ impl OldWal {
             return ReadOutcome::Nothing;
         };
 
-        if let Some((header, sum)) = file.header_at(lsn).await
+        if let Some(DecodedHeader {
+            header,
+            crc: header_crc,
+        }) = file.header_at(lsn).await
             && follows(&header, lsn, before)
         {
             return match file.wal_batch(&header).await {
-                Some(wal_batch) if is_whole(&header, &wal_batch) => {
-                    ReadOutcome::Whole(header, sum, wal_batch)
+                Some(wal_batch) if are_all_entries_valid(&header, &wal_batch) => {
+                    ReadOutcome::Whole(header, header_crc, wal_batch)
                 }
-                wal_batch => ReadOutcome::Broken(header, sum, wal_batch),
+                wal_batch => ReadOutcome::Broken(header, header_crc, wal_batch),
             };
         }
 
         // A batch that did not fit in the rest of this file starts the next file.
         let next_lsn = file.end_lsn();
-        match self.first_of(next_lsn).await {
+        match self.first_header_of_file_at(next_lsn).await {
             Some(next) if follows(&next, lsn, before) => ReadOutcome::Jump(next_lsn),
             _ => ReadOutcome::Nothing,
         }
     }
 
     /// Returns the first batch header of the file that starts at `lsn`.
-    async fn first_of(&mut self, lsn: u64) -> Option<WalBatchHeader> {
+    async fn first_header_of_file_at(&mut self, lsn: u64) -> Option<WalBatchHeader> {
         let file = self.files.iter_mut().find(|file| file.start_lsn == lsn)?;
-        file.header_at(lsn).await.map(|(header, _)| header)
+        file.header_at(lsn).await.map(|decoded| decoded.header)
     }
 
     /// Returns the batches after `lsn` that have valid headers, in LSN order.
@@ -227,18 +236,18 @@ impl OldWal {
         let mut seen = Vec::new();
         let mut empty_files = 0;
         for file in self.files.iter_mut().filter(|file| file.end_lsn() > lsn) {
-            let began_after = file.start_lsn > lsn;
+            let starts_after_lsn = file.start_lsn > lsn;
             let found_before = seen.len();
 
             // Try every block, and skip over the bodies of the batches that are found.
-            let mut at = if began_after {
+            let mut at = if starts_after_lsn {
                 file.start_lsn
             } else {
                 lsn + BLOCK
             };
             while at < file.search_end() {
                 match file.header_at(at).await {
-                    Some((header, _)) => {
+                    Some(DecodedHeader { header, .. }) => {
                         seen.push(LaterBatch {
                             at,
                             durable_lsn: header.durable_lsn,
@@ -254,7 +263,7 @@ impl OldWal {
             // but a file is started only once some batch in the previous file is durable. One file
             // without a valid batch does not end the search, because its only batch may be corrupt.
             // After two such files there can be no more batches.
-            if began_after && seen.len() == found_before {
+            if starts_after_lsn && seen.len() == found_before {
                 empty_files += 1;
             } else {
                 empty_files = 0;
@@ -284,7 +293,7 @@ impl OldWal {
     ///
     /// `next` is the LSN of the next valid batch, if any, and `durable` is the highest LSN known to
     /// be durable.
-    async fn without_header(
+    async fn reconstruct_batch(
         &mut self,
         lsn: u64,
         next: Option<u64>,
@@ -293,7 +302,12 @@ impl OldWal {
         // The next valid batch must confirm that its predecessor started here.
         if let Some(next) = next {
             let next_index = self.index_of(next)?;
-            let (next_header, _) = self.files.get_mut(next_index)?.header_at(next).await?;
+            let next_header = self
+                .files
+                .get_mut(next_index)?
+                .header_at(next)
+                .await?
+                .header;
             if next_header.prev_lsn != lsn {
                 return None;
             }
@@ -345,6 +359,8 @@ impl OldWal {
     async fn find_corrupt_next_file(&mut self, lsn: u64) -> Option<SuspectNextFile> {
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
+
+        // The first batch of a file is at its start, so it cannot be in the next file.
         if file.start_lsn == lsn {
             return None;
         }
@@ -352,7 +368,7 @@ impl OldWal {
         let is_confirmed = file.is_unused(lsn).await;
         let start_lsn = file.end_lsn();
         let exists = self.files.iter().any(|file| file.start_lsn == start_lsn);
-        if !exists || self.first_of(start_lsn).await.is_some() {
+        if !exists || self.first_header_of_file_at(start_lsn).await.is_some() {
             return None;
         }
         Some(SuspectNextFile {
@@ -367,42 +383,46 @@ impl OldWal {
         known: KnownBounds,
         sink: &mut impl ScanSink,
     ) -> ScanResult {
-        let mut walk = ScanState::new(known);
-        while known.seal.is_none_or(|seal| walk.lsn < seal) {
-            match self.read_batch_at(walk.lsn, walk.before).await {
-                ReadOutcome::Whole(header, sum, wal_batch) => {
+        let mut state = ScanState::new(known);
+        while known.seal.is_none_or(|seal| state.lsn < seal) {
+            match self.read_batch_at(state.lsn, state.before).await {
+                ReadOutcome::Whole(header, header_crc, wal_batch) => {
                     self.emit_batch(&header, &wal_batch, sink);
-                    walk.pass(&header, sum, has_content(&header, &wal_batch));
+                    state.advance_past(&header, header_crc, has_content(&header, &wal_batch));
                 }
-                ReadOutcome::Jump(next) => walk.advance_to(next),
+                ReadOutcome::Jump(next) => state.advance_to(next),
                 found => {
-                    if !self.classify(&mut walk, found, sink).await {
+                    if self
+                        .handle_invalid_batch(&mut state, found, sink)
+                        .await
+                        .is_break()
+                    {
                         break;
                     }
                 }
             }
         }
-        walk.end()
+        state.end()
     }
 
-    /// Classifies an invalid batch. Returns `false` for a torn tail, which ends the WAL. For
-    /// corruption, reports it, passes on the readable entries, and moves past it.
-    async fn classify(
+    /// Handles the invalid batch at `state.lsn`. Returns `Break` for a torn tail, which ends the
+    /// WAL. For corruption, reports it, passes on the readable entries, and moves `state` past it.
+    async fn handle_invalid_batch(
         &mut self,
-        walk: &mut ScanState,
+        state: &mut ScanState,
         found: ReadOutcome,
         sink: &mut impl ScanSink,
-    ) -> bool {
-        let known = walk.known;
-        let lsn = walk.lsn;
+    ) -> ControlFlow<()> {
+        let known = state.known;
+        let lsn = state.lsn;
 
         // Gather the evidence of later batches.
-        if walk.ahead.is_none() {
-            walk.ahead = Some(self.batches_after(lsn).await);
+        if state.later_batches.is_none() {
+            state.later_batches = Some(self.batches_after(lsn).await);
         }
-        let evidence = Evidence::after(lsn, walk.ahead.as_deref().unwrap_or_default());
-        walk.scanned.checkpoint = walk.scanned.checkpoint.max(evidence.checkpoint);
-        walk.proven_lsn = walk.proven_lsn.max(evidence.durable_lsn);
+        let evidence = Evidence::after(lsn, state.later_batches.as_deref().unwrap_or_default());
+        state.scanned.checkpoint = state.scanned.checkpoint.max(evidence.checkpoint);
+        state.proven_lsn = state.proven_lsn.max(evidence.durable_lsn);
 
         // Without proof that the batch was durable, the WAL ends here.
         let durable_lsns = [
@@ -410,7 +430,7 @@ impl OldWal {
             known.durable_lsn,
             known.seal.unwrap_or(0),
         ];
-        let durable = durable_lsns.into_iter().fold(0, u64::max);
+        let durable_lsn_max = durable_lsns.into_iter().fold(0, u64::max);
         let durable_lsns =
             mutant::mutate(Mutant::CorruptionTreatedAsTornTail, durable_lsns, |_| {
                 [0; 3]
@@ -418,56 +438,64 @@ impl OldWal {
         if Classification::for_wal_batch(lsn, durable_lsns) == Classification::Torn {
             // Every WAL ends with an invalid position. Report a torn write only if something was
             // written at or after it.
-            walk.scanned.torn = evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
-            return false;
+            state.scanned.torn =
+                evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
+            return ControlFlow::Break(());
         }
 
         // The batch is corrupt. If its header is valid, only some entries are lost.
-        if let ReadOutcome::Broken(header, sum, wal_batch) = found {
+        if let ReadOutcome::Broken(header, header_crc, wal_batch) = found {
             self.emit_corrupt_batch(&header, wal_batch.as_ref(), known, sink);
-            walk.advance_to(header.end_lsn());
-            walk.before = Some(BatchLink { lsn, crc: sum });
-            return true;
+            state.advance_to(header.end_lsn());
+            state.before = Some(BatchLink {
+                lsn,
+                crc: header_crc,
+            });
+            return ControlFlow::Continue(());
         }
 
         // Otherwise try to find its entries without the header.
-        walk.before = None;
-        if let Some((header, wal_batch)) = self.without_header(lsn, evidence.next, durable).await {
+        state.before = None;
+        if let Some((header, wal_batch)) = self
+            .reconstruct_batch(lsn, evidence.next, durable_lsn_max)
+            .await
+        {
             let what = "WAL batch header is corrupt; its entries were recovered without it";
             sink.harmless_corruption(self.corruption_at(lsn, what));
             self.emit_corrupt_batch(&header, Some(&wal_batch), known, sink);
-            walk.advance_to(header.end_lsn());
-            return true;
+            state.advance_to(header.end_lsn());
+            return ControlFlow::Continue(());
         }
 
         // Everything up to the next valid batch is lost, or up to the durable LSN if there is none.
-        let mut next = evidence.next.unwrap_or(durable);
+        let mut lost_end = evidence.next.unwrap_or(durable_lsn_max);
 
         // A batch that does not fit in the rest of a file starts the next file. So this position
-        // may simply be unused, and the corrupt batch may be the next file's first. If that is
-        // certain, continue there.
+        // may simply be unused, and the corrupt batch may be the next file's first. That file
+        // matters only if its start was durable. If this position is certainly unused, continue
+        // there.
         if let Some(next_file) = self.find_corrupt_next_file(lsn).await
-            && next_file.start_lsn < durable
+            && next_file.start_lsn < durable_lsn_max
         {
             if next_file.is_confirmed {
-                walk.advance_to(next_file.start_lsn);
-                return true;
+                state.advance_to(next_file.start_lsn);
+                return ControlFlow::Continue(());
             }
             // The invalid data here may only be stale data from an earlier use of the file, with
             // the real corruption at the start of the next file. Report the two as separate lost
             // ranges, so that a lookup by LSN finds the right one.
-            next = next.min(next_file.start_lsn);
+            lost_end = lost_end.min(next_file.start_lsn);
         }
         let what = "a previously durable WAL batch is corrupt";
         let lost = LostRange {
             from: lsn,
             file: self.index_of(lsn),
-            accounted: known.accounts_for(lsn, next),
+            is_covered_by_end_marker: known.accounts_for(lsn, lost_end),
             corruption: self.corruption_at(lsn, what),
         };
         sink.lost_range(lost);
-        walk.advance_to(next);
-        true
+        state.advance_to(lost_end);
+        ControlFlow::Continue(())
     }
 
     /// Describes corruption at `lsn`, with the file and position if a file covers that LSN.
@@ -536,40 +564,49 @@ impl OldWal {
         let lost = || LostRange {
             from: header.lsn,
             file: self.index_of(header.lsn),
-            accounted: known.accounts_for(header.lsn, header.end_lsn()),
+            is_covered_by_end_marker: known.accounts_for(header.lsn, header.end_lsn()),
             corruption: corruption.clone(),
         };
         let Some(wal_batch) = wal_batch else {
             return sink.lost_range(lost());
         };
 
-        // Pass on the valid entries. Then try to repair each of the others.
+        // Pass on the valid entries. Then repair the others where possible: first an entry's
+        // header, and then its body.
         self.emit_batch(header, wal_batch, sink);
         for (index, entry) in entry_headers(header, wal_batch).enumerate() {
-            let entry = entry.or_else(|| {
-                let entry = repair_entry_header(wal_batch, index)?;
-                let what = "corrected a single-bit error in a WAL entry header";
-                let corruption = self.corruption_at(header.lsn, what);
-                self.emit_entries(std::iter::once(entry), header, wal_batch, sink);
-                sink.harmless_corruption(corruption);
-                Some(entry)
-            });
-            match entry {
-                None => sink.lost_range(lost()),
-                Some(entry) if entry.body(wal_batch).is_some() => {}
-                Some(entry) => match repair_body(&entry, wal_batch) {
-                    Some(body) => {
-                        // The location is a dummy, because metadata is never read back by position.
-                        sink.entry(&entry, &body, 0, 0);
-                        let what = "corrected a single-bit error in a metadata entry";
-                        sink.harmless_corruption(Corrupt {
-                            what: what.to_owned(),
-                            ..entry_corruption(&entry, &corruption)
-                        });
-                    }
-                    None => sink.lost(&entry, &entry_corruption(&entry, &corruption)),
-                },
+            let entry = match entry {
+                Some(entry) => entry,
+                None => {
+                    let Some(repaired) = repair_entry_header(wal_batch, index) else {
+                        sink.lost_range(lost());
+                        continue;
+                    };
+                    let what = "corrected a single-bit error in a WAL entry header";
+                    let corruption = self.corruption_at(header.lsn, what);
+                    self.emit_entries(std::iter::once(repaired), header, wal_batch, sink);
+                    sink.harmless_corruption(corruption);
+                    repaired
+                }
+            };
+
+            // An entry with a valid body has been passed on by now.
+            if entry.body(wal_batch).is_some() {
+                continue;
             }
+            let Some(body) = repair_body(&entry, wal_batch) else {
+                sink.lost(&entry, &entry_corruption(&entry, &corruption));
+                continue;
+            };
+
+            // Only metadata bodies are repaired. The location is a dummy, because metadata is never
+            // read back by position.
+            sink.entry(&entry, &body, 0, 0);
+            let what = "corrected a single-bit error in a metadata entry";
+            sink.harmless_corruption(Corrupt {
+                what: what.to_owned(),
+                ..entry_corruption(&entry, &corruption)
+            });
         }
     }
 }
@@ -602,7 +639,7 @@ impl ScanState {
             lsn: known.from_lsn,
             proven_lsn: known.durable_lsn,
             content_end: 0,
-            ahead: None,
+            later_batches: None,
         }
     }
 
@@ -612,7 +649,7 @@ impl ScanState {
     }
 
     /// Advances past a valid batch.
-    fn pass(&mut self, header: &WalBatchHeader, sum: u32, has_content: bool) {
+    fn advance_past(&mut self, header: &WalBatchHeader, header_crc: u32, has_content: bool) {
         self.scanned.wal_batches += 1;
         self.scanned.checkpoint = self.scanned.checkpoint.max(header.checkpoint);
         self.proven_lsn = self.proven_lsn.max(header.durable_lsn);
@@ -621,7 +658,7 @@ impl ScanState {
         }
         self.before = Some(BatchLink {
             lsn: header.lsn,
-            crc: sum,
+            crc: header_crc,
         });
         self.advance_to(header.end_lsn());
     }
@@ -638,8 +675,8 @@ impl ScanState {
             // The last batches may never have been fsynced. They are kept, and must be copied.
             scanned.unsynced_lsn = Some(proven_lsn);
         } else {
-            // Exclude trailing empty batches: they are not proven durable and may be missing at the
-            // next startup.
+            // Any batches that are not proven durable are empty or hold only seals. End the WAL
+            // before them, because they may be missing at the next startup.
             scanned.end_lsn = scanned.end_lsn.min(proven_lsn);
         }
         scanned
@@ -665,7 +702,7 @@ async fn infer_shape(
     if headers.iter().all(|byte| *byte == 0) {
         // This may have been an empty batch. Accept that only if the header can be repaired,
         // because a block of zeros could be any lost batch.
-        let (header, _) = repair_header(block, WalBatchHeader::decode)?;
+        let header = repair_header(block, WalBatchHeader::decode)?.header;
         if header.lsn != lsn || header.entries != 0 {
             return None;
         }
@@ -705,7 +742,7 @@ fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
 }
 
 /// Returns whether every entry of the batch has a valid header and a valid body.
-fn is_whole(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
+fn are_all_entries_valid(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     entry_headers(header, wal_batch)
         .all(|entry| entry.is_some_and(|entry| entry.body(wal_batch).is_some()))
 }

@@ -24,7 +24,7 @@ use crate::checkpoint::format::Seal;
 use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, TopicPartition, WalId};
 use crate::wal::StreamStart;
 use crate::wal::batch::{BatchChain, BatchLayout, build_header_only_batch};
 use crate::wal::file::{Fill, WalFile, WalName};
@@ -71,7 +71,9 @@ pub(super) async fn read_seals(
             continue;
         };
         let generation = wal.generation;
-        let is_sealed = checkpoints.seal_of(&(generation, wal.shard)).is_some();
+        let is_sealed = checkpoints
+            .seal_of(&WalId::new(generation, wal.shard))
+            .is_some();
         rewrite_tail::select_copies(wal, is_sealed);
 
         // Only shard 0's WAL holds seals.
@@ -92,10 +94,9 @@ pub(super) async fn read_seals(
 
         // The seals are unreadable. That matters only if an earlier WAL has no seal from elsewhere,
         // and this generation relied on its seals.
-        let has_unsealed_wal = wals.iter().any(|wal| {
-            wal.generation < generation
-                && !checkpoints.seals.contains_key(&(wal.generation, wal.shard))
-        });
+        let has_unsealed_wal = wals
+            .iter()
+            .any(|wal| wal.generation < generation && !checkpoints.seals.contains_key(&wal.id()));
         if has_unsealed_wal && has_served(wals, checkpoints, generation).await {
             let path = path.unwrap_or_else(|| format!("WAL of generation {generation}").into());
             return Err(StorageError::corrupt(
@@ -110,7 +111,7 @@ pub(super) async fn read_seals(
 
 /// Returns the seals in the batch at LSN 0 of `file`, or `None` if any of its headers is invalid.
 async fn seals_in_first_batch(file: &mut OldFile) -> Option<Vec<Seal>> {
-    let (header, _) = file.header_at(0).await?;
+    let header = file.header_at(0).await?.header;
     let wal_batch = file.wal_batch(&header).await?;
 
     let mut seals = Vec::new();
@@ -135,7 +136,7 @@ async fn has_served(
     if checkpoints
         .known
         .keys()
-        .any(|(known_generation, _)| *known_generation == generation)
+        .any(|wal| wal.generation == generation)
     {
         return true;
     }

@@ -118,7 +118,7 @@ async fn is_batch_present(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
         return true;
     };
     match file.header_at(lsn).await {
-        Some((_, sum)) => sum == crc,
+        Some(decoded) => decoded.crc == crc,
         None => !file.is_unused(lsn).await,
     }
 }

@@ -5,7 +5,7 @@
 //! from the write-ahead log), indexes and open files. Data is limited by size and files by count.
 //! Read-ahead pins entries, which are then evicted last.
 //!
-//! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard, as its `Err`. Other
+//! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard. Other
 //! tasks that want the same key wait until the guard is dropped, so they share one disk read.
 
 use std::cell::{Cell, RefCell};
@@ -81,7 +81,8 @@ struct Entries {
 }
 
 impl Entries {
-    /// Moves `key`, whose entry was last used at `before`, to the end of the eviction order.
+    /// Moves `key` to the end of the eviction order. `before` is the tick of its previous use, or
+    /// `None` for a new entry.
     fn touch(&mut self, key: Key, before: Option<u64>) {
         let is_pinned = self.pins.contains_key(&key);
         if let Some(before) = before {
@@ -132,6 +133,13 @@ pub(crate) struct ReadCache {
     loading: RefCell<BTreeSet<Key>>,
     /// Notified when a load finishes.
     loaded: Notify,
+}
+
+/// The result of a lookup that may make the caller load the value.
+pub(crate) enum Lookup<'a, T> {
+    Cached(T),
+    /// The caller must load the value. Other tasks that want it wait until the guard is dropped.
+    MustLoad(Loading<'a>),
 }
 
 /// Guard that gives its holder the exclusive right to load a key.
@@ -219,7 +227,7 @@ impl ReadCache {
 
     /// Returns at least `len` cached bytes for `key`, or else a guard with the exclusive right to
     /// load them.
-    pub(crate) async fn bytes_or_load(&self, key: Key, len: usize) -> Result<Bytes, Loading<'_>> {
+    pub(crate) async fn bytes_or_load(&self, key: Key, len: usize) -> Lookup<'_, Bytes> {
         self.find_or_load(key, || self.bytes(key, len)).await
     }
 
@@ -228,7 +236,7 @@ impl ReadCache {
         &self,
         tp: TopicPartition,
         name: SegmentName,
-    ) -> Result<Rc<MemIndex>, Loading<'_>> {
+    ) -> Lookup<'_, Rc<MemIndex>> {
         let key = Key::Index(tp, name);
         let cached = || match self.find(key)? {
             Value::Index(index) => Some(index),
@@ -239,18 +247,14 @@ impl ReadCache {
 
     /// Waits until `cached` finds a value, or until no other task is loading `key`, in which case
     /// this task must load it.
-    async fn find_or_load<T>(
-        &self,
-        key: Key,
-        cached: impl Fn() -> Option<T>,
-    ) -> Result<T, Loading<'_>> {
+    async fn find_or_load<T>(&self, key: Key, cached: impl Fn() -> Option<T>) -> Lookup<'_, T> {
         loop {
             if let Some(value) = cached() {
-                return Ok(value);
+                return Lookup::Cached(value);
             }
             let loaded = self.loaded.notified();
             if self.loading.borrow_mut().insert(key) {
-                return Err(Loading { cache: self, key });
+                return Lookup::MustLoad(Loading { cache: self, key });
             }
             loaded.await;
         }
@@ -352,7 +356,8 @@ impl ReadCache {
     pub(crate) fn forget(&self, tp: TopicPartition, name: Option<SegmentName>) {
         let mut state = self.state.borrow_mut();
         state.files.retain(|(cached_tp, segment), _| {
-            *cached_tp != tp || name.is_some_and(|name| name != *segment)
+            let is_deleted = *cached_tp == tp && name.is_none_or(|name| name == *segment);
+            !is_deleted
         });
     }
 

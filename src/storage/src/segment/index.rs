@@ -1,15 +1,13 @@
 //! Sparse offset and time index of a segment.
 //!
-//! A segment is *complete* once it is closed and entirely durable in its file. A *chunk* is an
-//! aligned piece of the segment file, 256 KiB long.
-//!
 //! There is one entry every few KiB, with the position of a batch and the largest timestamp of all
 //! earlier batches. The index is in memory while the segment is written, and in a file once the
-//! segment is complete. A missing or corrupt index is rebuilt from the segment.
+//! segment is *complete*: closed and entirely durable. A missing or corrupt index is rebuilt from
+//! the segment.
 //!
 //! Kafka's batch CRC does not cover the base offset. In a contiguous log each batch validates the
 //! offset of the next, but compaction leaves gaps. The index of a compacted segment therefore also
-//! has a checksum for each chunk of the file.
+//! has a checksum for each *chunk*, an aligned 256 KiB piece of the file.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -115,7 +113,7 @@ impl MemIndex {
 
     /// Returns the position of the first chunk that fails its checksum, or `None` if all pass or
     /// the index has no checksums. `bytes` must be whole chunks that start at file position `from`.
-    pub(crate) fn changed_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
+    pub(crate) fn first_corrupt_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
         let mut position = from;
         for chunk in bytes.chunks(CHUNK_BYTES as usize) {
             let expected = self.sums.get((position / CHUNK_BYTES) as usize);
@@ -230,15 +228,16 @@ impl MemIndex {
         let interval = r.u62().ok()?.max(1);
         let count = usize::try_from(r.u32().ok()?).ok()?;
         let entries_crc = r.u32().ok()?;
-        let chunks = usize::try_from(r.u32().ok()?).ok()?;
+        let chunk_count = usize::try_from(r.u32().ok()?).ok()?;
         let sums_crc = r.u32().ok()?;
 
         // Check both lists against their checksums.
         let (entries, rest) = bytes
             .get(BLOCK_BYTES..)?
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
-        let sums = rest.get(..chunks.checked_mul(CHECKSUM_BYTES)?)?;
-        let is_intact = crc32c(entries) == entries_crc && (chunks == 0 || crc32c(sums) == sums_crc);
+        let sums = rest.get(..chunk_count.checked_mul(CHECKSUM_BYTES)?)?;
+        let is_intact =
+            crc32c(entries) == entries_crc && (chunk_count == 0 || crc32c(sums) == sums_crc);
         if !mutant::mutate(Mutant::CorruptIndexTrusted, is_intact, |_| true) {
             return None;
         }
@@ -253,12 +252,15 @@ impl MemIndex {
             });
         }
         let mut r = Reader::new(sums);
-        let sums = (0..chunks).map(|_| r.u32().ok()).collect::<Option<_>>()?;
+        let sums = (0..chunk_count)
+            .map(|_| r.u32().ok())
+            .collect::<Option<_>>()?;
 
         // Entries must ascend. Chunk checksums are valid only for the length that was indexed.
         let is_ascending =
             decoded.is_sorted_by(|a, b| a.relative < b.relative && a.position < b.position);
-        if !is_ascending || (chunks > 0 && indexed_len != segment_len) {
+        let has_stale_checksums = chunk_count > 0 && indexed_len != segment_len;
+        if !is_ascending || has_stale_checksums {
             return None;
         }
 

@@ -29,7 +29,12 @@ const IDLE_FILES_MAX: usize = 32;
 /// Minimum size by which a file is extended ahead of its writes.
 const EXTENSION_BYTES_MIN: u64 = 1 << 20;
 
-type Key = (TopicPartition, SegmentName);
+/// A segment of one log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    tp: TopicPartition,
+    name: SegmentName,
+}
 
 /// A segment file that is open and locked for appending.
 pub(crate) struct OpenSegment {
@@ -59,7 +64,7 @@ impl OpenSegment {
         };
 
         if size.is_none() {
-            writer::truncate_uncheckpointed(&file, &path, durable_len).await?;
+            writer::truncate_to_durable_len(&file, &path, durable_len).await?;
         }
         let size = size.unwrap_or(durable_len);
         Ok(Self { file, path, size })
@@ -83,6 +88,9 @@ impl OpenSegment {
         // Double the size, by a step within the two limits, but not beyond `segment.bytes`.
         let ahead = end.clamp(EXTENSION_BYTES_MIN, PREALLOCATE_BYTES);
         let size = (end + ahead).min(segment_bytes).next_multiple_of(BLOCK);
+
+        // If the limit leaves no room, disk space is scarce or the preallocation fails, the write
+        // extends the file itself. Preallocation does not change the file size, so set that too.
         if size > end
             && shared.disk_budget.try_take_optional(size - end)
             && self.file.preallocate(size).await.is_ok()
@@ -97,7 +105,8 @@ impl OpenSegment {
 
 /// A file that the bypass has written recently.
 struct IdleFile {
-    /// `None` if too many files were open.
+    /// `None` if too many files were open. The entry then only remembers `size`, so that reopening
+    /// the file does not cut off the space that was allocated ahead.
     segment: Option<OpenSegment>,
     /// The file is at least this long.
     size: u64,
@@ -126,7 +135,10 @@ pub(crate) struct SegmentLock<'a> {
 impl SegmentLocks {
     /// Waits until no other task writes the segment.
     pub(crate) async fn lock(&self, log: &Log, name: SegmentName) -> SegmentLock<'_> {
-        let key = (log.topic_partition(), name);
+        let key = Key {
+            tp: log.topic_partition(),
+            name,
+        };
         loop {
             let released = self.released.notified();
             if self.locked.borrow_mut().insert(key) {
@@ -145,6 +157,8 @@ impl SegmentLocks {
     /// Closes the files that were not used since the previous call.
     pub(crate) fn close_unused(&self) {
         let mut idle = self.idle.borrow_mut();
+        // Dropping an entry closes its file. Those that stay must be used again to survive the next
+        // call.
         idle.retain(|_, file| std::mem::take(&mut file.is_recent));
         let open = idle.values().filter(|file| file.segment.is_some());
         self.idle_open.set(open.count());
@@ -165,15 +179,13 @@ impl SegmentLocks {
 }
 
 impl SegmentLock<'_> {
-    /// Removes the segment's idle file. Returns it if it is open, and its size if that is known.
-    fn take_idle(&mut self) -> (Option<OpenSegment>, Option<u64>) {
-        let Some(idle) = self.locks.idle.borrow_mut().remove(&self.key) else {
-            return (None, None);
-        };
+    /// Removes and returns the segment's idle file, if it has one.
+    fn take_idle(&mut self) -> Option<IdleFile> {
+        let idle = self.locks.idle.borrow_mut().remove(&self.key)?;
         if idle.segment.is_some() {
             self.locks.idle_open.update(|open| open - 1);
         }
-        (idle.segment, Some(idle.size))
+        Some(idle)
     }
 
     /// Returns the segment's file, ready for appending after its first `durable_len` bytes.
@@ -183,11 +195,12 @@ impl SegmentLock<'_> {
         log: &Log,
         durable_len: u64,
     ) -> Result<OpenSegment, StorageError> {
-        let (segment, size) = self.take_idle();
-        if let Some(segment) = segment {
+        let idle = self.take_idle();
+        let size = idle.as_ref().map(|idle| idle.size);
+        if let Some(segment) = idle.and_then(|idle| idle.segment) {
             return Ok(segment);
         }
-        let (_, name) = self.key;
+        let name = self.key.name;
         Box::pin(OpenSegment::open(shared, log, name, durable_len, size)).await
     }
 
@@ -209,8 +222,8 @@ impl SegmentLock<'_> {
 
     /// Closes and forgets the segment's idle file, for a writer that opens and resizes the file
     /// itself.
-    pub(crate) async fn close_idle(&mut self) {
-        if let (Some(segment), _) = self.take_idle() {
+    pub(crate) async fn close_idle_file(&mut self) {
+        if let Some(segment) = self.take_idle().and_then(|idle| idle.segment) {
             segment.file.close().await;
         }
     }

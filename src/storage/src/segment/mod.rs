@@ -28,12 +28,13 @@ pub(crate) struct SegmentName {
 }
 
 impl SegmentName {
-    /// Returns whether a batch may start at `base_offset` when `next` is the expected offset.
-    /// Offsets never decrease. Gaps are allowed in compacted segments, and in a follower's log up
-    /// to `gaps_upto`.
-    pub(crate) fn follows(self, next: i64, base_offset: i64, gaps_upto: i64) -> bool {
-        let may_skip = self.version > 0 || base_offset <= gaps_upto;
-        base_offset == next || (base_offset > next && may_skip)
+    /// Returns whether a batch of this segment may start at `base_offset`, when the previous batch
+    /// ended at `expected`. Offsets never decrease. Gaps are allowed in compacted segments, and up
+    /// to `gaps_upto`, the end of the last gap that this replica has copied from its leader.
+    pub(crate) fn follows(self, expected: i64, base_offset: i64, gaps_upto: i64) -> bool {
+        let is_compacted = self.version > 0;
+        let may_skip = is_compacted || base_offset <= gaps_upto;
+        base_offset == expected || (base_offset > expected && may_skip)
     }
 
     /// Parses a file name. Returns `None` if it is not the name of a segment or one of its indexes.

@@ -1,12 +1,6 @@
 //! Appends are written to the shard's write-ahead log (WAL) first. This module copies one log's
-//! durable records from there to its segment files, in large writes of whole blocks.
-//!
-//! - Records are *unflushed* until this module has copied them.
-//! - An *extent* is a run of one log's record batches in the WAL.
-//! - The *bypass* writes a large append directly to the segment file.
-//! - An *external* extent is such an append. The WAL holds only its batch headers and its last
-//!   block.
-//! - A log is *trimmed* when retention removes its oldest segments.
+//! durable records from there to its segment files, in large writes of whole blocks. Until then
+//! they are *unflushed*, and the log knows them as *extents*: runs of record batches in the WAL.
 //!
 //! [`flush_segments`] asks the log for its next unflushed range, gathers those bytes from memory or
 //! the WAL, writes them in paced steps, and fsyncs the file. Only then does it tell the log that
@@ -15,6 +9,10 @@
 //! A closed segment is completed by writing its last block padded, truncating the file to its exact
 //! length and writing its index. A block is never written again once it holds the only durable copy
 //! of acknowledged data.
+//!
+//! Two things can happen to a segment during its flush. Retention can remove it, which *trims* the
+//! log. And the *bypass* can write a large append directly to its file. Such an append becomes an
+//! *external* extent, of which the WAL holds only the batch headers and the last block.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -37,6 +35,7 @@ use crate::error::{Corrupt, ReadError, StorageError};
 use crate::log::{FlushRange, Log, WalExtent};
 use crate::storage::StorageShard;
 use crate::wal::file::usize_of;
+use crate::wal::write_queue::QueuedRecords;
 
 /// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait
 /// for the file system's journal commit during an fsync.
@@ -62,18 +61,20 @@ pub(crate) async fn flush_segments(
     let mut written = 0;
     while let Some(name) = log.next_flush().map(|next| next.name) {
         let mut lock = shared.segment_locks.lock(log, name).await;
-        lock.close_idle().await;
+
+        // The bypass may have left the file open for its next write.
+        lock.close_idle_file().await;
 
         // Get the range again, because the bypass may have written part of it during the wait for
         // the lock.
-        let Some(next) = log.next_flush().filter(|next| next.name == name) else {
+        let Some(range) = log.next_flush().filter(|next| next.name == name) else {
             continue;
         };
 
-        written += write_segment(shared, log, &next).await?;
+        written += write_segment(shared, log, &range).await?;
 
         // A range that does not complete its segment is in the active one, so nothing follows it.
-        if !next.completes {
+        if !range.completes {
             break;
         }
     }
@@ -84,20 +85,20 @@ pub(crate) async fn flush_segments(
 async fn write_segment(
     shared: &Rc<StorageShard>,
     log: &Log,
-    next: &FlushRange,
+    range: &FlushRange,
 ) -> Result<u64, StorageError> {
     let tp = log.topic_partition();
-    let path = log_path(&shared.config.data_dir, tp, next.name);
+    let path = log_path(&shared.config.data_dir, tp, range.name);
 
     // A range that starts at byte 0 creates the file.
-    let file = match open(shared, &path, next.from == 0).await {
-        Err(error) if next.from > 0 && error.is_not_found() => {
-            return handle_missing_segment(shared, log, path, next).await;
+    let file = match open(shared, &path, range.from == 0).await {
+        Err(error) if range.from > 0 && error.is_not_found() => {
+            return handle_missing_segment(shared, log, path, range).await;
         }
         other => other?,
     };
 
-    if !write_range(shared, log, next, &file, &path).await? {
+    if !write_range(shared, log, range, &file, &path).await? {
         file.close().await;
         return Ok(0);
     }
@@ -105,14 +106,14 @@ async fn write_segment(
     file.close().await;
 
     // A segment counts as complete only once its indexes are durable too.
-    if next.completes {
-        if let Some(index) = &next.index {
-            write_index(shared, log, next.name, index, next.upto).await?;
+    if range.completes {
+        if let Some(index) = &range.index {
+            write_index(shared, log, range.name, index, range.upto).await?;
         }
-        log.write_aborted(shared, next.name, next.end).await?;
+        log.write_aborted(shared, range.name, range.end).await?;
     }
-    log.complete_flush(next);
-    Ok(next.upto - next.from)
+    log.complete_flush(range);
+    Ok(range.upto - range.from)
 }
 
 /// Writes the range to its open segment file, without the final fsync. A segment that the range
@@ -121,22 +122,22 @@ async fn write_segment(
 pub(crate) async fn write_range(
     shared: &StorageShard,
     log: &Log,
-    next: &FlushRange,
+    range: &FlushRange,
     file: &File,
     path: &Path,
 ) -> Result<bool, StorageError> {
-    truncate_uncheckpointed(file, path, next.from).await?;
-    if !next.completes {
-        preallocate_if_due(shared, next, file).await;
+    truncate_to_durable_len(file, path, range.from).await?;
+    if !range.completes {
+        preallocate_if_due(shared, range, file).await;
     }
 
-    if !write_steps(shared, log, next, file, path).await? {
+    if !write_steps(shared, log, range, file, path).await? {
         return Ok(false);
     }
 
     // Cut off the padding of the last block, and any preallocated space.
-    if next.completes {
-        let mut exact = next.upto;
+    if range.completes {
+        let mut exact = range.upto;
         if mutant::is_injected(Mutant::RecordLostAtRoll) {
             exact -= exact % BLOCK;
         }
@@ -156,8 +157,9 @@ async fn preallocate_if_due(shared: &StorageShard, range: &FlushRange, file: &Fi
     } else {
         range.from / PREALLOCATE_BYTES != range.upto / PREALLOCATE_BYTES
     };
-    // On tmpfs it would only use up memory.
-    if !is_due || shared.config.in_memory_bytes.is_some() {
+    // On tmpfs, preallocation would only use up memory.
+    let is_on_tmpfs = shared.config.in_memory_bytes.is_some();
+    if !is_due || is_on_tmpfs {
         return;
     }
 
@@ -177,42 +179,40 @@ async fn preallocate_if_due(shared: &StorageShard, range: &FlushRange, file: &Fi
 async fn write_steps(
     shared: &StorageShard,
     log: &Log,
-    next: &FlushRange,
+    range: &FlushRange,
     file: &File,
     path: &Path,
 ) -> Result<bool, StorageError> {
-    let mut at = next.from;
-    let mut synced = next.from;
-    while at < next.upto {
+    let mut position = range.from;
+    let mut synced_upto = range.from;
+    while position < range.upto {
         // Do not pace the flush if an append that bypasses the WAL may be waiting for this segment.
         let demand = if log.is_bypassing_wal() {
             WriteDemand::URGENT
         } else {
-            shared.flush_demand(next.upto - next.from)
+            shared.flush_demand(range.upto - range.from)
         };
 
         // The demand says how fast the flush must proceed. It determines the size of this step and
         // the pause after it.
-        let step = file.write_step(demand, next.upto - next.from);
-        let end = next.upto.min(at + step.bytes);
+        let step = file.write_step(demand, range.upto - range.from);
+        let step_end = range.upto.min(position + step.bytes);
 
-        let Some(buf) = collect(log, next.name.base, at, end).await? else {
+        let Some(buf) = collect(log, range.name.base, position, step_end).await? else {
             return Ok(false);
         };
-        file.write(IoClass::SegmentFlush, at, &buf.freeze())
+        file.write(IoClass::SegmentFlush, position, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", path))?;
         step.pause().await;
-        at = end;
+        position = step_end;
 
-        // Fsync along the way, so that no single fsync stalls the WAL for long. The last part is
-        // covered by the caller's final fsync.
-        if demand != WriteDemand::URGENT
-            && at - synced >= SYNC_BYTES
-            && next.upto - at >= SYNC_BYTES
-        {
+        // Unless the flush is urgent, fsync along the way, so that no single fsync stalls the WAL
+        // for long. A short remainder is left to the caller's final fsync.
+        let is_paced = demand != WriteDemand::URGENT;
+        if is_paced && position - synced_upto >= SYNC_BYTES && range.upto - position >= SYNC_BYTES {
             sync(file, path).await?;
-            synced = at;
+            synced_upto = position;
         }
     }
     Ok(true)
@@ -232,17 +232,19 @@ async fn handle_missing_segment(
     shared: &StorageShard,
     log: &Log,
     path: PathBuf,
-    next: &FlushRange,
+    range: &FlushRange,
 ) -> Result<u64, StorageError> {
+    // Trim the log to find out whether this segment is below the log start offset. Trimming returns
+    // each removed segment only once, so the files of all of them must be deleted here.
     let mut is_trimmed = log.is_dropped();
     for name in log.trim() {
-        is_trimmed |= name == next.name;
+        is_trimmed |= name == range.name;
         remove_segment(shared, log, name).await?;
     }
     if is_trimmed {
         return Ok(0);
     }
-    Err(report_missing(log, path, next.from))
+    Err(report_missing(log, path, range.from))
 }
 
 /// Takes the log offline, because the file of a segment that was flushed up to `position` is
@@ -257,39 +259,40 @@ pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> Storage
     StorageError::Offline(corruption)
 }
 
-/// Cuts the file off at `from`, its known durable length, before the range after it is written
-/// again.
+/// Cuts the file off at `durable_len`, before the range after that position is written.
+/// Usually the file is no longer than that, and stays as it is. Preallocated space does not count
+/// towards the file size, so it causes no truncation.
 ///
 /// An earlier process may have written further. If its fsync then failed, the larger file size is
 /// visible but not on disk, and no later fsync persists it. New data that overwrote that range in
 /// place could then lie beyond the durable file size.
-pub(super) async fn truncate_uncheckpointed(
+pub(super) async fn truncate_to_durable_len(
     file: &File,
     path: &Path,
-    from: u64,
+    durable_len: u64,
 ) -> Result<(), StorageError> {
     let size = file
         .size()
         .await
         .map_err(StorageError::io("cannot stat", path))?;
-    if size > from {
-        file.truncate(from)
+    if size > durable_len {
+        file.truncate(durable_len)
             .await
             .map_err(StorageError::io("cannot truncate", path))?;
     }
     Ok(())
 }
 
-/// Collects the segment's unflushed bytes `at..end` in a buffer, padded to a block. Returns `None`
-/// if the log was trimmed or dropped concurrently.
+/// Collects the unflushed bytes at the file positions `at..end` of a segment in a buffer, padded to
+/// a block. Returns `None` if the log was trimmed or dropped concurrently.
 pub(crate) async fn collect(
     log: &Log,
-    base: i64,
+    segment_base: i64,
     at: u64,
     end: u64,
 ) -> Result<Option<DmaBuf>, StorageError> {
     let len = blocks(usize_of(end - at));
-    let pieces = collect_pieces(log, base, at, end).await?;
+    let pieces = collect_pieces(log, segment_base, at, end).await?;
     Ok(pieces.map(|pieces| DmaBuf::gathered(len, 0, pieces.iter().map(|piece| &piece[..]))))
 }
 
@@ -297,18 +300,19 @@ pub(crate) async fn collect(
 /// Returns `None` if the log was trimmed or dropped concurrently.
 pub(crate) async fn collect_pieces(
     log: &Log,
-    base: i64,
+    segment_base: i64,
     mut at: u64,
     end: u64,
 ) -> Result<Option<Vec<Bytes>>, StorageError> {
-    // Take the bytes from the log's extents. Of an external extent, only the last block can be
-    // unflushed.
+    // Take the bytes from the log's extents, from memory if possible and otherwise from the WAL.
+    // The WAL has only the last block of an external extent. That is enough, because the bypass has
+    // made the earlier blocks durable in the segment file.
     let mut pieces = Vec::new();
     while at < end
-        && let Some(extent) = log.extent_at_position(base, at)
+        && let Some(extent) = log.extent_at_position(segment_base, at)
     {
         let rest = if extent.is_external() && extent.mem.is_none() {
-            read_result(log, &extent, log.read_last_block(&extent, at).await)?
+            convert_read_error(log, &extent, log.read_last_block(&extent, at).await)?
         } else {
             extent_bytes(log, &extent)
                 .await?
@@ -318,14 +322,21 @@ pub(crate) async fn collect_pieces(
         match rest {
             Some(rest) => pieces.push(advance(&mut at, end, rest)),
             None if log.is_dropped() => return Ok(None),
-            // The extent has moved. Look it up again.
+            // The extent was flushed or copied to a newer WAL file during the read. Look it up
+            // again.
             None => {}
         }
     }
 
-    // The remaining bytes may belong to appends that are still in the WAL's write queue.
+    // The remaining bytes may belong to appends that are still in the WAL's write queue. A segment
+    // flush never asks for those, but the bypass does: it must write all bytes that precede its
+    // append in the file.
     if at < end {
-        for (position, bytes) in log.shared()?.wal.queued_records(&*log.wal_listener(), base) {
+        for QueuedRecords { position, bytes } in log
+            .shared()?
+            .wal
+            .queued_records(&*log.wal_listener(), segment_base)
+        {
             if at < end && (position..position + bytes.len() as u64).contains(&at) {
                 let rest = bytes.slice(usize_of(at - position)..);
                 pieces.push(advance(&mut at, end, rest));
@@ -348,7 +359,7 @@ fn advance(at: &mut u64, end: u64, mut bytes: Bytes) -> Bytes {
 async fn extent_bytes(log: &Log, extent: &WalExtent) -> Result<Option<Bytes>, StorageError> {
     match &extent.mem {
         Some(mem) => Ok(Some(mem.clone())),
-        None => read_result(log, extent, log.read_extent(extent).await),
+        None => convert_read_error(log, extent, log.read_extent(extent).await),
     }
 }
 
@@ -359,14 +370,15 @@ pub(crate) async fn entry_body(
     extent: &WalExtent,
 ) -> Result<Option<Bytes>, StorageError> {
     if extent.is_external() {
-        read_result(log, extent, log.read_external_body(extent).await)
+        convert_read_error(log, extent, log.read_external_body(extent).await)
     } else {
         extent_bytes(log, extent).await
     }
 }
 
-/// Converts the result of reading an extent from the WAL.
-fn read_result(
+/// Converts the error of reading an extent from the WAL to a [`StorageError`]. Corruption becomes
+/// [`StorageError::Offline`]. Other errors of a dropped log are ignored, and give `None`.
+fn convert_read_error(
     log: &Log,
     extent: &WalExtent,
     result: Result<Option<Bytes>, ReadError>,
@@ -383,14 +395,15 @@ fn read_result(
     }
 }
 
-/// Opens and locks a segment file for writing. With `fresh`, creates the file if it is missing.
+/// Opens and locks a segment file for writing. With `may_create`, creates the file if it is
+/// missing.
 pub(crate) async fn open(
     shared: &StorageShard,
     path: &Path,
-    fresh: bool,
+    may_create: bool,
 ) -> Result<File, StorageError> {
-    let file = open_unsynced(shared, path, fresh).await?;
-    if fresh && !mutant::is_injected(Mutant::SegmentDirectoryNotSynced) {
+    let file = open_unsynced(shared, path, may_create).await?;
+    if may_create && !mutant::is_injected(Mutant::SegmentDirectoryNotSynced) {
         // Sync the directories even if the file already existed, because the process that created
         // it may have been killed before syncing them.
         let parent = path.parent().expect("file is in a partition directory");
@@ -399,15 +412,15 @@ pub(crate) async fn open(
     Ok(file)
 }
 
-/// Like [`open`], but leaves it to the caller to sync the directories of a `fresh` file.
+/// Like [`open`], but leaves it to the caller to sync the directories of a file that may be new.
 pub(crate) async fn open_unsynced(
     shared: &StorageShard,
     path: &Path,
-    fresh: bool,
+    may_create: bool,
 ) -> Result<File, StorageError> {
     let parent = path.parent().expect("file is in a partition directory");
     let file = match File::open(path, OpenOptions::WRITE).await {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && fresh => {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && may_create => {
             create_all(parent)
                 .await
                 .map_err(StorageError::io("cannot create", parent))?;
@@ -533,7 +546,7 @@ pub(crate) async fn write_small(
     Ok(())
 }
 
-/// Creates a file, or truncates it for the reason given at [`truncate_uncheckpointed`].
+/// Creates a file, or truncates it for the reason given at [`truncate_to_durable_len`].
 async fn open_empty(path: &Path) -> std::io::Result<File> {
     let file = File::open_or_create(path).await?;
     if file.size().await? > 0 {
@@ -592,9 +605,12 @@ fn check_removed(result: std::io::Result<()>, path: &Path) -> Result<(), Storage
 /// the file is never read.
 pub(crate) async fn shrink_segment(shared: &StorageShard, log: &Log, name: SegmentName, len: u64) {
     let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
+
+    // Shrinking neither reads nor writes data, so it needs no encryption key.
     if let Ok(file) = File::open_unencrypted(&path, OpenOptions::WRITE).await {
         // Shrink without pauses, because the replica cannot fetch again until this is done.
-        drop(file.shrink(len.next_multiple_of(BLOCK), || true).await);
+        let is_urgent = || true;
+        drop(file.shrink(len.next_multiple_of(BLOCK), is_urgent).await);
         file.close().await;
     }
 }

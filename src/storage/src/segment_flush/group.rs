@@ -21,7 +21,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{File, IoClass, OpenOptions, dir};
 
-use super::{WRITERS, ignore_offline};
+use super::{CONCURRENT_FLUSHES_MAX, ignore_offline};
 use crate::error::StorageError;
 use crate::log::{FlushRange, Log};
 use crate::segment::locks::SegmentLock;
@@ -69,21 +69,23 @@ pub(super) async fn flush_in_groups(
 /// Flushes the first logs as one group, and returns how many logs it handled. If some segment
 /// writes fail, completes the others before it returns the first error.
 async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, StorageError> {
-    let _permit = shared.writer().await;
-    let lock_waits = shared.segment_locks.waits();
-    // End the group early if another task is waiting. Truncations and deletions wait for the
-    // permit, and appends that bypass the WAL wait for a segment lock.
-    let is_awaited = || {
+    let _permit = shared.flush_permit().await;
+    let lock_waits_at_start = shared.segment_locks.waits();
+
+    // End the group early at shutdown, or if another task is waiting. Truncations and deletions
+    // wait for the permit, and appends that bypass the WAL wait for a segment lock.
+    let should_end_early = || {
         shared.stopping.get()
             || shared.has_flush_waiters()
-            || shared.segment_locks.waits() > lock_waits
+            || shared.segment_locks.waits() > lock_waits_at_start
     };
 
     // Write each log's range, without an fsync. The first log is always handled.
     let group = logs.iter().take(GROUP_LOGS_MAX).enumerate();
-    let mut writes = stream::iter(group.take_while(|(index, _)| *index == 0 || !is_awaited()))
-        .map(|(_, log)| write(shared, log))
-        .buffer_unordered(WRITERS);
+    let mut writes =
+        stream::iter(group.take_while(|(index, _)| *index == 0 || !should_end_early()))
+            .map(|(_, log)| write(shared, log))
+            .buffer_unordered(CONCURRENT_FLUSHES_MAX);
     let mut handled = 0;
     let mut written = Vec::new();
     let mut result = Ok(());
@@ -126,7 +128,10 @@ async fn write_indexes(
 
     // Wait for all writes before checking for errors. No write may still be in flight when an error
     // releases the locks.
-    let results: Vec<_> = writes.buffer_unordered(WRITERS).collect().await;
+    let results: Vec<_> = writes
+        .buffer_unordered(CONCURRENT_FLUSHES_MAX)
+        .collect()
+        .await;
     let files = results.into_iter().filter_map(Result::transpose);
     let files = files.collect::<Result<Vec<_>, _>>()?;
     sync(&shared.config.data_dir, &files, BTreeSet::new()).await
@@ -151,7 +156,7 @@ async fn write<'a>(
 
     // Lock the segment, and get the range again, because it may have changed during the wait.
     let mut lock = shared.segment_locks.lock(log, name).await;
-    lock.close_idle().await;
+    lock.close_idle_file().await;
     let Some(range) = next_range().filter(|range| range.name == name) else {
         return Ok(None);
     };
@@ -177,6 +182,8 @@ async fn sync_segments(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result
         .iter()
         .map(|unsynced| unsynced.path.clone())
         .collect();
+
+    // A range that starts at byte 0 may have created its file, and the directories above it.
     let directories = written
         .iter()
         .filter(|unsynced| unsynced.range.from == 0)
@@ -201,7 +208,7 @@ async fn sync(
     }
 
     stream::iter(files.iter().map(Ok))
-        .try_for_each_concurrent(WRITERS, |path| sync_file(path))
+        .try_for_each_concurrent(CONCURRENT_FLUSHES_MAX, |path| sync_file(path))
         .await?;
     for path in directories {
         let synced = dir::sync(path).await;

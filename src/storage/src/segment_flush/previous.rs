@@ -1,15 +1,13 @@
-//! Moves a shard's data out of the files of earlier broker runs, and deletes those files. After
-//! startup, the recovered logs still read from the old write-ahead log (WAL) files any records that
-//! are not yet in a segment file. The segment flush task calls this module then.
+//! Moves a shard's data out of the files of earlier broker runs (*generations*), and deletes those
+//! files. After startup, the recovered logs still read from the old write-ahead log (WAL) files any
+//! records that are not yet in a segment file. The segment flush task calls this module until those
+//! files are gone.
 //!
-//! - A *generation* is one run of the broker.
-//! - To *flush* records is to copy them to their segment file.
-//! - To *relocate* records is to copy them to the current WAL.
-//! - A *checkpoint* stores the state of the shard's logs for recovery.
-//!
-//! Each shard flushes or relocates those records and takes a checkpoint
-//! ([`retire_previous_generations`]). When all shards have done so, shard 0 records that in another
-//! checkpoint and deletes the files ([`remove_previous_generations`]).
+//! 1. Each shard copies those records to their segment files (*flushes* them) or to the current WAL
+//!    (*relocates* them). It then takes a checkpoint, so that its recovery no longer needs the old
+//!    files ([`retire_previous_generations`]).
+//! 2. When all shards have done so, shard 0 records that in another checkpoint and deletes the
+//!    files ([`remove_previous_generations`]).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +15,7 @@ use std::sync::Arc;
 
 use tailwater_shards::dir;
 
-use super::{any_log_depends_on, clear};
+use super::{AtRelocationLimit, any_log_depends_on, move_out_live_data};
 use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint};
 use crate::checkpoint::reader;
 use crate::error::StorageError;
@@ -36,6 +34,8 @@ pub(crate) struct PreviousGenerations {
     /// Whether all shards have stopped needing the previous generations' files, so that the files
     /// can be deleted.
     pub(super) is_removable: Cell<bool>,
+    /// The state that all shards share, through which shard 0 learns when every shard is done with
+    /// the old files.
     pub(crate) handoff: Arc<StartupCoordination>,
 }
 
@@ -57,6 +57,7 @@ impl PreviousGenerations {
 pub(super) async fn retire_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
+    // A standalone broker keeps its cluster metadata in the WAL of shard 0.
     let has_metadata = shared.wal.shard == 0 && !shared.is_cluster_node();
     if has_metadata && shared.checkpoints.metadata.borrow().snapshot.is_none() {
         // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy
@@ -73,9 +74,9 @@ pub(super) async fn retire_previous_generations(
         return Ok(());
     }
 
-    // Move out the records. With `true`, this stops when the space for relocation is used up, so it
-    // may take several calls.
-    Box::pin(clear(shared, &logs, true, is_old)).await?;
+    // Move out the records. The space for relocation is limited, so this may take several calls.
+    let at_limit = AtRelocationLimit::Stop;
+    Box::pin(move_out_live_data(shared, &logs, at_limit, is_old)).await?;
     if any_log_depends_on(&logs, is_old) {
         shared.wal.signals.needs_segment_flush.notify_one();
         return Ok(());
@@ -87,7 +88,7 @@ pub(super) async fn retire_previous_generations(
         return Ok(());
     }
     shared.previous.is_needed.set(false);
-    shared.previous.handoff.retired();
+    shared.previous.handoff.record_shard_retired();
 
     // Shard 0 deletes the files once the last shard is done.
     if shared.wal.shard == 0 {
@@ -129,8 +130,8 @@ pub(super) async fn remove_previous_generations(
             old.push(wal_dir.join(&entry.name));
         }
     }
-    for ((generation, _), paths) in reader::list(&shared.config.data_dir).await? {
-        if generation < shared.generation {
+    for (wal, paths) in reader::list(&shared.config.data_dir).await? {
+        if wal.generation < shared.generation {
             old.extend(paths);
         }
     }
@@ -148,6 +149,5 @@ fn generation_of(file_name: &str) -> Option<Generation> {
     if let Some(name) = WalName::parse(file_name) {
         return Some(name.generation);
     }
-    let (generation, _) = end_marker::parse_name(file_name)?;
-    Some(generation)
+    end_marker::parse_name(file_name).map(|wal| wal.generation)
 }

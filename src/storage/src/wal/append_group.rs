@@ -2,7 +2,7 @@
 //!
 //! A *WAL batch* is one write to the shard's write-ahead log. It normally ends at a size limit,
 //! which could fall between two partitions of one produce request. While the request holds an
-//! [`AppendGroup`], the write queue gets a higher limit from `next_batch_limit` for every append
+//! [`AppendGroup`], the write queue gets a higher limit from `take_batch_limit` for every append
 //! but the first.
 
 use std::rc::Rc;
@@ -45,9 +45,10 @@ impl Wal {
     }
 
     /// Returns the size limit of the WAL batch for the item that is being queued. A group's first
-    /// item has the usual limit, so that a batch exceeds that limit by at most one group.
+    /// item has the usual limit, so that a batch exceeds that limit by at most one group. Call this
+    /// once per item, because it advances the position in the group.
     #[inline]
-    pub(super) fn next_batch_limit(&self) -> usize {
+    pub(super) fn take_batch_limit(&self) -> usize {
         match self.group_position.get() {
             GroupPosition::Outside => self.limits.wal_batch_bytes_max,
             GroupPosition::First => {

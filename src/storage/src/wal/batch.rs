@@ -1,22 +1,20 @@
-//! Combines the queued appends of many logs into one write to the shard's write-ahead log (WAL).
-//!
-//! - A *WAL batch* is one such write.
-//! - An *entry* is one change in a WAL batch.
-//! - An *extent* is an entry with a run of one log's record batches.
-//! - An *external* entry only describes records that were written directly to their segment file.
-//! - A *mark* is an entry without records, such as a new log start offset or the start of a leader
-//!   epoch.
+//! Combines the queued appends of many logs into a *WAL batch*: one write to the shard's
+//! write-ahead log (WAL).
 //!
 //! There are two steps. A [`BatchLayout`] first computes the entries and the exact size, so that
 //! the calling task can find room in a file. [`build_append_batch`] then allocates one buffer and
 //! copies each record batch once, patching its base offset and leader epoch.
 //!
-//! Consecutive batches of one log become a single entry, even if other logs appended in between:
+//! Consecutive record batches of one log share an entry, even if other logs appended in between:
 //!
 //! ```text
 //!   queue   A1 B1 A2
 //!   batch   | batch header | header A | header B | A1 A2 | B1 | padding |
 //! ```
+//!
+//! An *entry* is one change in a WAL batch. Those above are *extents*: runs of one log's record
+//! batches. An *external* entry only describes records that were written directly to their segment
+//! file. A *mark* has no records; examples are a new log start offset and the start of an epoch.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -115,21 +113,23 @@ impl BatchLayout {
                     // Extend the log's last entry if this batch continues it. The log's remembered
                     // index may be from an earlier WAL batch, which `is_continued` detects.
                     let tp = log.topic_partition();
-                    let last_entry = log.entry_in_plan();
-                    let open = entries
-                        .get_mut(last_entry.get())
+                    let last_entry_index = log.entry_in_plan();
+                    let last_header = entries
+                        .get_mut(last_entry_index.get())
                         .map(|entry| &mut entry.header);
-                    if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
+                    if let Some(header) =
+                        last_header.filter(|header| is_continued(header, tp, span))
+                    {
                         header.end = span.end;
                         header.body_len +=
                             u32::try_from(body.len()).expect("size is far below 4 GiB");
                         header.max_timestamp = header.max_timestamp.max(span.max_timestamp);
                         header.appended_ms = span.appended_ms;
-                        entry_of_item.push(last_entry.get());
+                        entry_of_item.push(last_entry_index.get());
                         continue;
                     }
 
-                    last_entry.set(entries.len());
+                    last_entry_index.set(entries.len());
                     let header = extent_header(EntryKind::WalExtent, tp, span, body.len());
                     PlannedEntry {
                         header,
@@ -261,25 +261,26 @@ pub(crate) fn build_append_batch(
     spares: &mut BufferPool,
 ) -> EncodedBatch {
     // Bodies are ordered by entry, and within an entry by append order.
-    let mut placed: PerAppend<&PendingEntry> = items.iter().collect();
+    let mut in_body_order: PerAppend<&PendingEntry> = items.iter().collect();
     if !plan.entry_of_item.is_sorted() {
         let mut order: PerAppend<_> = plan.entry_of_item.iter().copied().zip(items).collect();
         order.sort_by_key(|(entry, _)| *entry);
-        placed = order.into_iter().map(|(_, item)| item).collect();
+        in_body_order = order.into_iter().map(|(_, item)| item).collect();
     }
 
-    // Copy the bodies, then patch the record batches in the copy, and finally write the headers.
-    let bodies = placed.iter().filter_map(|item| item.body());
+    // `gathered` copies the bodies behind the space for the headers. The closure then patches the
+    // record batches in that copy, and writes the headers.
+    let bodies = in_body_order.iter().filter_map(|item| item.body());
     let (buf, header_crc) = spares.gathered(plan.length, plan.head_bytes(), bodies, |buf| {
         let mut at = plan.head_bytes();
-        for item in &placed {
+        for item in &in_body_order {
             let len = item.body().map_or(0, <[u8]>::len);
             if let PendingEntry::Batch { stamp, .. } = item {
                 stamp.apply(&mut buf[at..at + len]);
             }
             at += len;
         }
-        finish(plan, buf, chain)
+        write_headers(plan, buf, chain)
     });
     EncodedBatch { buf, header_crc }
 }
@@ -294,18 +295,19 @@ pub(crate) fn build_relocation_batch(
     let pieces = pieces.map(|piece| &piece[..]);
     let (buf, header_crc) =
         BufferPool::default().gathered(plan.length, plan.head_bytes(), pieces, |buf| {
-            finish(plan, buf, chain)
+            write_headers(plan, buf, chain)
         });
     EncodedBatch { buf, header_crc }
 }
 
 /// Encodes a WAL batch whose entries have no bodies.
 pub(crate) fn build_header_only_batch(plan: &mut BatchLayout, chain: BatchChain) -> EncodedBatch {
+    // Without items, that function copies no bodies and writes only the headers.
     build_relocation_batch(plan, &[], chain)
 }
 
 /// Writes the entry headers and the batch header, and returns the batch header's checksum.
-fn finish(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u32 {
+fn write_headers(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u32 {
     for (index, entry) in plan.entries.iter_mut().enumerate() {
         let begin = entry.header.body_offset as usize;
         let body = &buf[begin..begin + entry.header.body_len as usize];

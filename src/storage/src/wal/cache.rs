@@ -116,8 +116,16 @@ struct CachedWalBatch {
     extents: CachedExtents,
 }
 
-/// The logs that hold slices of a WAL batch's memory, each with the base offset of its extent.
-pub(crate) type CachedExtents = SmallVec<[(Rc<dyn WalListener>, i64); 1]>;
+/// The extents that hold slices of a WAL batch's memory.
+pub(crate) type CachedExtents = SmallVec<[CachedExtent; 1]>;
+
+/// An extent whose log must be told when its WAL batch is evicted.
+pub(crate) struct CachedExtent {
+    /// The extent's log.
+    pub(crate) log: Rc<dyn WalListener>,
+    /// The extent's base offset.
+    pub(crate) base: i64,
+}
 
 impl CachedWalBatch {
     /// Returns the memory charged for this batch, excluding its shared chunk.
@@ -139,9 +147,9 @@ pub(crate) struct TailCache {
     /// Total size of the shared chunks that are in use.
     chunk_bytes: Rc<Cell<usize>>,
     /// The allocator of shared chunks, or `None` if the cache is too small for them.
-    pack: Option<Arena>,
+    arena: Option<Arena>,
     /// The chunk that is being filled.
-    open: Option<Rc<Chunk>>,
+    open_chunk: Option<Rc<Chunk>>,
     bytes_max: usize,
     /// The part of `bytes_max` that is temporarily used outside the cache.
     lent: usize,
@@ -154,21 +162,21 @@ impl TailCache {
             wal_batches: PagedDeque::default(),
             bytes: 0,
             chunk_bytes: Rc::default(),
-            pack: (chunk_bytes > 0).then(|| Arena::new(chunk_bytes)),
-            open: None,
+            arena: (chunk_bytes > 0).then(|| Arena::new(chunk_bytes)),
+            open_chunk: None,
             bytes_max,
             lent: 0,
         }
     }
 
-    /// Returns the memory in which to cache a WAL batch's extents, copying small ones to a shared
-    /// chunk.
+    /// Returns the memory in which to cache a WAL batch's extents: a copy in a shared chunk if they
+    /// are small, and otherwise the batch's own buffer.
     pub(crate) fn memory_of(&mut self, plan: &BatchLayout, built: &EncodedBatch) -> BatchMemory {
         let extents = plan.extents_range();
         let begin = extents.start;
         let is_small_enough =
-            |pack: &&mut Arena| (1..=pack.part_bytes_max()).contains(&extents.len());
-        let Some(pack) = self.pack.as_mut().filter(is_small_enough) else {
+            |arena: &&mut Arena| (1..=arena.part_bytes_max()).contains(&extents.len());
+        let Some(arena) = self.arena.as_mut().filter(is_small_enough) else {
             return BatchMemory {
                 bytes: built.buf.bytes(),
                 begin: 0,
@@ -176,15 +184,15 @@ impl TailCache {
             };
         };
 
-        // Copy the records to the open chunk. If they start a new chunk, account for that one
-        // instead.
-        let packed = pack.put(&built.buf[extents]);
+        // Copy the records to the open chunk. If they start a new chunk, replace the guard. The old
+        // chunk stays counted for as long as a cached batch holds its guard.
+        let packed = arena.put(&built.buf[extents]);
         if packed.is_first {
-            self.open = None;
+            self.open_chunk = None;
         }
-        let chunk_bytes = pack.chunk_bytes();
+        let chunk_bytes = arena.chunk_bytes();
         let chunk = self
-            .open
+            .open_chunk
             .get_or_insert_with(|| Chunk::new(&self.chunk_bytes, chunk_bytes));
         BatchMemory {
             bytes: packed.bytes,
@@ -221,7 +229,7 @@ impl TailCache {
                 break;
             };
             self.bytes -= oldest.bytes();
-            for (log, base) in oldest.extents {
+            for CachedExtent { log, base } in oldest.extents {
                 log.evicted(base, oldest.lsn);
             }
         }
@@ -239,7 +247,7 @@ impl TailCache {
     pub(crate) fn clear(&mut self) {
         self.wal_batches = PagedDeque::default();
         self.bytes = 0;
-        self.open = None;
+        self.open_chunk = None;
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -255,7 +263,7 @@ impl TailCache {
                 Weight::Dedicated(_) => None,
             });
         let chunks = chunks.collect::<BTreeSet<_>>().len();
-        let chunk = self.pack.as_ref().map_or(0, Arena::chunk_bytes);
+        let chunk = self.arena.as_ref().map_or(0, Arena::chunk_bytes);
         assert!(chunks * chunk <= self.chunk_bytes.get());
     }
 }

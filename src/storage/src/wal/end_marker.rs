@@ -2,23 +2,20 @@
 //! blocks. It records how far the WAL is durable, and each log's end offset at that point. It is
 //! similar to Kafka's recovery point checkpoint.
 //!
-//! - An *LSN* is a byte position in a shard's WAL.
-//! - A *WAL batch* is one write to the WAL.
-//! - A *no-op batch* is an empty WAL batch. An idle WAL writes one because its header records how
-//!   far the WAL is durable.
-//! - A *slot* is one of the file's two parts, each with a whole marker.
-//! - A *row* is a marker's data about one log.
-//! - A *generation* is one run of the broker.
-//! - A log's *timeline* is a counter that increases with every truncation.
+//! When recovery finds an invalid *WAL batch* (one write to the WAL), it must decide whether a
+//! crash tore that write, or whether durable data was damaged. Later batches prove that a batch was
+//! durable, because each header records how far the WAL was durable. For the last batches the only
+//! such proof is the empty *no-op batch* that an idle WAL writes in the next block, and one bad
+//! disk region can destroy both. The end marker is a second proof, and also identifies the
+//! partitions whose records a lost batch held.
 //!
 //! The WAL reports each durable batch to [`EndMarkerFile::note`], and a task calls
-//! [`EndMarkerFile::persist`]. Recovery calls [`read_all`].
+//! [`EndMarkerFile::persist`]. Recovery calls [`read_all`]. No acknowledgement waits for the
+//! marker, so it lags. An idle WAL writes it durably along with the no-op batch; a busy WAL writes
+//! it every `end_marker_interval_ms` without an fsync.
 //!
-//! Later WAL batches prove that a batch was durable. For the last batches the only such proof is
-//! the no-op batch in the next block, and one bad disk region can destroy both. The end marker is a
-//! second proof, and also identifies the partitions whose records a lost batch held. No
-//! acknowledgement waits for it, so it lags. An idle WAL writes it durably along with the no-op
-//! batch; a busy WAL writes it every `end_marker_interval_ms` without an fsync.
+//! Each *generation* (run of the broker) has one file per shard. The file has two *slots*, each
+//! with a whole marker: a *row* per log, and *LSNs*, which are byte positions in the WAL.
 //!
 //! Two slots are written alternately, so that a torn write leaves the other intact. Invariant: a
 //! slot describes only data that was durable before the slot was written, so any readable slot is
@@ -45,7 +42,7 @@ use super::progress::InFlightBatch;
 use crate::config::blocks;
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind, HeaderProblem};
-use crate::ids::{Generation, Timeline, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition, WalId};
 use crate::read_retry::read_whole;
 
 /// Maximum number of logs in a slot.
@@ -55,7 +52,7 @@ const ROWS_MAX: usize = 680;
 const ROW_BYTES: usize = 44;
 pub(crate) const SLOT_BYTES: usize = 32 << 10;
 /// Size of a slot's prefix, which holds the length and checksum of the rest.
-const SUM_BYTES: usize = 8;
+const SLOT_PREFIX_BYTES: usize = 8;
 const SLOT_MAGIC: u32 = 0x5457_6e64;
 
 /// A log's offsets, and the LSN of the last WAL batch that changed it.
@@ -88,11 +85,11 @@ pub(crate) fn file_name(generation: Generation, shard: u16) -> String {
 }
 
 /// Returns the generation and shard of an end marker file name.
-pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
+pub(crate) fn parse_name(name: &str) -> Option<WalId> {
     let (generation, shard) = name.strip_suffix(".ends")?.split_once('-')?;
     let generation = Generation(generation.parse().ok()?);
     let shard = shard.parse().ok()?;
-    (file_name(generation, shard) == name).then_some((generation, shard))
+    (file_name(generation, shard) == name).then_some(WalId { generation, shard })
 }
 
 /// The LSN range whose WAL batches an end marker fully covers.
@@ -118,7 +115,7 @@ impl WalEndMarker {
     }
 
     /// Encodes a slot of the file of this generation and shard.
-    fn encode(&self, cluster_id: Uuid, (generation, shard): (Generation, u16)) -> DmaBuf {
+    fn encode(&self, cluster_id: Uuid, WalId { generation, shard }: WalId) -> DmaBuf {
         let mut w = Writer::default();
         w.u32(SLOT_MAGIC);
         w.uuid(cluster_id);
@@ -140,11 +137,14 @@ impl WalEndMarker {
         for row in &self.rows {
             w.u32(row.timeline.0);
         }
-        assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "rows must fit in a slot");
+        assert!(
+            SLOT_PREFIX_BYTES + w.len() <= SLOT_BYTES,
+            "rows must fit in a slot"
+        );
 
         // Put the length and the checksum before the contents.
-        let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
-        let (prefix, rest) = buf.split_at_mut(SUM_BYTES);
+        let mut buf = DmaBuf::zeroed(blocks(SLOT_PREFIX_BYTES + w.len()));
+        let (prefix, rest) = buf.split_at_mut(SLOT_PREFIX_BYTES);
         let len = u32::try_from(w.len()).expect("slot size fits in u32");
         let len_and_crc = u64::from(crc32c(w.as_slice())) << 32 | u64::from(len);
         prefix.copy_from_slice(&len_and_crc.to_le_bytes());
@@ -154,7 +154,7 @@ impl WalEndMarker {
     }
 
     /// Decodes a slot. Returns `None` if it is invalid or belongs to another file.
-    fn decode(slot: &[u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<Self> {
+    fn decode(slot: &[u8], cluster_id: Uuid, key: WalId) -> Option<Self> {
         let mut r = Reader::new(slot);
         let len = r.u32().ok()?;
         let sum = r.u32().ok()?;
@@ -168,7 +168,7 @@ impl WalEndMarker {
     fn read(
         r: &mut Reader<'_>,
         cluster_id: Uuid,
-        (generation, shard): (Generation, u16),
+        WalId { generation, shard }: WalId,
     ) -> Result<Self, DecodeError> {
         let belongs_to_file = r.u32()? == SLOT_MAGIC
             && r.uuid()? == cluster_id
@@ -214,9 +214,9 @@ impl WalEndMarker {
 pub(crate) fn forge_slot(
     slot: &mut [u8],
     cluster_id: Uuid,
-    (generation, shard): (Generation, u16),
+    WalId { generation, shard }: WalId,
 ) -> Option<()> {
-    let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
+    let (sum, covered) = slot.split_at_mut_checked(SLOT_PREFIX_BYTES)?;
     let len = usize::try_from(Reader::new(sum).u32().ok()?).ok()?;
     let covered = covered.get_mut(..len)?;
 
@@ -239,7 +239,7 @@ pub(crate) async fn read_all(
     wal_dir: &Path,
     cluster_id: Uuid,
     retired_below: Generation,
-) -> Result<BTreeMap<(Generation, u16), WalEndMarker>, StorageError> {
+) -> Result<BTreeMap<WalId, WalEndMarker>, StorageError> {
     let mut found = BTreeMap::new();
     let exists = dir::exists(wal_dir).await;
     if !exists.map_err(StorageError::io("cannot check the existence of", wal_dir))? {
@@ -248,11 +248,12 @@ pub(crate) async fn read_all(
 
     let entries = dir::list(wal_dir).await;
     for entry in entries.map_err(StorageError::io("cannot list", wal_dir))? {
-        let key = parse_name(&entry.name).filter(|(generation, _)| *generation >= retired_below);
+        let key = parse_name(&entry.name).filter(|key| key.generation >= retired_below);
         let Some(key) = key else { continue };
         let path = wal_dir.join(&entry.name);
         let bytes = read_whole(&path).await?;
-        // An invalid file header does not invalidate the slots, which carry their own identity.
+        // Refuse only an unsupported format. A damaged file header does not invalidate the slots,
+        // which carry their own identity.
         if let Err(HeaderProblem::Unsupported(error)) =
             FileHeader::decode(FileKind::EndMarkerFile, &path, &bytes)
         {
@@ -294,13 +295,13 @@ struct LogEnds {
 impl LogEnds {
     /// Applies a WAL batch that has become durable.
     fn note(&mut self, batch: &InFlightBatch) {
-        for log_updates in &batch.log_updates {
-            let tp = log_updates.log.topic_partition();
+        for update in &batch.log_updates {
+            let tp = update.log.topic_partition();
             self.note_log(
                 tp,
-                log_updates.log.timeline(),
-                log_updates.end,
-                log_updates.log_start,
+                update.log.timeline(),
+                update.end,
+                update.log_start,
                 batch.lsn,
             );
         }
@@ -320,8 +321,8 @@ impl LogEnds {
         }
     }
 
-    /// Raises a log's offsets for a change in the WAL batch at `lsn`. A newer timeline resets the
-    /// offsets, and an older one is ignored.
+    /// Raises a log's offsets for a change in the WAL batch at `lsn`. A newer timeline means that
+    /// the log was truncated, and resets the offsets. A change in an older timeline is ignored.
     fn note_log(
         &mut self,
         tp: TopicPartition,
@@ -366,9 +367,9 @@ impl LogEnds {
         self.complete_from = self.complete_from.max(newest_dropped_lsn + 1);
     }
 
-    /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint
-    /// covers them.
-    fn marker(&mut self, replay_lsn: u64) -> WalEndMarker {
+    /// Builds the next end marker, and gives it the next `seq`. Drops the rows below `replay_lsn`,
+    /// where recovery starts to replay the WAL, because the checkpoint covers them.
+    fn next_marker(&mut self, replay_lsn: u64) -> WalEndMarker {
         self.rows.retain(|_, row| row.lsn >= replay_lsn);
         self.drop_oldest_rows();
         self.seq += 1;
@@ -400,13 +401,13 @@ pub(super) struct EndMarkerFile {
     file: RefCell<Option<File>>,
     ends: RefCell<LogEnds>,
     /// Time of the oldest change that is not yet in the file.
-    pub(super) since: Cell<Option<Instant>>,
+    pub(super) changed_at: Cell<Option<Instant>>,
     /// Whether the last slot was written without an fsync.
     unsynced: Cell<bool>,
     /// Whether an immediate durable write has been requested.
-    pub(super) now: Cell<bool>,
+    pub(super) is_durable_write_requested: Cell<bool>,
     /// Wakes the task that writes the marker.
-    pub(super) notified: Notify,
+    pub(super) writer_work: Notify,
     /// Serializes writes and the closing of the file.
     writing: Semaphore,
 }
@@ -415,7 +416,7 @@ impl EndMarkerFile {
     pub(super) fn new(
         wal_dir: &Path,
         cluster_id: Uuid,
-        (generation, shard): (Generation, u16),
+        WalId { generation, shard }: WalId,
         durable_lsn: u64,
     ) -> Self {
         let ends = LogEnds {
@@ -430,10 +431,10 @@ impl EndMarkerFile {
             dir: wal_dir.into(),
             file: RefCell::new(None),
             ends: RefCell::new(ends),
-            since: Cell::new(None),
+            changed_at: Cell::new(None),
             unsynced: Cell::new(false),
-            now: Cell::new(false),
-            notified: Notify::new(),
+            is_durable_write_requested: Cell::new(false),
+            writer_work: Notify::new(),
             writing: Semaphore::new(1),
         }
     }
@@ -445,17 +446,17 @@ impl EndMarkerFile {
             return;
         }
         self.ends.borrow_mut().note(batch);
-        if self.since.get().is_none() {
-            self.since.set(Some(now()));
-            self.notified.notify_one();
+        if self.changed_at.get().is_none() {
+            self.changed_at.set(Some(now()));
+            self.writer_work.notify_one();
         }
     }
 
     /// Requests an immediate durable write, because the WAL has become idle.
     pub(super) fn request_durable_write(&self) {
-        if self.since.get().is_some() || self.unsynced.get() {
-            self.now.set(true);
-            self.notified.notify_one();
+        if self.changed_at.get().is_some() || self.unsynced.get() {
+            self.is_durable_write_requested.set(true);
+            self.writer_work.notify_one();
         }
     }
 
@@ -463,9 +464,12 @@ impl EndMarkerFile {
     /// `replay_lsn` are omitted.
     pub(super) async fn persist(&self, replay_lsn: u64, durably: bool) {
         let _writing = self.writing.acquire(1).await;
-        self.now.set(false);
-        let is_new = self.since.take().is_some() || (durably && self.unsynced.get());
-        if !is_new || mutant::is_injected(Mutant::EndMarkerNotWritten) {
+        self.is_durable_write_requested.set(false);
+
+        // An unchanged marker is written again if it must be durable and its last write was not.
+        let has_changed = self.changed_at.take().is_some();
+        let needs_write = has_changed || (durably && self.unsynced.get());
+        if !needs_write || mutant::is_injected(Mutant::EndMarkerNotWritten) {
             return;
         }
 
@@ -477,7 +481,7 @@ impl EndMarkerFile {
             tracing::warn!(%error, "not enough disk space for the WAL end marker file");
 
             // Count the marker as changed again, so that the write is retried after the interval.
-            self.since.set(Some(now()));
+            self.changed_at.set(Some(now()));
         }
     }
 
@@ -489,15 +493,17 @@ impl EndMarkerFile {
             None => self.create().await?,
         };
 
-        let marker = self.ends.borrow_mut().marker(replay_lsn);
-        let slot = BLOCK_BYTES as u64 + marker.seq % 2 * SLOT_BYTES as u64;
+        let marker = self.ends.borrow_mut().next_marker(replay_lsn);
+        let slot_index = marker.seq % 2;
+        let position = BLOCK_BYTES as u64 + slot_index * SLOT_BYTES as u64;
         let buf = marker
-            .encode(self.cluster_id, (self.generation, self.shard))
+            .encode(self.cluster_id, WalId::new(self.generation, self.shard))
             .freeze();
         let written = if durably {
-            file.write_durable(IoClass::Maintenance, slot, &buf).await
+            file.write_durable(IoClass::Maintenance, position, &buf)
+                .await
         } else {
-            file.write(IoClass::Maintenance, slot, &buf).await
+            file.write(IoClass::Maintenance, position, &buf).await
         };
         written.map_err(StorageError::io(
             "cannot write the WAL end marker in",
@@ -555,7 +561,7 @@ impl EndMarkerFile {
 mod tests {
     use super::*;
 
-    const KEY: (Generation, u16) = (Generation(3), 1);
+    const KEY: WalId = WalId::new(Generation(3), 1);
 
     fn tp(partition: i32) -> TopicPartition {
         TopicPartition::new(Uuid::from_u128(5), partition)
@@ -574,11 +580,14 @@ mod tests {
     #[test]
     fn slot_round_trips_and_detects_bit_flips() {
         let id = Uuid::from_u128(9);
-        let marker = ends(2).marker(0);
+        let marker = ends(2).next_marker(0);
         let slot = marker.encode(id, KEY);
         assert_eq!(WalEndMarker::decode(&slot, id, KEY), Some(marker));
         assert_eq!(WalEndMarker::decode(&slot, Uuid::nil(), KEY), None);
-        assert_eq!(WalEndMarker::decode(&slot, id, (Generation(4), 1)), None);
+        assert_eq!(
+            WalEndMarker::decode(&slot, id, WalId::new(Generation(4), 1)),
+            None
+        );
         for at in 0..166 {
             let mut corrupted = slot.to_vec();
             corrupted[at] ^= 1;
@@ -589,9 +598,9 @@ mod tests {
     #[test]
     fn full_slot_keeps_most_recently_changed_logs() {
         let most = i32::try_from(ROWS_MAX).unwrap();
-        let all = ends(most).marker(0);
+        let all = ends(most).next_marker(0);
         assert!(all.rows.len() == ROWS_MAX && all.lsn_range().accounts_for(0, all.durable_lsn));
-        let marker = ends(most + 1).marker(0);
+        let marker = ends(most + 1).next_marker(0);
         assert_eq!(marker.rows.len(), ROWS_MAX);
         assert!(!marker.lsn_range().accounts_for(0, marker.durable_lsn));
         assert!(marker.lsn_range().accounts_for(4096, marker.durable_lsn));
@@ -605,7 +614,7 @@ mod tests {
 
     #[test]
     fn omits_rows_below_replay_lsn() {
-        let marker = ends(3).marker(4096);
+        let marker = ends(3).next_marker(4096);
         assert_eq!(marker.rows.len(), 2);
         assert_eq!(marker.complete_from, 0);
     }
@@ -617,7 +626,7 @@ mod tests {
             ends.note_log(tp(partition), Timeline(2), Some(1), None, 8192);
         }
         ends.durable_lsn = 1 << 20;
-        let marker = ends.marker(0);
+        let marker = ends.next_marker(0);
         assert!(marker.rows.is_empty() && !marker.lsn_range().accounts_for(8192, 1 << 20));
     }
 

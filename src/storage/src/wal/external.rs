@@ -51,7 +51,13 @@ const ABORT: u8 = 1;
 const COMMIT: u8 = 2;
 
 /// A record batch without its records.
-pub(crate) type BatchDescription = (BatchHeader, Option<EndTxnMarker>);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchDescription {
+    /// The batch's header.
+    pub(crate) header: BatchHeader,
+    /// The transaction marker, if the batch is one.
+    pub(crate) marker: Option<EndTxnMarker>,
+}
 
 /// Returns the segment position of the block that holds the byte before `end_position`.
 pub(crate) fn last_block_position(end_position: u64) -> u64 {
@@ -116,13 +122,14 @@ impl<'a> ExternalBody<'a> {
 
         let batches = (0..count).map(|_| decode_batch(&mut r));
         let batches: Vec<_> = batches.collect::<Option<_>>()?;
-        let lengths = batches.iter().map(|(header, _)| header.total_bytes());
+        let lengths = batches.iter().map(|batch| batch.header.total_bytes());
         let len: usize = lengths.sum();
         if len > BATCH_BYTES_MAX {
             return None;
         }
 
-        // The rest of the body must be exactly the batches' part of their last block.
+        // The batches must start before their last block, and the rest of the body must be exactly
+        // their part of that block.
         let end_position = position.checked_add(len as u64)?;
         let last_block = covered.get(COUNT_BYTES + count * BATCH_DESCRIPTION_BYTES..)?;
         let last_block_position = last_block_position(end_position);
@@ -139,7 +146,7 @@ impl<'a> ExternalBody<'a> {
     /// later ones.
     pub(crate) fn batches_below(&self, offset: i64) -> impl Iterator<Item = BatchDescription> {
         let batches = self.batches.iter().copied();
-        batches.take_while(move |(header, _)| header.next_offset() <= offset)
+        batches.take_while(move |batch| batch.header.next_offset() <= offset)
     }
 }
 
@@ -155,7 +162,7 @@ fn decode_batch(r: &mut Reader<'_>) -> Option<BatchDescription> {
         }),
         _ => return None,
     };
-    Some((header, marker))
+    Some(BatchDescription { header, marker })
 }
 
 #[cfg(test)]
@@ -189,7 +196,7 @@ mod tests {
         for position in [0, 1, aligned_end - 1, aligned_end, aligned_end + 1] {
             let body = encode(&records, position);
             let decoded = ExternalBody::decode(&body, position).unwrap();
-            let markers: Vec<_> = decoded.batches.iter().map(|batch| batch.1).collect();
+            let markers: Vec<_> = decoded.batches.iter().map(|batch| batch.marker).collect();
             assert_eq!(markers, [None, Some(MARKER)]);
             assert!((1..=BLOCK_BYTES).contains(&decoded.last_block.len()));
             let in_segment = (decoded.last_block_position - position) as usize;

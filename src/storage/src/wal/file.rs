@@ -1,12 +1,12 @@
 //! A single WAL file: its name, its header block, and the set of logs with entries in it.
 //!
 //! The write-ahead log (WAL) of a shard is a sequence of such files, and an *LSN* is a byte
-//! position in that sequence. A *generation* is one run of the broker. Zero-filling is a paced
-//! background write, and a `WriteDemand` says how fast it must proceed.
+//! position in that sequence. Each run of the broker (*generation*) creates its own files.
 //!
 //! The header gives the LSN of the block that follows it, and LSNs grow with the file position from
-//! there. A new file is zero-filled before use. A freed file is recycled by [writing a new
-//! header](WalFile::write_header) only.
+//! there. A new file is zero-filled before use, so that a WAL write never has to allocate blocks.
+//! Zero-filling is a paced background write, and a `WriteDemand` says how fast it must proceed. A
+//! freed file is recycled by [writing a new header](WalFile::write_header) only.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -201,7 +201,7 @@ impl WalFile {
             return Err(StorageError::Locked { path });
         }
 
-        let filled = match fill_first(&file, bytes, fill_bytes, demand).await {
+        let filled = match fill_prefix(&file, bytes, fill_bytes, demand).await {
             Ok(filled) => filled,
             Err(error) => {
                 file.close().await;
@@ -247,8 +247,8 @@ impl WalFile {
     }
 
     /// Zero-fills the next range that [`Fill::Prefix`] left out, paced by the WAL's write
-    /// `position`. Returns `None` when the file is completely filled. The range is usable on
-    /// return, without waiting for the pause in the returned step.
+    /// `position`. Returns `None` when the file is completely filled. The caller takes the pause
+    /// in the returned step, so that it can first let the WAL use the range.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
         if from == self.bytes {
@@ -348,12 +348,12 @@ impl WalFile {
     }
 
     /// Records that the log has an entry in this file.
-    pub(crate) fn note(&self, tp: TopicPartition) {
+    pub(crate) fn record_entry_of(&self, tp: TopicPartition) {
         self.logs.borrow_mut().insert(tp);
     }
 
     /// Returns the logs with entries in this file, sorted by ID.
-    pub(crate) fn noted(&self) -> Vec<TopicPartition> {
+    pub(crate) fn logs_with_entries(&self) -> Vec<TopicPartition> {
         self.logs.borrow().iter().copied().collect()
     }
 
@@ -405,20 +405,21 @@ impl WalFile {
     }
 }
 
-/// Zero-fills the `first` bytes of a new file and preallocates the rest, which then reads as zeros.
-/// Fills the whole file if preallocation fails. Returns the bytes filled.
-async fn fill_first(
+/// Zero-fills the first `prefix_bytes` of a new file and preallocates the rest, which then reads as
+/// zeros. Fills the whole file if preallocation fails, unless the disk is full. Returns the bytes
+/// filled.
+async fn fill_prefix(
     file: &File,
-    bytes: u64,
-    first: u64,
+    file_bytes: u64,
+    prefix_bytes: u64,
     demand: &dyn Fn(u64) -> WriteDemand,
 ) -> std::io::Result<u64> {
-    let mut filled = bytes;
-    if first < bytes {
-        match file.preallocate(bytes).await {
+    let mut filled = file_bytes;
+    if prefix_bytes < file_bytes {
+        match file.preallocate(file_bytes).await {
             Ok(()) => {
-                file.truncate(bytes).await?;
-                filled = first;
+                file.truncate(file_bytes).await?;
+                filled = prefix_bytes;
             }
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => return Err(error),
             Err(_) => {}
@@ -444,10 +445,11 @@ async fn fill_with_zeros(
         let len = usize_of(left.min(step.bytes));
 
         // Reuse the buffer while the step size stays the same.
-        let zeros = match zeros.take().filter(|zeros| zeros.len() == len) {
-            Some(same) => zeros.insert(same),
-            None => zeros.insert(DmaBuf::zeroed(len).freeze()),
-        };
+        if zeros.as_ref().is_some_and(|zeros| zeros.len() != len) {
+            zeros = None;
+        }
+        let zeros = zeros.get_or_insert_with(|| DmaBuf::zeroed(len).freeze());
+
         if at > range.start {
             step.pause().await;
         }

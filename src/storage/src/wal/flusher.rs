@@ -1,28 +1,19 @@
-//! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued
-//! (group commit).
-//!
-//! Terms:
-//!
-//! - *WAL batch*: one write to the shard's write-ahead log (WAL). An *LSN* is a byte position in
-//!   the WAL, and the *ring* is its set of files.
-//! - *Extent*: a run of one log's record batches in a WAL batch. An *external* one only describes
-//!   records that were written directly to their segment.
-//! - *Relocation*: a copy of an extent from an old WAL file, made so that the file can be freed.
-//! - *Staging buffer*: a memory-mapped file in which unwritten batches survive a process crash.
-//! - *End marker*: a small file beside the WAL that records how far the WAL and each log were
-//!   durable.
+//! The flusher task, which turns queued appends into a *WAL batch*, one write to the shard's
+//! write-ahead log (WAL), as soon as a write can be issued (group commit).
 //!
 //! The task is a loop around `next_step`, which decides synchronously whether to wait or to build a
-//! batch. Building takes the items from the write queue, allocates space in the ring, encodes the
-//! batch, and tells the logs where their records are. [`super::writer`] then writes the batch.
+//! batch. Building takes the items from the write queue, allocates space in the *ring* of WAL
+//! files, encodes the batch, and tells each log where its *extent* (its run of record batches) is.
+//! [`super::writer`] then writes the batch. A batch holds either appends or *relocations*: copies
+//! of extents from an old WAL file, made so that the file can be freed.
 //!
 //! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the
 //! next batch. The flusher delays a batch only while the device is at its limit
-//! ([`reserve_wal_write`]). Beyond the in-flight limit, it builds batches only for the staging
-//! buffer.
+//! ([`reserve_wal_write`]). Beyond the in-flight limit, it builds batches only for the *staging
+//! buffer*, a memory-mapped file in which unwritten batches survive a process crash.
 //!
 //! An idle WAL ends with a *no-op batch*, which has no entries. Its header proves to recovery that
-//! the last real batch was durable.
+//! the last real batch was durable. The [end marker](super::end_marker) is a second such proof.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -39,13 +30,13 @@ use super::batch::{
     BatchChain, BatchLayout, EncodedBatch, build_append_batch, build_header_only_batch,
     build_relocation_batch,
 };
-use super::cache::{BatchMemory, CachedExtents};
+use super::cache::{BatchMemory, CachedExtent, CachedExtents};
 use super::format::{BatchLink, EntryKind};
 use super::listener::{WalExtent, WalPosition};
 use super::progress::{InFlightBatch, LogUpdate, RelocatedExtent};
 use super::ring::{Placement, Purpose};
 use super::write_queue::{ExternalEntry, LogSpan, PendingEntry, Relocation};
-use super::writer::InFlightWrite;
+use super::writer::DiskWrite;
 use super::{ChainState, Wal, external};
 use crate::config::blocks;
 
@@ -61,7 +52,7 @@ const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
 
 /// The flusher's next action.
 enum FlusherAction {
-    Write(InFlightWrite),
+    Write(DiskWrite),
     /// Wait for a notification.
     Wait,
     /// Wait for a notification or until this time.
@@ -74,11 +65,11 @@ enum FlusherAction {
 /// The state changes to apply when a WAL batch completes. See [`InFlightBatch`] for the fields.
 struct BatchEffects {
     /// The append sequence number that is reached once this batch has completed.
-    completes: u64,
+    end_seq: u64,
     /// Whether the batch must be fsynced as soon as it is written.
     urgent: bool,
     /// Whether a caller only needs the batch to survive a process crash.
-    cached: bool,
+    wants_staging: bool,
     log_updates: SmallVec<[LogUpdate; 1]>,
     relocated: Vec<RelocatedExtent>,
     metadata_end: u64,
@@ -86,11 +77,11 @@ struct BatchEffects {
 
 impl BatchEffects {
     /// Creates the effects of a batch that only needs to become durable.
-    fn none(completes: u64) -> Self {
+    fn none(end_seq: u64) -> Self {
         Self {
-            completes,
+            end_seq,
             urgent: true,
-            cached: false,
+            wants_staging: false,
             log_updates: SmallVec::new(),
             relocated: Vec::new(),
             metadata_end: 0,
@@ -106,7 +97,7 @@ impl Wal {
             Rc::clone(self).wake_waiters_periodically(),
         )
         .detach();
-        spawn("wal-fsync-timer", Rc::clone(self).sync_cached()).detach();
+        spawn("wal-fsync-timer", Rc::clone(self).run_fsync_timer()).detach();
         spawn("wal-end-marker", Rc::clone(self).write_end_markers()).detach();
         for _ in 0..self.limits.wal_in_flight_max {
             spawn("wal-writer", Rc::clone(self).run_writer()).detach();
@@ -116,7 +107,7 @@ impl Wal {
     /// Runs the flusher until shutdown.
     async fn flush(self: Rc<Self>) {
         loop {
-            let notified = self.signals.work.notified();
+            let notified = self.signals.flusher_work.notified();
             match self.next_step() {
                 FlusherAction::Write(outgoing) => {
                     self.writes.last_built.set(outgoing.built);
@@ -146,7 +137,7 @@ impl Wal {
         self.stopped.set(true);
         self.signals.waiting.notify_one();
         self.signals.write_ready.notify_all();
-        self.end_marker.notified.notify_one();
+        self.end_marker.writer_work.notify_one();
         self.signals.ended.notify_all();
         self.signals.capacity_freed.notify_all();
     }
@@ -167,12 +158,12 @@ impl Wal {
         }
     }
 
-    /// Returns until when the device's limits delay the next batch. A batch that only has to be
-    /// staged is not delayed.
-    fn delayed_until(&self) -> Option<Instant> {
+    /// Reserves the write of the next batch within the device's limits, and returns until when they
+    /// delay it, if they do. A batch that only has to be staged is not delayed.
+    fn reserve_next_write(&self) -> Option<Instant> {
         let bytes = self.write_queue.borrow().front()?.bytes;
         let until = reserve_wal_write(bytes)?;
-        if self.stages_next() {
+        if self.should_stage_next() {
             None
         } else {
             Some(until)
@@ -182,15 +173,15 @@ impl Wal {
     /// Writes the end marker periodically, and immediately when the WAL becomes idle.
     async fn write_end_markers(self: Rc<Self>) {
         while !self.stopped.get() {
-            let notified = self.end_marker.notified.notified();
-            let is_requested = self.end_marker.now.get();
+            let notified = self.end_marker.writer_work.notified();
+            let is_requested = self.end_marker.is_durable_write_requested.get();
             if !is_requested {
-                let Some(since) = self.end_marker.since.get() else {
+                let Some(changed_at) = self.end_marker.changed_at.get() else {
                     // Nothing has changed since the last write.
                     notified.await;
                     continue;
                 };
-                let due = since + self.limits.end_marker_interval;
+                let due = changed_at + self.limits.end_marker_interval;
                 if now() < due {
                     let notified = std::pin::pin!(notified);
                     let due = std::pin::pin!(sleep_until(due));
@@ -218,22 +209,22 @@ impl Wal {
 
         // With all write slots busy, build a batch only to stage it, and not too often.
         if self.writes.in_flight.get() >= self.limits.wal_in_flight_max {
-            if !self.stages_next() {
+            if !self.should_stage_next() {
                 return FlusherAction::Wait;
             }
-            let next = self.writes.last_built.get() + HELD_BATCH_INTERVAL;
-            if self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX && now() < next {
-                return FlusherAction::WaitUntil(next);
+            let next_build_at = self.writes.last_built.get() + HELD_BATCH_INTERVAL;
+            if self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX && now() < next_build_at {
+                return FlusherAction::WaitUntil(next_build_at);
             }
         }
 
         if is_empty {
             return self.step_when_idle();
         }
-        if let Some(start) = self.delayed_until() {
+        if let Some(start) = self.reserve_next_write() {
             return FlusherAction::WaitUntil(start);
         }
-        if let Some(outgoing) = self.next_wal_batch() {
+        if let Some(outgoing) = self.build_next_batch() {
             return FlusherAction::Write(outgoing);
         }
         // The WAL has no space for the queued items yet.
@@ -267,7 +258,7 @@ impl Wal {
 
     /// Returns whether to build the next batch although it cannot be written yet: it fits in the
     /// staging buffer, and a caller only needs it to survive a process crash.
-    fn stages_next(&self) -> bool {
+    fn should_stage_next(&self) -> bool {
         let Some(staging) = &self.staging else {
             return false;
         };
@@ -277,13 +268,14 @@ impl Wal {
         };
 
         let progress = self.progress.borrow();
-        let wanted = next.cached || !progress.written_waiters.is_empty();
-        wanted && staging.holds(progress.unwritten_bytes() + blocks(next.bytes) as u64)
+        // `kept_waiters` are the callers that wait for a batch to survive a process crash.
+        let is_staging_wanted = next.wants_staging || !progress.kept_waiters.is_empty();
+        is_staging_wanted && staging.holds(progress.unwritten_bytes() + blocks(next.bytes) as u64)
     }
 
     /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not
     /// fit in the ring, tries the other.
-    fn next_wal_batch(&self) -> Option<InFlightWrite> {
+    fn build_next_batch(&self) -> Option<DiskWrite> {
         if self.placement_state.relocated_last.get() {
             self.next_append_batch()
                 .or_else(|| self.next_relocation_batch())
@@ -295,7 +287,7 @@ impl Wal {
 
     /// Builds a WAL batch from the oldest pending batch of the write queue. Returns `None`, and
     /// leaves the queue as it was, if that batch cannot be placed yet.
-    fn next_append_batch(&self) -> Option<InFlightWrite> {
+    fn next_append_batch(&self) -> Option<DiskWrite> {
         let pending = self.write_queue.borrow_mut().pop()?;
         let mut plan = BatchLayout::from_entries(&pending.items);
 
@@ -322,13 +314,14 @@ impl Wal {
         self.placement_state.starved.set(false);
         self.placement_state.relocated_last.set(false);
 
-        // Encode the batch, and tell the file and the logs what it holds.
         let built = build_append_batch(
             &mut plan,
             &pending.items,
             self.chain_at(&placement),
             &mut self.writes.spares.borrow_mut(),
         );
+
+        // The file may not be freed until a checkpoint covers its cluster metadata entries.
         let mut metadata_end = 0;
         for item in &pending.items {
             if let PendingEntry::Metadata { number, .. } = item {
@@ -336,37 +329,43 @@ impl Wal {
                 placement.file.metadata_end.set(metadata_end);
             }
         }
+
         let log_updates = self.place_extents(&plan, &pending.items, &placement, &built);
 
         self.write_queue.borrow_mut().recycle(pending.items);
         self.signals.capacity_freed.notify_all();
 
         let effects = BatchEffects {
-            completes: pending.seq,
+            end_seq: pending.seq,
             urgent: pending.urgent,
-            cached: pending.cached,
+            wants_staging: pending.wants_staging,
             log_updates,
             relocated: Vec::new(),
             metadata_end,
         };
-        Some(self.outgoing(effects, placement, plan.length, built))
+        Some(self.register_in_flight(effects, placement, plan.length, built))
     }
 
     /// Returns whether the batch would start a new WAL file while nothing in the current file is
-    /// durable. The batch must then wait. Otherwise a crash could leave batches behind files
-    /// without any valid batch, and recovery stops its search at such files.
+    /// durable. The batch must then wait, and this requests the fsync that ends the wait.
+    ///
+    /// Recovery stops its search at files without any valid batch. Without the wait, a crash could
+    /// leave the current file in that state, and recovery would miss the batches after it.
     fn must_wait_to_roll(&self, plan: &BatchLayout) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
-            || self.progress.borrow().has_durable_in(ring.current())
+            || self
+                .progress
+                .borrow()
+                .durable_prefix_reaches(ring.current())
         {
             return false;
         }
         drop(ring);
 
-        // If the batches in flight have no fsync coming, request one, so that the wait ends.
+        // Write-cached batches in flight may have no fsync coming.
         if self.progress.borrow().has_deferred_fsync() {
-            self.sync_everything();
+            self.request_fsync_of_all();
         }
         true
     }
@@ -377,7 +376,7 @@ impl Wal {
     fn purpose_of(&self, seq: u64) -> Purpose {
         if seq <= self.placement_state.drain_upto.get() {
             Purpose::Freeing
-        } else if seq <= self.placement_state.exempt_upto.get()
+        } else if seq <= self.placement_state.full_disk_exempt_upto.get()
             && self.ring.borrow().is_growth_stopped()
         {
             Purpose::Deletions
@@ -388,7 +387,7 @@ impl Wal {
 
     /// Builds a WAL batch from queued relocations. Returns `None` if there are none, or if they
     /// cannot be placed yet.
-    fn next_relocation_batch(&self) -> Option<InFlightWrite> {
+    fn next_relocation_batch(&self) -> Option<DiskWrite> {
         if !self.write_queue.borrow().has_relocations() {
             return None;
         }
@@ -414,7 +413,7 @@ impl Wal {
         let built = build_relocation_batch(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
         let to_extent = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
-            placement.file.note(item.log.topic_partition());
+            placement.file.record_entry_of(item.log.topic_partition());
             RelocatedExtent {
                 item,
                 position: placement.position + u64::from(entry.header.body_offset),
@@ -431,20 +430,20 @@ impl Wal {
         // A relocation batch has no appends, so it reaches no new sequence number.
         let effects = BatchEffects {
             relocated,
-            ..BatchEffects::none(self.chain.get().last_completes)
+            ..BatchEffects::none(self.last_built_seq())
         };
-        Some(self.outgoing(effects, placement, plan.length, built))
+        Some(self.register_in_flight(effects, placement, plan.length, built))
     }
 
-    /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has
-    /// since become durable.
+    /// Returns whether an idle WAL needs a no-op batch. It does if no header records yet that the
+    /// last real batch is durable, or that the latest checkpoint is.
     fn needs_noop(&self, chain: &ChainState) -> bool {
         chain.last_end_lsn > chain.recorded_durable_lsn
             || chain.recorded_checkpoint < self.checkpoint.get()
     }
 
     /// Builds an empty batch whose `durable_lsn` proves that the previous batch was durable.
-    fn build_noop_batch(&self) -> Option<InFlightWrite> {
+    fn build_noop_batch(&self) -> Option<DiskWrite> {
         let chain = self.chain.get();
         let idle = self.write_queue.borrow().is_empty() && self.progress.borrow().is_all_durable();
         if !idle || self.writes.in_flight.get() > 0 || !self.needs_noop(&chain) {
@@ -459,8 +458,8 @@ impl Wal {
         let built = build_header_only_batch(&mut plan, self.chain_at(&placement));
 
         let last_end_lsn = chain.last_end_lsn;
-        let effects = BatchEffects::none(chain.last_completes);
-        let outgoing = self.outgoing(effects, placement, plan.length, built);
+        let effects = BatchEffects::none(chain.last_built_seq);
+        let outgoing = self.register_in_flight(effects, placement, plan.length, built);
         // A no-op batch holds no acknowledged data, so it needs no further no-op batch to prove
         // that it was durable.
         self.chain.set(ChainState {
@@ -505,9 +504,9 @@ impl Wal {
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
-            placement.file.note(header.tp);
+            placement.file.record_entry_of(header.tp);
 
-            // A mark has no records to place.
+            // A mark, such as a new log start offset, has no records to place.
             if !header.kind.is_extent() {
                 log_updates.push(LogUpdate {
                     log: log.clone(),
@@ -535,7 +534,10 @@ impl Wal {
                     let external = externals.next().expect("entries are in the items' order");
                     self.cache_external(&mut extent, external);
                 }
-                _ => cached.push((log.clone(), header.base)),
+                _ => cached.push(CachedExtent {
+                    log: log.clone(),
+                    base: header.base,
+                }),
             }
             log_updates.push(LogUpdate {
                 log: log.clone(),
@@ -552,29 +554,32 @@ impl Wal {
         log_updates
     }
 
-    /// Makes `extent` refer to an external entry's records instead of its body, and adds them to
-    /// the tail cache.
+    /// Makes `extent` refer to an external entry's records, and adds them to the tail cache. Those
+    /// records were written directly to their segment; the entry's body only describes them.
     fn cache_external(&self, extent: &mut WalExtent, entry: &ExternalEntry) {
         extent.external_body_len = Some(external::body_len(entry.body.len()));
         extent.len = u32::try_from(entry.records.len()).expect("size is far below 4 GiB");
         extent.mem = Some(entry.records.clone());
-        let cached = CachedExtents::from_buf([(entry.log.clone(), entry.span.base)]);
+        let cached = CachedExtents::from_buf([CachedExtent {
+            log: entry.log.clone(),
+            base: entry.span.base,
+        }]);
         let mut tail_cache = self.tail_cache.borrow_mut();
         tail_cache.insert(extent.lsn, &BatchMemory::of_external(entry), cached);
     }
 
     /// Registers a built batch as in flight, makes it the end of the chain, and returns its write.
-    fn outgoing(
+    fn register_in_flight(
         &self,
         effects: BatchEffects,
         placement: Placement,
         length: usize,
         built: EncodedBatch,
-    ) -> InFlightWrite {
+    ) -> DiskWrite {
         let BatchEffects {
-            completes,
+            end_seq,
             urgent,
-            cached,
+            wants_staging,
             log_updates,
             relocated,
             metadata_end,
@@ -590,25 +595,26 @@ impl Wal {
             last_end_lsn: end_lsn,
             recorded_durable_lsn: progress.durable_lsn,
             recorded_checkpoint: self.checkpoint.get(),
-            last_completes: completes,
+            last_built_seq: end_seq,
         });
 
-        // Combine the write and the fsync in one operation, with two exceptions: a caller is
-        // waiting for the write alone, or an earlier batch still needs an fsync, which the combined
-        // operation might not provide.
+        // Combine the write and the fsync of an urgent batch in one operation, with two exceptions.
+        // A caller that waits for the write alone (`kept_waiters`) would have to wait for the fsync
+        // too. And an earlier batch may still need an fsync, which the combined operation might not
+        // provide.
         let with_fsync =
-            urgent && progress.written_waiters.is_empty() && !progress.has_deferred_fsync();
+            urgent && progress.kept_waiters.is_empty() && !progress.has_deferred_fsync();
 
-        let id = progress.next_id();
+        let id = progress.allocate_id();
         let built_at = now();
-        self.times.built(id, completes, built_at);
+        self.times.built(id, end_seq, built_at);
         if urgent {
-            progress.sync_wanted = id;
+            progress.sync_wanted_upto_id = id;
         }
 
         let batch = InFlightBatch {
             id,
-            completes,
+            end_seq,
             lsn: placement.lsn,
             end_lsn,
             file: Rc::clone(&placement.file),
@@ -616,7 +622,7 @@ impl Wal {
             relocated,
             metadata_end,
             unwritten: Some(built.buf.clone()),
-            cached,
+            wants_staging,
             staged: false,
             written: false,
             covered: false,
@@ -628,7 +634,7 @@ impl Wal {
         }
         progress.push(batch);
 
-        InFlightWrite {
+        DiskWrite {
             ids: id..=id,
             placement,
             buf: built.buf,

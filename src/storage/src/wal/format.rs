@@ -1,20 +1,19 @@
-//! The on-disk format of one write to a shard's write-ahead log (WAL). A write holds many changes,
-//! and has checksums and its own position, so that recovery can recognize damaged or stale data.
+//! The on-disk format of a *WAL batch*: one write to a shard's write-ahead log (WAL). It holds many
+//! changes (*entries*), and has checksums and its own position, so that recovery can recognize
+//! damaged or stale data. The usual entry is an *extent*: a run of one log's record batches.
 //!
-//! - A *WAL batch* is one such write.
-//! - An *entry* is one change in a WAL batch.
-//! - An *extent* is the usual kind of entry: a run of one log's record batches.
-//! - An *LSN* is a byte position in the shard's logical WAL stream.
-//! - A *generation* is one run of the broker.
-//! - A log's *timeline* is a counter that increases with every truncation.
+//! ```text
+//!   | batch header | entry headers | entry bodies | zero padding to a block boundary |
+//! ```
 //!
-//! A WAL batch consists of a batch header, the entry headers, the entry bodies, and zero padding to
-//! a block boundary. Each header has its own checksum, and each entry header holds its body's
-//! checksum.
+//! Each header has its own checksum, and each entry header holds its body's checksum.
 //!
-//! A file covers one LSN per byte after its header block, beginning at its start LSN. A batch's LSN
-//! therefore determines its position, and stale batches in a recycled file are recognized by their
-//! mismatched LSNs.
+//! An *LSN* is a byte position in the shard's whole WAL. A file covers one LSN per byte after its
+//! header block, beginning at its start LSN. A batch's LSN therefore determines its position, and
+//! stale batches in a recycled file are recognized by their mismatched LSNs.
+//!
+//! A batch header also names its *generation* (run of the broker), and an entry header its log's
+//! *timeline*, a counter that increases with every truncation.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -62,6 +61,15 @@ pub(crate) struct WalBatchHeader {
     pub(crate) checkpoint: u64,
 }
 
+/// A valid WAL batch header with its checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DecodedHeader {
+    /// The header's fields.
+    pub(crate) header: WalBatchHeader,
+    /// The checksum, which the next batch stores as `prev_crc`.
+    pub(crate) crc: u32,
+}
+
 impl WalBatchHeader {
     /// Encodes the header and returns its checksum, which the next batch stores as `prev_crc`.
     pub(crate) fn encode_into(&self, into: &mut [u8]) -> u32 {
@@ -79,11 +87,11 @@ impl WalBatchHeader {
         w.put_u32_le(self.entries);
         w.put_u64_le(self.checkpoint);
         w.fill(0);
-        seal(into)
+        store_checksum(into)
     }
 
     /// Decodes a header and returns it with its checksum, or `None` if it is invalid.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<DecodedHeader> {
         let bytes = bytes.get(..WAL_BATCH_HEADER_BYTES)?;
         let header = Self::read(&mut Reader::new(bytes)).ok()?;
         let (covered, stored) = bytes.split_at_checked(WAL_BATCH_HEADER_BYTES - 4)?;
@@ -92,7 +100,7 @@ impl WalBatchHeader {
             && header.length > 0
             && u64::from(header.length) % crate::config::BLOCK == 0
             && u64::from(header.entries) * ENTRY_HEADER_BYTES as u64 <= u64::from(header.length);
-        is_valid.then_some((header, sum))
+        is_valid.then_some(DecodedHeader { header, crc: sum })
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -119,7 +127,7 @@ impl WalBatchHeader {
 }
 
 /// Stores a header's checksum in its last four bytes, and returns the checksum.
-fn seal(header: &mut [u8]) -> u32 {
+fn store_checksum(header: &mut [u8]) -> u32 {
     let (covered, mut sum) = header.split_at_mut(header.len() - 4);
     let crc = crc32c(covered);
     sum.put_u32_le(crc);
@@ -245,7 +253,7 @@ impl EntryHeader {
         w.put_i64_le(self.appended_ms);
         w.put_u32_le(self.timeline.0);
         w.fill(0);
-        seal(into);
+        store_checksum(into);
     }
 
     /// Decodes a header. Returns `None` if its checksum or kind is invalid.
@@ -370,7 +378,10 @@ mod tests {
         };
         let mut bytes = [0; WAL_BATCH_HEADER_BYTES];
         let sum = header.encode_into(&mut bytes);
-        assert_eq!(WalBatchHeader::decode(&bytes), Some((header, sum)));
+        assert_eq!(
+            WalBatchHeader::decode(&bytes),
+            Some(DecodedHeader { header, crc: sum })
+        );
         let tp = TopicPartition::new(Uuid::from_u128(5), 4);
         let mut entry = EntryHeader::plain(EntryKind::WalExtent, tp, 10, 20);
         entry.body_len = 3;

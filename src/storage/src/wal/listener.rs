@@ -54,7 +54,8 @@ pub(crate) trait WalListener {
     /// at offset `base`.
     fn evicted(&self, base: i64, lsn: u64);
 
-    /// Called after a WAL batch has advanced the offsets of all its logs.
+    /// Notifies the log's observer, the partition that owns it. Called after a WAL batch has
+    /// advanced the offsets of all its logs.
     fn observe(&self);
 }
 

@@ -1,34 +1,27 @@
-//! A shard's write-ahead log, shared by all its partitions.
+//! A shard's write-ahead log (WAL), shared by all its partitions. The appends of many logs go to
+//! disk in one write, a *WAL batch*, in which each log's run of record batches is an *extent*.
 //!
-//! Terms:
-//!
-//! - *WAL batch*: one write to the WAL, which holds the appends of many logs. An *extent* is a run
-//!   of one log's record batches in it.
-//! - *LSN*: a byte position in the WAL.
-//! - *Written*: survives a process crash. *Durable*: fsynced. A *write-cached* append
-//!   (`write.caching`) is acknowledged before its fsync.
-//! - *Staging buffer*: a memory-mapped file in which batches survive a process crash before their
-//!   disk write completes.
-//! - *Bypass*: writing a large append directly to its segment file instead of to the WAL.
-//! - *Relocation*: copying extents from an old WAL file to the newest, so that the old one can be
-//!   freed.
-//! - *Generation*: one run of the broker.
-//!
-//! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and
-//! the tail cache, which reuses the batches' memory. It sees a log only as a [`listener`] to notify
-//! of extent locations and offset changes, and knows nothing about segment files or the contents of
-//! checkpoints.
-//!
-//! [`Wal::push`] is the entry point of the write path. It returns the sequence number of the item's
-//! WAL batch, for which the caller can wait with [`Wal::written`] or [`Wal::durable`].
+//! [`Wal::push`] is the entry point of the write path:
 //!
 //! 1. [`write_queue`] holds the data in its request frame.
 //! 2. [`batch`] copies it once into a WAL batch, when the [`flusher`] decides to.
 //! 3. [`writer`] writes and fsyncs the batch.
-//! 4. [`progress`] advances the written and durable positions, in order.
+//! 4. [`progress`] advances the written and durable positions, in order. Such a byte position in
+//!    the WAL is an *LSN*.
+//!
+//! `push` returns the sequence number of the item's batch, for which the caller can wait in two
+//! ways. [`Wal::durable`] waits for the fsync. [`Wal::written`] waits only until the batch survives
+//! a process crash: its write has completed, or it is in the memory-mapped [`staging`] buffer. A
+//! *write-cached* append (`write.caching`) is acknowledged at that point.
+//!
+//! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and
+//! the tail cache, which reuses the batches' memory. It sees a log only as a [`listener`] to notify
+//! of extent locations and offset changes, and knows nothing about segment files or the contents of
+//! checkpoints. A large append can *bypass* the WAL and go directly to its segment file.
 //!
 //! The WAL is *starved* while its next batch fits in no file. The [segment flush
-//! task](crate::segment_flush) then has to free the oldest file of the [`ring`].
+//! task](crate::segment_flush) then has to free the oldest file of the [`ring`]. It may
+//! *relocate* extents for that: copy them from that file to the newest one.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -76,14 +69,14 @@ use self::staging::{Staging, StagingLocation};
 use self::times::BatchTimeHistory;
 pub use self::times::WalBatchTimes;
 pub use self::wait::WalWait;
-use self::write_queue::{PendingEntry, Relocation, WriteQueue, WriteRequirement};
-use self::writer::InFlightWrites;
+use self::write_queue::{PendingEntry, QueuedRecords, Relocation, WriteQueue, WriteRequirement};
+use self::writer::WriterState;
 use crate::config::StorageConfig;
 use crate::error::StorageError;
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 
 /// While large appends use up the limit on pending bytes, small appends may exceed that limit by
-/// itself divided by this.
+/// 1/`OVERTAKING_DIVISOR` of it.
 const OVERTAKING_DIVISOR: usize = 32;
 
 /// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers
@@ -100,7 +93,7 @@ impl WalSeq {
 /// unless recovery has already written a batch to it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamStart {
-    /// The sequence number of the next WAL file.
+    /// The number in the name of the next WAL file. It is unrelated to [`WalSeq`].
     pub(crate) next_seq: u64,
     pub(crate) next_lsn: u64,
     /// The previous batch, if there is one.
@@ -123,7 +116,7 @@ pub(crate) struct Wal {
     tail_cache: RefCell<TailCache>,
     end_marker: EndMarkerFile,
     staging: Option<Staging>,
-    writes: InFlightWrites,
+    writes: WriterState,
     placement_state: PlacementState,
     chain: Cell<ChainState>,
     /// Number of the last durable checkpoint. Every batch header records it, so that recovery can
@@ -148,15 +141,15 @@ pub(crate) struct Wal {
 #[derive(Default)]
 pub(crate) struct WalSignals {
     /// Wakes the flusher: an item was queued, a write slot or file is free, or shutdown began.
-    work: Notify,
+    flusher_work: Notify,
     /// Wakes the writer tasks.
     write_ready: Notify,
     /// Wakes the task that prepares WAL files.
     preallocate: Notify,
     /// Wakes appenders that are waiting for queue capacity.
     capacity_freed: Notify,
-    /// Wakes the fsync timer for write-cached data.
-    cached: Notify,
+    /// Wakes the fsync timer task, because its deadline has moved or the WAL has stopped.
+    fsync_timer: Notify,
     /// Wakes the segment flush task: files must be freed, a log has much unflushed data, or a log
     /// start offset has advanced.
     pub(crate) needs_segment_flush: Notify,
@@ -167,9 +160,9 @@ pub(crate) struct WalSignals {
     /// Signals that appends are blocked waiting for a free WAL file. Tasks that must not block on a
     /// free file listen for this.
     starving: Notify,
-    /// Whether the segment flush task is idle, so that it need not be woken each time a batch
-    /// becomes durable.
-    pub(crate) flush_task_idle: Cell<bool>,
+    /// Whether the segment flush task need not be woken each time a batch becomes durable. The task
+    /// does need that while it retires the files of previous generations.
+    pub(crate) flush_task_ignores_fsyncs: Cell<bool>,
 }
 
 /// State that decides which batches get WAL space when it is scarce.
@@ -183,7 +176,7 @@ struct PlacementState {
     /// Batches up to this sequence number may use the WAL space that is reserved for a full disk.
     /// They include every metadata entry and log start offset change, because those can free disk
     /// space, and everything queued before them.
-    exempt_upto: Cell<u64>,
+    full_disk_exempt_upto: Cell<u64>,
     /// Whether the next pending batch is blocked because the WAL files have no space for it.
     starved: Cell<bool>,
 }
@@ -240,7 +233,7 @@ struct ChainState {
     /// The checkpoint number in the header of the last batch built.
     recorded_checkpoint: u64,
     /// The sequence number up to which the batches built so far cover the write queue.
-    last_completes: u64,
+    last_built_seq: u64,
 }
 
 impl Wal {
@@ -260,7 +253,7 @@ impl Wal {
             shard,
             seq: start.next_seq,
         };
-        let key = (generation, shard);
+        let key = WalId { generation, shard };
         let end_marker = EndMarkerFile::new(&dir, cluster_id, key, start.durable_lsn);
 
         // Create the first file and the staging buffer concurrently.
@@ -284,14 +277,14 @@ impl Wal {
             tail_cache: RefCell::new(TailCache::new(config.tail_cache_bytes())),
             end_marker,
             staging,
-            writes: InFlightWrites::new(),
+            writes: WriterState::new(),
             placement_state: PlacementState::default(),
             chain: Cell::new(ChainState {
                 before: start.before,
                 last_end_lsn: start.durable_lsn,
                 recorded_durable_lsn: 0,
                 recorded_checkpoint: 0,
-                last_completes: 0,
+                last_built_seq: 0,
             }),
             checkpoint: Cell::new(0),
             metadata_next: Cell::new(metadata_next),
@@ -307,13 +300,13 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Queues an item, fixing its order in the WAL. If `cached` is a duration, the item is visible
-    /// once it survives a process crash, and its fsync may be deferred by up to that duration. If
-    /// `cached` is `None` or zero, the item's WAL batch is fsynced immediately.
-    pub(crate) fn push(&self, item: PendingEntry, cached: Option<Duration>) -> WalSeq {
+    /// Queues an item, fixing its order in the WAL. If `fsync_delay` is a duration, the item is
+    /// visible once it survives a process crash, and its fsync may be deferred by up to that
+    /// duration. If `fsync_delay` is `None` or zero, the item's WAL batch is fsynced immediately.
+    pub(crate) fn push(&self, item: PendingEntry, fsync_delay: Option<Duration>) -> WalSeq {
         let need = WriteRequirement {
-            urgent: cached.is_none_or(|delay| delay.is_zero()),
-            cached: cached.is_some(),
+            urgent: fsync_delay.is_none_or(|delay| delay.is_zero()),
+            wants_staging: fsync_delay.is_some(),
         };
         let may_free_space = matches!(
             item,
@@ -322,33 +315,29 @@ impl Wal {
         let seq = self
             .write_queue
             .borrow_mut()
-            .push(item, need, self.next_batch_limit());
-        if !need.cached {
-            self.writes.has_new_uncached.set(true);
+            .push(item, need, self.take_batch_limit());
+        if fsync_delay.is_none() {
+            self.writes.has_queued_uncached.set(true);
         }
 
         // Start the fsync timer for write-cached data, unless it is due earlier already.
-        let cached = mutant::mutate(Mutant::CachedNeverFlushed, cached, |_| None);
-        if let Some(delay) = cached
+        let fsync_delay = mutant::mutate(Mutant::CachedNeverFlushed, fsync_delay, |_| None);
+        if let Some(delay) = fsync_delay
             && !delay.is_zero()
         {
             let due = poll_began() + delay;
-            if self
-                .writes
-                .cached_due
-                .get()
-                .is_none_or(|earlier| due < earlier)
-            {
-                self.writes.cached_due.set(Some(due));
-                self.signals.cached.notify_one();
+            let current_due = self.writes.fsync_due.get();
+            if current_due.is_none_or(|current| due < current) {
+                self.writes.fsync_due.set(Some(due));
+                self.signals.fsync_timer.notify_one();
             }
         }
 
         // An entry that may delete data must not be blocked by a full disk.
         if may_free_space {
-            self.placement_state.exempt_upto.set(seq);
+            self.placement_state.full_disk_exempt_upto.set(seq);
         }
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
         WalSeq(seq)
     }
 
@@ -364,11 +353,12 @@ impl Wal {
         self.metadata_next.get()
     }
 
-    /// Returns the sequence number of the batch with the last metadata entry or *mark* (a log's
+    /// Returns a sequence number that covers the last metadata entry and the last *mark* (a log's
     /// change without records, such as a new log start offset). Returns `None` if that batch is
     /// durable. A full disk does not block it.
     pub(crate) fn wal_seq_of_marks(&self) -> Option<WalSeq> {
-        let last = self.placement_state.exempt_upto.get();
+        // Queueing either kind of entry raises this number, so it needs no counter of its own.
+        let last = self.placement_state.full_disk_exempt_upto.get();
         if last > self.progress.borrow().durable_seq {
             Some(WalSeq(last))
         } else {
@@ -393,12 +383,17 @@ impl Wal {
             write_queue.push_relocation(item);
         }
         drop(write_queue);
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Returns the sequence number that covers everything appended so far.
     pub(crate) fn last_wal_seq(&self) -> WalSeq {
         WalSeq(self.write_queue.borrow().last_seq())
+    }
+
+    /// Returns the sequence number up to which queued appends have been built into batches.
+    fn last_built_seq(&self) -> u64 {
+        self.chain.get().last_built_seq
     }
 
     /// Returns the end LSN of the last batch built.
@@ -409,7 +404,7 @@ impl Wal {
     /// Records that a checkpoint is durable, so that later batch headers reference it.
     pub(crate) fn set_checkpoint(&self, number: u64) {
         self.checkpoint.set(number);
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Returns the LSN below which all batches are durable.
@@ -457,11 +452,14 @@ impl Wal {
 
     /// Returns whether a small append of `bytes` may overtake the large ones. It may if some
     /// appends are bypassing the WAL, and the WAL's own queue would stay nearly empty.
-    pub(crate) fn is_idle_beside_bypass(&self, bytes: usize) -> bool {
+    pub(crate) fn may_overtake_bypass(&self, bytes: usize) -> bool {
         let bypassing = self.bypassing_bytes.get();
-        bypassing > 0
-            && self.pending_bytes() - bypassing + bytes
-                <= self.limits.pending_bytes_max / OVERTAKING_DIVISOR
+        if bypassing == 0 {
+            return false;
+        }
+
+        let queued = self.pending_bytes() - bypassing;
+        queued + bytes <= self.limits.pending_bytes_max / OVERTAKING_DIVISOR
     }
 
     /// Counts bytes that bypass the WAL against the limit on pending bytes.
@@ -477,7 +475,7 @@ impl Wal {
 
     /// Returns the record batches that the log has in the write queue for the segment at `base`,
     /// with their positions.
-    pub(crate) fn queued_records(&self, log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
+    pub(crate) fn queued_records(&self, log: &dyn WalListener, base: i64) -> Vec<QueuedRecords> {
         self.write_queue.borrow().records_of(log, base)
     }
 
@@ -524,15 +522,17 @@ impl Wal {
     pub(crate) fn free_oldest(&self) {
         self.ring.borrow_mut().free_oldest();
         self.signals.preallocate.notify_one();
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Lets already accepted appends use the space reserved for deletions. Called when new appends
     /// start being rejected.
     pub(crate) fn admit_pending(&self) {
-        self.placement_state.exempt_upto.set(self.last_wal_seq().0);
+        self.placement_state
+            .full_disk_exempt_upto
+            .set(self.last_wal_seq().0);
         self.signals.capacity_freed.notify_all();
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Makes everything appended so far durable, for a checkpoint. May use WAL space that is
@@ -542,7 +542,7 @@ impl Wal {
         self.placement_state
             .drain_upto
             .set(self.placement_state.drain_upto.get().max(wal_seq.0));
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
         self.durable(wal_seq).await
     }
 
@@ -565,10 +565,10 @@ impl Wal {
 
     /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached
     /// data.
-    pub(crate) fn ensure_durable(&self, file: &Rc<WalFile>) -> bool {
-        let is_durable = self.progress.borrow().is_durable_in(file);
+    pub(crate) fn is_durable_else_request_fsync(&self, file: &Rc<WalFile>) -> bool {
+        let is_durable = self.progress.borrow().is_all_durable_in(file);
         if !is_durable {
-            self.sync_everything();
+            self.request_fsync_of_all();
         }
         is_durable
     }
@@ -577,7 +577,7 @@ impl Wal {
     pub(crate) fn set_growth_stopped(&self, stopped: bool) {
         self.ring.borrow_mut().set_growth_stopped(stopped);
         self.signals.preallocate.notify_one();
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Writes and fsyncs all queued items, then stops the WAL. Nothing may be appended afterwards.
@@ -586,8 +586,8 @@ impl Wal {
 
         // `u64::MAX` stands for all queued batches.
         self.write_queue.borrow_mut().make_urgent(u64::MAX);
-        self.signals.work.notify_one();
-        self.sync_everything();
+        self.signals.flusher_work.notify_one();
+        self.request_fsync_of_all();
 
         while !self.stopped.get() {
             let ended = self.signals.ended.notified();
@@ -599,7 +599,7 @@ impl Wal {
 
         // The flusher has stopped. Wake the other tasks so that they exit, and close the files.
         self.signals.preallocate.notify_one();
-        self.signals.cached.notify_one();
+        self.signals.fsync_timer.notify_one();
         self.signals.needs_segment_flush.notify_all();
         let files: Vec<_> = self.ring.borrow().files().cloned().collect();
         for file in files {
@@ -647,8 +647,9 @@ impl Wal {
         2 * self.limits.wal_in_flight_max * self.limits.wal_batch_bytes_max
     }
 
-    /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as
-    /// large as a WAL file.
+    /// Returns the maximum tail cache memory used by unwritten batches. One more batch can be built
+    /// just below [`Self::ahead_bytes_max`]. That last batch is either a single entry as large as a
+    /// WAL file, or many entries up to the size limit of an [`AppendGroup`].
     pub(crate) fn unwritten_bytes_max(&self) -> usize {
         let file_bytes = file::usize_of(self.ring.borrow().file_bytes);
         let last_batch_bytes =
@@ -656,7 +657,7 @@ impl Wal {
         cache::cost_max(self.ahead_bytes_max()) + last_batch_bytes
     }
 
-    pub(crate) fn is_staged(&self) -> bool {
+    pub(crate) fn has_staging_buffer(&self) -> bool {
         self.staging.is_some()
     }
 
@@ -719,7 +720,7 @@ impl std::fmt::Debug for Wal {
             .field("in_flight", &self.writes.in_flight.get())
             .field("drain_upto", &self.placement_state.drain_upto.get())
             .field("starved", &self.placement_state.starved.get())
-            .field("cached_due", &self.writes.cached_due.get())
+            .field("cached_due", &self.writes.fsync_due.get())
             .finish()
     }
 }

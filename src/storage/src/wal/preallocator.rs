@@ -36,7 +36,7 @@ impl Wal {
             match first.fill_next(position).await {
                 Ok(Some(step)) => {
                     // Appends may be waiting for the range that was just filled.
-                    self.signals.work.notify_one();
+                    self.signals.flusher_work.notify_one();
                     step.pause().await;
                 }
                 Ok(None) => return,
@@ -67,7 +67,7 @@ impl Wal {
             }
 
             // Let the WAL use the new file, and look for the next request.
-            self.signals.work.notify_one();
+            self.signals.flusher_work.notify_one();
             self.signals.preallocate.notify_one();
         }
     }
@@ -90,12 +90,12 @@ impl Wal {
             return WriteDemand::URGENT;
         }
         // The first WAL file is small, and many clients may reconnect at once after startup.
-        if self.ring.borrow().is_first() {
+        if self.ring.borrow().is_in_first_file() {
             return WriteDemand::AT_STARTUP;
         }
 
         // Finish before the appends, at their rate so far, use up the current file.
-        let room = self.ring.borrow().left_without_next();
+        let room = self.ring.borrow().append_bytes_left_in_current();
         let elapsed_ms = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
         let appended_per_ms = room_at_start.saturating_sub(room) / elapsed_ms.max(1);
         WriteDemand::for_deadline(left, room, appended_per_ms)
@@ -120,7 +120,7 @@ impl Wal {
                     seq,
                 };
                 let began = now();
-                let room_at_start = self.ring.borrow().left_without_next();
+                let room_at_start = self.ring.borrow().append_bytes_left_in_current();
                 let demand = |left| self.fill_demand(left, began, room_at_start);
                 WalFile::create(
                     &self.dir,

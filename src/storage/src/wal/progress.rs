@@ -1,5 +1,5 @@
-//! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes,
-//! and the tasks that wait for them. This module does no I/O.
+//! Tracks the WAL batches that are not durable yet, the contiguous prefixes that are kept, written
+//! and durable, and the tasks that wait for them. This module does no I/O.
 //!
 //! A *WAL batch* is one write to the shard's write-ahead log (WAL), and an *LSN* is a byte position
 //! in that log. Several writes and fsyncs are in flight at once, and can complete in any order. The
@@ -20,6 +20,15 @@
 //!
 //! No batch has left the queue here, because batch 1 is not durable yet. Batch 3 is acknowledged as
 //! durable only when 1 and 2 are durable too.
+//!
+//! Besides LSNs, three counters appear here:
+//!
+//! - A batch's *ID* counts all built batches.
+//! - A *sequence number* counts only the batches that come from the write queue, which excludes
+//!   relocation and no-op batches. An append gets its batch's sequence number when it is queued,
+//!   and callers wait for that number.
+//! - A *metadata entry* is a standalone broker's change to its cluster metadata. These entries are
+//!   stored in the WAL of shard 0, and have numbers of their own.
 //!
 //! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that
 //! has not reached that state, regardless of the order in which I/O completes.
@@ -46,7 +55,7 @@ pub(crate) struct LogUpdate {
     pub(crate) log: Rc<dyn WalListener>,
     /// The log's new end offset, set only for extents.
     pub(crate) end: Option<i64>,
-    /// The new log start offset, set only for log start entries.
+    /// The new log start offset, set only for a WAL entry that advances it.
     pub(crate) log_start: Option<i64>,
     /// Size of the extent in bytes.
     pub(crate) bytes: u64,
@@ -67,7 +76,7 @@ pub(crate) struct InFlightBatch {
     /// relocation and no-op batches.
     pub(crate) id: u64,
     /// The WAL sequence number that is reached once this batch and all earlier ones have completed.
-    pub(crate) completes: u64,
+    pub(crate) end_seq: u64,
     pub(crate) lsn: u64,
     pub(crate) end_lsn: u64,
     pub(crate) file: Rc<WalFile>,
@@ -78,7 +87,7 @@ pub(crate) struct InFlightBatch {
     /// The encoded batch, kept for the staging buffer until it is written.
     pub(crate) unwritten: Option<SharedBuf>,
     /// Whether a caller only needs the batch to survive a process crash.
-    pub(crate) cached: bool,
+    pub(crate) wants_staging: bool,
     /// Whether the batch is in the staging buffer.
     pub(crate) staged: bool,
     /// Whether the batch's write has completed.
@@ -92,7 +101,7 @@ pub(crate) struct InFlightBatch {
 }
 
 impl InFlightBatch {
-    fn outlives_process(&self) -> bool {
+    fn is_kept(&self) -> bool {
         self.written || self.staged
     }
 }
@@ -100,12 +109,12 @@ impl InFlightBatch {
 /// The tasks woken by a WAL batch, usually few.
 type Wakers = SmallVec<[Waker; 8]>;
 
-/// Notifications to deliver after the written or durable position advances. They are delivered once
+/// Notifications to deliver after the kept or durable prefix advances. They are delivered once
 /// the WAL's state is no longer borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
     /// The changes of the batches that now survive a process crash.
-    pub(crate) written: SmallVec<[LogUpdate; 1]>,
+    pub(crate) kept: SmallVec<[LogUpdate; 1]>,
     /// The batches that have joined the durable prefix.
     pub(crate) durable: SmallVec<[InFlightBatch; 1]>,
     pub(crate) wakers: Wakers,
@@ -115,7 +124,7 @@ pub(crate) struct Advance {
 /// Tasks waiting for a WAL sequence number.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    next_id: u64,
+    last_id: u64,
     /// Sorted by sequence number, then by arrival. New waiters almost always go to the back.
     waiting: VecDeque<Waiter>,
 }
@@ -151,8 +160,8 @@ impl Waiters {
     /// Registers a waker, or updates the one registered under `id`. Returns the waiter's ID.
     pub(crate) fn register(&mut self, wal_seq: u64, id: Option<u64>, waker: &Waker) -> u64 {
         let id = id.unwrap_or_else(|| {
-            self.next_id += 1;
-            self.next_id
+            self.last_id += 1;
+            self.last_id
         });
 
         let key = WaiterKey { wal_seq, id };
@@ -177,12 +186,12 @@ impl Waiters {
     /// Removes a waiter, if it is still registered.
     pub(crate) fn forget(&mut self, wal_seq: u64, id: u64) {
         // Fast path: usually the waiter has already been woken and removed, with all earlier ones.
-        if self
-            .waiting
-            .front()
-            .is_some_and(|first| first.key.wal_seq <= wal_seq)
-            && let Ok(at) = self.index_of(WaiterKey { wal_seq, id })
-        {
+        let first = self.waiting.front();
+        if first.is_none_or(|first| first.key.wal_seq > wal_seq) {
+            return;
+        }
+
+        if let Ok(at) = self.index_of(WaiterKey { wal_seq, id }) {
             self.waiting.remove(at);
         }
     }
@@ -212,16 +221,17 @@ pub(crate) struct Progress {
     /// Number of leading batches whose writes have completed. Never exceeds `kept_prefix`.
     written_prefix: usize,
     /// The sequence number up to which all appends survive a process crash.
-    pub(crate) written_seq: u64,
+    pub(crate) kept_seq: u64,
     /// The sequence number up to which all appends are durable.
     pub(crate) durable_seq: u64,
     pub(crate) durable_lsn: u64,
     /// This process has made the metadata entries below this number durable.
     pub(crate) durable_metadata_end: u64,
     /// Batches up to this ID are fsynced as soon as they are written.
-    pub(crate) sync_wanted: u64,
-    next_id: u64,
-    pub(crate) written_waiters: Waiters,
+    pub(crate) sync_wanted_upto_id: u64,
+    /// The ID of the last batch built.
+    last_id: u64,
+    pub(crate) kept_waiters: Waiters,
     pub(crate) durable_waiters: Waiters,
 }
 
@@ -230,7 +240,7 @@ impl std::fmt::Debug for Progress {
         let batch = |batch: &InFlightBatch| {
             (
                 batch.id,
-                batch.completes,
+                batch.end_seq,
                 batch.written,
                 batch.covered,
                 batch.durable,
@@ -239,10 +249,10 @@ impl std::fmt::Debug for Progress {
         let batches: Vec<_> = self.batches.iter().map(batch).collect();
         f.debug_struct("Progress")
             .field("in_flight_batches", &batches)
-            .field("written", &self.written_seq)
+            .field("written", &self.kept_seq)
             .field("durable", &self.durable_seq)
             .field("durable_lsn", &self.durable_lsn)
-            .field("sync_wanted", &self.sync_wanted)
+            .field("sync_wanted", &self.sync_wanted_upto_id)
             .finish()
     }
 }
@@ -256,13 +266,13 @@ impl Progress {
         }
     }
 
-    pub(crate) fn next_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
+    pub(crate) fn allocate_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
     pub(crate) fn last_id(&self) -> u64 {
-        self.next_id
+        self.last_id
     }
 
     pub(crate) fn push(&mut self, batch: InFlightBatch) {
@@ -298,13 +308,14 @@ impl Progress {
 
     /// Returns when the oldest write or fsync that has not completed began.
     pub(crate) fn oldest_io_began(&self) -> Option<Instant> {
+        // A written batch whose fsync has not been submitted is not waiting for the disk.
         let in_flight =
             |batch: &&InFlightBatch| !batch.written || (batch.covered && !batch.durable);
         let batches = self.batches.iter().filter(in_flight);
         batches.map(|batch| batch.io_began).min()
     }
 
-    /// Returns the logs of the last batch built.
+    /// Returns the changes to the logs in the last batch built.
     pub(crate) fn last_log_updates(&self) -> &[LogUpdate] {
         self.batches.back().map_or(&[], |batch| &batch.log_updates)
     }
@@ -312,13 +323,13 @@ impl Progress {
     /// Returns whether a caller is waiting for a batch to survive a process crash.
     pub(crate) fn wants_staging(&self) -> bool {
         let mut waiting = self.batches.range(self.kept_prefix..);
-        !self.written_waiters.is_empty() || waiting.any(|batch| batch.cached)
+        !self.kept_waiters.is_empty() || waiting.any(|batch| batch.wants_staging)
     }
 
     /// Returns whether all batches from `id` on are staged and no fsync has been requested for
-    /// them.
+    /// them. Batches are staged in order, so it is enough to check the last one.
     pub(crate) fn is_only_staged_from(&self, id: u64) -> bool {
-        self.batches.back().is_some_and(|last| last.staged) && id > self.sync_wanted
+        self.batches.back().is_some_and(|last| last.staged) && id > self.sync_wanted_upto_id
     }
 
     /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put`
@@ -329,6 +340,7 @@ impl Progress {
             return Advance::default();
         };
         for batch in self.batches.range_mut(self.kept_prefix..) {
+            // A batch whose write has completed out of order needs no copy.
             let Some(bytes) = &batch.unwritten else {
                 continue;
             };
@@ -341,7 +353,7 @@ impl Progress {
     }
 
     /// Returns whether all batches in `file` are durable.
-    pub(crate) fn is_durable_in(&self, file: &Rc<WalFile>) -> bool {
+    pub(crate) fn is_all_durable_in(&self, file: &Rc<WalFile>) -> bool {
         !self
             .batches
             .iter()
@@ -349,17 +361,19 @@ impl Progress {
     }
 
     /// Returns whether the durable prefix extends into `file`, or the file has no batch in flight.
-    pub(crate) fn has_durable_in(&self, file: &Rc<WalFile>) -> bool {
-        self.durable_lsn > file.start_lsn.get() || self.is_durable_in(file)
+    pub(crate) fn durable_prefix_reaches(&self, file: &Rc<WalFile>) -> bool {
+        self.durable_lsn > file.start_lsn.get() || self.is_all_durable_in(file)
     }
 
     /// Returns whether some batch has no fsync requested yet.
     pub(crate) fn has_deferred_fsync(&self) -> bool {
-        self.batches.iter().any(|batch| batch.id > self.sync_wanted)
+        self.batches
+            .iter()
+            .any(|batch| batch.id > self.sync_wanted_upto_id)
     }
 
     /// Records that the write of these batches has completed, and with `durable` their fsync too.
-    pub(crate) fn written(&mut self, ids: RangeInclusive<u64>, durable: bool) -> Advance {
+    pub(crate) fn record_written(&mut self, ids: RangeInclusive<u64>, durable: bool) -> Advance {
         let first = self
             .batches
             .partition_point(|batch| batch.id < *ids.start());
@@ -427,12 +441,12 @@ impl Progress {
         let mut advance = Advance::default();
 
         while let Some(batch) = self.batches.get_mut(self.kept_prefix) {
-            if !batch.outlives_process() {
+            if !batch.is_kept() {
                 break;
             }
             self.kept_prefix += 1;
-            self.written_seq = batch.completes;
-            advance.written.extend(batch.log_updates.iter().cloned());
+            self.kept_seq = batch.end_seq;
+            advance.kept.extend(batch.log_updates.iter().cloned());
         }
 
         let on_disk = |batch: &InFlightBatch| batch.written;
@@ -452,14 +466,14 @@ impl Progress {
             );
             self.written_prefix -= 1;
             self.kept_prefix -= 1;
-            self.durable_seq = batch.completes;
+            self.durable_seq = batch.end_seq;
             self.durable_lsn = batch.end_lsn;
             self.durable_metadata_end = self.durable_metadata_end.max(batch.metadata_end);
             advance.durable.push(batch);
         }
 
-        self.written_waiters
-            .take_upto(self.written_seq, &mut advance.wakers);
+        self.kept_waiters
+            .take_upto(self.kept_seq, &mut advance.wakers);
         self.durable_waiters
             .take_upto(self.durable_seq, &mut advance.wakers);
         advance.durable_seq = self.durable_seq;
@@ -469,12 +483,9 @@ impl Progress {
     /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns
     /// the batch's ID.
     pub(crate) fn want_sync_of(&mut self, wal_seq: u64) -> Option<u64> {
-        let batch = self
-            .batches
-            .iter()
-            .find(|batch| batch.completes >= wal_seq)?;
+        let batch = self.batches.iter().find(|batch| batch.end_seq >= wal_seq)?;
         let id = batch.id;
-        self.sync_wanted = self.sync_wanted.max(id);
+        self.sync_wanted_upto_id = self.sync_wanted_upto_id.max(id);
         Some(id)
     }
 
@@ -489,7 +500,7 @@ impl Progress {
     /// Returns the wakers of all waiting tasks.
     pub(crate) fn wakers(&self) -> impl Iterator<Item = Waker> {
         let all = self
-            .written_waiters
+            .kept_waiters
             .waiting
             .iter()
             .chain(&self.durable_waiters.waiting);
@@ -497,13 +508,13 @@ impl Progress {
     }
 
     pub(crate) fn check_invariants(&self) {
-        assert!(self.durable_seq <= self.written_seq);
+        assert!(self.durable_seq <= self.kept_seq);
         assert!(self.written_prefix <= self.kept_prefix && self.kept_prefix <= self.batches.len());
         for (index, batch) in self.batches.iter().enumerate() {
             assert!(batch.written || !batch.durable);
             assert!(batch.written != batch.unwritten.is_some());
             assert!(index >= self.written_prefix || batch.written);
-            assert!(index >= self.kept_prefix || batch.outlives_process());
+            assert!(index >= self.kept_prefix || batch.is_kept());
         }
         assert!(self.batches.front().is_none_or(|batch| !batch.durable));
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf};
 
 use super::file::WalName;
-use super::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
+use super::format::{DecodedHeader, WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::config::BLOCK;
 use crate::read_retry::ReadRetry;
 
@@ -136,21 +136,27 @@ impl OldFile {
     }
 
     /// Returns the batch header at `lsn` with its checksum, or `None` if it is invalid or stale.
-    pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<(WalBatchHeader, u32)> {
+    pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<DecodedHeader> {
         let block = self
             .at(self.position_of(lsn), WAL_BATCH_HEADER_BYTES)
             .await?;
-        let (header, sum) = WalBatchHeader::decode(&block)?;
+        let decoded = WalBatchHeader::decode(&block)?;
+        let header = &decoded.header;
 
         // A recycled file still has valid batches from its earlier use, but their LSNs do not match
         // their positions.
-        let fits = header.lsn == lsn
+        let belongs_here = header.lsn == lsn
             && header.generation == self.name.generation
-            && header.shard == self.name.shard
-            && header.end_lsn() <= self.end_lsn()
+            && header.shard == self.name.shard;
+        if !belongs_here {
+            return None;
+        }
+
+        // A batch never spans files, and its header refers only to earlier batches.
+        let is_plausible = header.end_lsn() <= self.end_lsn()
             && header.prev_lsn <= lsn
             && header.durable_lsn <= lsn;
-        fits.then_some((header, sum))
+        is_plausible.then_some(decoded)
     }
 
     /// Returns whether no batch was written at `lsn`: the block is all zeros, or has a valid header

@@ -157,7 +157,7 @@ impl Ring {
 
     /// Returns whether the current file is the generation's first, which is smaller than the
     /// others.
-    pub(crate) fn is_first(&self) -> bool {
+    pub(crate) fn is_in_first_file(&self) -> bool {
         self.current().bytes < self.file_bytes
     }
 
@@ -168,7 +168,7 @@ impl Ring {
 
     /// Returns the bytes that appends can use before they need the next file. They leave half a
     /// file in reserve.
-    pub(crate) fn left_without_next(&self) -> u64 {
+    pub(crate) fn append_bytes_left_in_current(&self) -> u64 {
         let file_bytes = self.file_bytes.min(self.current().bytes);
         self.left_in_current().saturating_sub(file_bytes / 2)
     }
@@ -228,9 +228,11 @@ impl Ring {
     /// - Half a file of space that is already allocated on disk, so that deletions can be logged
     ///   after another process fills the disk.
     fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
+        // The reserves scale with the current file, which is smaller if it is the first.
         let file_bytes = self.file_bytes.min(self.current().bytes);
         let unused_file_bytes = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
         let left = self.left_in_current() + unused_file_bytes;
+
         // A batch almost as large as a file would need two files in order to leave the reserve, so
         // a large batch may use any existing space.
         let is_large = len > file_bytes / RESERVE_DIVISOR;
@@ -238,8 +240,10 @@ impl Ring {
 
         match purpose {
             Purpose::Freeing => true,
+            // An eighth of a file is kept for freeing, unless there is no file to free.
             Purpose::Deletions => is_only_file || is_large || left >= len + file_bytes / 8,
             Purpose::Appends => {
+                // A batch that does not fit takes one of the spare files itself.
                 let files_needed = if self.fits_current(len) {
                     RESERVED_FILES
                 } else {
@@ -267,10 +271,12 @@ impl Ring {
     /// Returns whether another file may be created.
     fn can_grow(&self) -> bool {
         // If the WAL has only one file, a second may be created from the disk reserve, because the
-        // first could otherwise never be freed.
+        // first could otherwise never be freed. That is pointless if the last attempt found the
+        // disk really full.
         let is_only_file = self.in_use.len() == 1 && self.freed.is_empty();
-        (!self.growth_stopped || (is_only_file && !self.growth_failed))
-            && self.bytes + self.file_bytes <= self.bytes_max
+        let may_use_disk_reserve = is_only_file && !self.growth_failed;
+        let disk_has_room = !self.growth_stopped || may_use_disk_reserve;
+        disk_has_room && self.bytes + self.file_bytes <= self.bytes_max
     }
 
     /// Returns the bytes in use, counting whole files and the used part of the current one.
@@ -316,9 +322,9 @@ impl Ring {
 
     /// Returns the LSN at which replay will start once the oldest file is freed.
     pub(crate) fn replay_lsn_without_oldest(&self) -> u64 {
-        let next = mutant::mutate(Mutant::WalFreedTooEarly, 1, |next| next + 1);
+        let second_oldest = mutant::mutate(Mutant::WalFreedTooEarly, 1, |index| index + 1);
         self.in_use
-            .get(next)
+            .get(second_oldest)
             .map_or_else(|| self.replay_lsn(), |file| file.start_lsn.get())
     }
 
@@ -354,7 +360,9 @@ impl Ring {
         !self.preparing && (grows || !self.freed.is_empty())
     }
 
-    /// Returns the next action needed to keep one file ready and to recycle freed files promptly.
+    /// Returns the next action needed to keep one file ready and to recycle freed files promptly,
+    /// and counts it as begun. The caller must carry it out. It reports the end of a creation or a
+    /// recycling to [`Self::prepared`], or a full disk to [`Self::on_prepare_failed`].
     pub(crate) fn prepare(&mut self) -> Prepare {
         if self.preparing {
             return Prepare::Nothing;

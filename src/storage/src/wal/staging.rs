@@ -33,7 +33,7 @@ use tailwater_shards::{BLOCK_BYTES, StagingMemory, staging};
 use uuid::Uuid;
 
 use super::file::usize_of;
-use super::format::{WalBatchHeader, entry_headers};
+use super::format::{DecodedHeader, WalBatchHeader, entry_headers};
 use crate::encryption::staging_cipher;
 use crate::ids::Generation;
 
@@ -187,9 +187,9 @@ impl Staging {
         }
     }
 
-    /// Writes the table word for the block at the ring position `block`.
-    fn set_table_word(&self, block: usize, word: u64) {
-        let at = self.ring_bytes + block / BLOCK_BYTES * WORD_BYTES;
+    /// Writes the table word for the block at `position` in the ring.
+    fn set_table_word(&self, position: usize, word: u64) {
+        let at = self.ring_bytes + position / BLOCK_BYTES * WORD_BYTES;
         self.memory.write(at, &word.to_le_bytes());
     }
 
@@ -253,7 +253,7 @@ pub(crate) fn staged_batches(contents: &[u8], generation: Generation, shard: u16
 
 /// Returns the batch at the ring position `at`, if it has this LSN and all its checksums match.
 fn staged_batch_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
-    let (header, crc) = WalBatchHeader::decode(ring.get(at..)?)?;
+    let DecodedHeader { header, crc } = WalBatchHeader::decode(ring.get(at..)?)?;
     let len = usize::try_from(header.length).ok()?;
     let first = ring.get(at..ring.len().min(at.checked_add(len)?))?;
     let wrapped = ring.get(..len.checked_sub(first.len())?)?;

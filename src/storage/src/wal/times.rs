@@ -30,7 +30,7 @@ struct Entry {
     /// The batch's number among all batches, including those without appends.
     id: u64,
     /// The sequence number that the WAL reaches with this batch.
-    completes: u64,
+    end_seq: u64,
     times: WalBatchTimes,
 }
 
@@ -45,8 +45,8 @@ pub(super) struct BatchTimeHistory {
 }
 
 impl BatchTimeHistory {
-    /// Records that the batch that reaches sequence number `completes` was built.
-    pub(super) fn built(&self, id: u64, completes: u64, at: Instant) {
+    /// Records that the batch that reaches sequence number `end_seq` was built.
+    pub(super) fn built(&self, id: u64, end_seq: u64, at: Instant) {
         let mut entries = self.entries.borrow_mut();
         if entries.len() == ENTRIES_MAX {
             entries.pop_front();
@@ -55,11 +55,7 @@ impl BatchTimeHistory {
             built_ns: at.as_nanos(),
             ..WalBatchTimes::default()
         };
-        entries.push_back(Entry {
-            id,
-            completes,
-            times,
-        });
+        entries.push_back(Entry { id, end_seq, times });
     }
 
     /// Records when the batch's write completed.
@@ -86,9 +82,10 @@ impl BatchTimeHistory {
             return last_times;
         }
 
-        // Search backwards, because the batch is usually among the latest.
+        // The batch is the first that reaches `wal_seq`; later batches without appends repeat that
+        // number. Search backwards for its predecessor, because it is usually among the latest.
         let entries = self.entries.borrow();
-        let before = entries.iter().rposition(|entry| entry.completes < wal_seq);
+        let before = entries.iter().rposition(|entry| entry.end_seq < wal_seq);
         let index = before.map_or(0, |before| before + 1);
         // Without an earlier entry, a full history may already have dropped the batch.
         let is_known = index > 0 || entries.len() < ENTRIES_MAX;
@@ -97,6 +94,7 @@ impl BatchTimeHistory {
             _ => WalBatchTimes::default(),
         };
 
+        // Cache the timestamps only once they are final.
         if times.durable_ns > 0 {
             self.last.set((wal_seq, times));
         }

@@ -114,11 +114,12 @@ impl Future for WalWait {
             }
         }
 
+        // `Progress` calls a batch *kept* once it is written or in the staging buffer.
         let mut progress = wal.progress.borrow_mut();
         let (reached, waiters) = if this.durable {
             (progress.durable_seq, &mut progress.durable_waiters)
         } else {
-            (progress.written_seq, &mut progress.written_waiters)
+            (progress.kept_seq, &mut progress.kept_waiters)
         };
         if reached >= this.wal_seq {
             return Poll::Ready(Ok(()));
@@ -143,7 +144,7 @@ impl Drop for WalWait {
             if self.durable {
                 progress.durable_waiters.forget(self.wal_seq, id)
             } else {
-                progress.written_waiters.forget(self.wal_seq, id)
+                progress.kept_waiters.forget(self.wal_seq, id)
             }
         }
     }

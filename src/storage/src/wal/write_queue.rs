@@ -208,7 +208,7 @@ pub(crate) struct WriteRequirement {
     /// The item must be fsynced immediately.
     pub(crate) urgent: bool,
     /// The item becomes visible as soon as it survives a process crash.
-    pub(crate) cached: bool,
+    pub(crate) wants_staging: bool,
 }
 
 /// The queued items that will form one WAL batch.
@@ -221,7 +221,15 @@ pub(crate) struct PendingBatch {
     /// Whether some item must be fsynced immediately.
     pub(crate) urgent: bool,
     /// Whether some item becomes visible as soon as it survives a process crash.
-    pub(crate) cached: bool,
+    pub(crate) wants_staging: bool,
+}
+
+/// Record batches that wait in the write queue.
+pub(crate) struct QueuedRecords {
+    /// Their byte position in their segment.
+    pub(crate) position: u64,
+    /// The batches, as they will be written.
+    pub(crate) bytes: Bytes,
 }
 
 /// Pending WAL batches and extents waiting for relocation.
@@ -235,6 +243,7 @@ pub(crate) struct WriteQueue {
     last_seq: u64,
     /// Batches up to this sequence number are fsynced as soon as they are written.
     urgent_upto: u64,
+    /// The size of the entries in `batches`. It excludes the WAL batch headers and relocations.
     bytes: usize,
 }
 
@@ -260,7 +269,7 @@ impl WriteQueue {
                 items: std::mem::take(&mut self.spare),
                 bytes: WAL_BATCH_HEADER_BYTES,
                 urgent: false,
-                cached: false,
+                wants_staging: false,
             };
             self.batches.push_back(pending);
         }
@@ -269,16 +278,20 @@ impl WriteQueue {
         pending.items.push(item);
         pending.bytes += bytes;
         pending.urgent |= need.urgent;
-        pending.cached |= need.cached;
+        pending.wants_staging |= need.wants_staging;
         self.bytes += bytes;
         pending.seq
     }
 
     /// Returns the queued record batches of one segment of a log, as they will be written, with
     /// their positions.
-    pub(crate) fn records_of(&self, wanted_log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
+    pub(crate) fn records_of(
+        &self,
+        wanted_log: &dyn WalListener,
+        segment_base: i64,
+    ) -> Vec<QueuedRecords> {
         let is_wanted = |log: &Rc<dyn WalListener>, span: &LogSpan| {
-            std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment_base == base
+            std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment_base == segment_base
         };
         let records = |item: &PendingEntry| match item {
             PendingEntry::Batch {
@@ -289,10 +302,16 @@ impl WriteQueue {
             } if is_wanted(log, span) => {
                 let mut batch = body.to_vec();
                 stamp.apply(&mut batch);
-                Some((span.position, batch.into()))
+                Some(QueuedRecords {
+                    position: span.position,
+                    bytes: batch.into(),
+                })
             }
             PendingEntry::External(entry) if is_wanted(&entry.log, &entry.span) => {
-                Some((entry.span.position, entry.records.clone()))
+                Some(QueuedRecords {
+                    position: entry.span.position,
+                    bytes: entry.records.clone(),
+                })
             }
             _ => None,
         };

@@ -1,23 +1,19 @@
-//! Performs the writes and fsyncs of a shard's write-ahead log (WAL). When one completes, this
-//! module tells the logs and the callers that wait for it.
-//!
-//! - A *WAL batch* is the data of one write to the WAL.
-//! - The *staging buffer* is a memory-mapped file that holds copies of unwritten WAL batches, so
-//!   that they survive a process crash.
-//! - A *write-cached* append (`write.caching`) is acknowledged before its fsync.
-//! - A *relocated extent* is a run of a log's records that was copied from an older WAL file.
+//! Performs the writes and fsyncs of a shard's write-ahead log (WAL), whose unit is the *WAL
+//! batch*. When one completes, this module tells the logs and the callers that wait for it.
 //!
 //! The task that builds the batches [sends](Wal::send) each one here. A batch is *held* until one
 //! of the `wal_in_flight_max` writer tasks is free. Every completed write or fsync is reported to
 //! [`super::progress`], and `apply_advance` passes the result on to the logs and the waiters.
 //!
-//! With a staging buffer, batches are also built and staged while all writes are in flight, and
+//! The *staging buffer* is a memory-mapped file in which copies of unwritten batches survive a
+//! process crash. With one, batches are also built and staged while all writes are in flight, and
 //! they *linger* while no caller needs them on disk. Such batches are later coalesced into one
 //! write.
 //!
-//! A batch for which no caller needs durability is written without an fsync, until its deadline or
-//! until another fsync covers it. A failed write or fsync terminates the process: the kernel may
-//! have dropped the dirty pages, so a retry is not safe.
+//! A batch for which no caller needs durability, as with *write-cached* topics (`write.caching`),
+//! is written without an fsync, until its deadline or until another fsync covers it. A failed write
+//! or fsync terminates the process: the kernel may have dropped the dirty pages, so a retry is not
+//! safe.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
@@ -33,6 +29,7 @@ use tailwater_shards::{
     sleep_until, spawn,
 };
 
+use super::cache::CachedExtent;
 use super::listener::WalPosition;
 use super::progress::{Advance, InFlightBatch, PendingSync};
 use super::ring::{FREE_FROM_PERCENT, Placement};
@@ -49,12 +46,13 @@ const LINGERING_MAX: usize = 32;
 /// Time without other appends after which a shard counts as serving only write-cached topics.
 const WRITE_CACHED_ONLY_AFTER: Duration = Duration::from_secs(1);
 
-/// WAL batches that are built but not yet written and fsynced.
-pub(super) struct InFlightWrites {
+/// The state of the writer tasks and the timers. A [`DiskWrite`] is first `held`, then `ready`, and
+/// then owned by the writer task that performs it.
+pub(super) struct WriterState {
     /// Batches waiting for a write slot, in order. Bounded by the limit on unwritten bytes.
-    pub(super) held: RefCell<VecDeque<InFlightWrite>>,
+    pub(super) held: RefCell<VecDeque<DiskWrite>>,
     /// Writes that are ready for a writer task.
-    ready: RefCell<VecDeque<InFlightWrite>>,
+    ready: RefCell<VecDeque<DiskWrite>>,
     /// The number of write slots in use.
     pub(super) in_flight: Cell<usize>,
     /// When the last batch was built.
@@ -63,16 +61,17 @@ pub(super) struct InFlightWrites {
     pub(super) spares: RefCell<BufferPool>,
     /// Whether the linger timer is running.
     lingers: Cell<bool>,
-    /// Deadline for fsyncing the oldest write-cached data.
-    pub(super) cached_due: Cell<Option<Instant>>,
-    /// Whether an item that is not write-cached was queued after `uncached_seen`. A flag spares
-    /// appends a clock read.
-    pub(super) has_new_uncached: Cell<bool>,
-    /// When `has_new_uncached` was last found set.
-    uncached_seen: Cell<Option<Instant>>,
+    /// When the fsync timer task must fsync all batches: the deadline of the oldest write-cached
+    /// data, or the time at which a caller requested an fsync.
+    pub(super) fsync_due: Cell<Option<Instant>>,
+    /// Whether an item that is not write-cached was queued after `last_uncached_at`. Appends only
+    /// set this flag, which spares them a clock read.
+    pub(super) has_queued_uncached: Cell<bool>,
+    /// When [`Wal::sample_write_cached_only`] last found `has_queued_uncached` set.
+    last_uncached_at: Cell<Option<Instant>>,
 }
 
-impl InFlightWrites {
+impl WriterState {
     pub(super) fn new() -> Self {
         Self {
             held: RefCell::default(),
@@ -81,15 +80,15 @@ impl InFlightWrites {
             last_built: Cell::new(now()),
             spares: RefCell::default(),
             lingers: Cell::new(false),
-            cached_due: Cell::new(None),
-            has_new_uncached: Cell::new(false),
-            uncached_seen: Cell::new(None),
+            fsync_due: Cell::new(None),
+            has_queued_uncached: Cell::new(false),
+            last_uncached_at: Cell::new(None),
         }
     }
 }
 
 /// One disk write: a WAL batch, or several consecutive ones.
-pub(super) struct InFlightWrite {
+pub(super) struct DiskWrite {
     /// The IDs of the batches.
     pub(super) ids: RangeInclusive<u64>,
     pub(super) placement: Placement,
@@ -100,7 +99,7 @@ pub(super) struct InFlightWrite {
     pub(super) built: Instant,
 }
 
-impl InFlightWrite {
+impl DiskWrite {
     fn end_position(&self) -> u64 {
         self.placement.position + self.buf.len() as u64
     }
@@ -132,7 +131,7 @@ impl InFlightWrite {
 
 impl Wal {
     /// Submits a batch for writing. It is held while all write slots are busy or while it lingers.
-    pub(super) fn send(self: &Rc<Self>, outgoing: InFlightWrite) {
+    pub(super) fn send(self: &Rc<Self>, outgoing: DiskWrite) {
         if self.ring.borrow().needs_preallocation() {
             self.signals.preallocate.notify_one();
         }
@@ -144,7 +143,7 @@ impl Wal {
     /// their linger time ends.
     fn submit_held(self: &Rc<Self>) {
         while self.writes.in_flight.get() < self.limits.wal_in_flight_max
-            && let Some(next) = self.next_due()
+            && let Some(next) = self.take_due_write()
         {
             self.writes.in_flight.set(self.writes.in_flight.get() + 1);
             self.writes.ready.borrow_mut().push_back(next);
@@ -168,17 +167,18 @@ impl Wal {
             // Keep the write slot for as long as further writes are due.
             while let Some(outgoing) = next {
                 self.write(outgoing).await;
-                next = self.next_due();
-                self.signals.work.notify_one();
+                next = self.take_due_write();
+                self.signals.flusher_work.notify_one();
             }
             self.writes.in_flight.set(self.writes.in_flight.get() - 1);
         }
     }
 
-    /// Returns the next write, unless the held batches are lingering.
-    fn next_due(self: &Rc<Self>) -> Option<InFlightWrite> {
+    /// Dequeues the next write. If the held batches are lingering, returns `None` instead, and
+    /// starts the linger timer unless it is running.
+    fn take_due_write(self: &Rc<Self>) -> Option<DiskWrite> {
         let Some(until) = self.lingers_until() else {
-            return self.next_held();
+            return self.take_held_write();
         };
         if !self.writes.lingers.replace(true) {
             spawn("wal-linger", Rc::clone(self).linger(until)).detach();
@@ -210,7 +210,7 @@ impl Wal {
     }
 
     /// Dequeues the oldest held batches, as many as fit in one write.
-    fn next_held(&self) -> Option<InFlightWrite> {
+    fn take_held_write(&self) -> Option<DiskWrite> {
         let mut held = self.writes.held.borrow_mut();
 
         // A single batch needs no copy.
@@ -221,10 +221,10 @@ impl Wal {
         // Take batches for as long as they are adjacent in one file and within the size limit. The
         // first is always taken.
         let mut bytes = 0;
-        let mut parts: Vec<InFlightWrite> = Vec::new();
+        let mut parts: Vec<DiskWrite> = Vec::new();
         while let Some(next) = held.front() {
             bytes += next.buf.len();
-            let joins = |last: &InFlightWrite| {
+            let joins = |last: &DiskWrite| {
                 last.is_followed_by(next) && bytes <= self.limits.wal_batch_bytes_max
             };
             if !parts.last().is_none_or(joins) {
@@ -232,12 +232,12 @@ impl Wal {
             }
             parts.extend(held.pop_front());
         }
-        InFlightWrite::coalesce(parts)
+        DiskWrite::coalesce(parts)
     }
 
     /// Performs one write, and the fsync that its batches need, if any.
-    async fn write(&self, outgoing: InFlightWrite) {
-        let InFlightWrite {
+    async fn write(&self, outgoing: DiskWrite) {
+        let DiskWrite {
             ids,
             placement,
             buf,
@@ -251,7 +251,8 @@ impl Wal {
                 self.times.written(id, at);
             }
         };
-        let written = if mutant::mutate(Mutant::AckBeforeSync, with_fsync, |_| false) {
+        let omits_fsync = mutant::is_injected(Mutant::AckBeforeSync);
+        let written = if with_fsync && !omits_fsync {
             file.write_durable_with_callback(
                 IoClass::Wal,
                 placement.position,
@@ -277,7 +278,10 @@ impl Wal {
             record_write_time(now());
         }
 
-        let advance = self.progress.borrow_mut().written(ids.clone(), with_fsync);
+        let advance = self
+            .progress
+            .borrow_mut()
+            .record_written(ids.clone(), with_fsync);
         self.apply_advance(advance);
         if !with_fsync {
             self.sync_if_wanted(ids).await;
@@ -286,15 +290,20 @@ impl Wal {
 
     /// Returns whether the shard is appending, but only write-cached records that are acknowledged
     /// from the staging buffer. None of its acknowledgements then waits for the disk.
-    pub(crate) fn is_write_cached_only(&self) -> bool {
+    ///
+    /// Other appends only set a flag, to avoid a clock read. This call clears the flag, and records
+    /// the current time as theirs.
+    pub(crate) fn sample_write_cached_only(&self) -> bool {
         let writes = &self.writes;
-        if writes.has_new_uncached.take() {
-            writes.uncached_seen.set(Some(now()));
+        if writes.has_queued_uncached.take() {
+            writes.last_uncached_at.set(Some(now()));
         }
+
+        // A running fsync timer is taken as the sign that write-cached records are arriving.
         let is_old = |seen: Instant| now() - seen >= WRITE_CACHED_ONLY_AFTER;
-        self.is_staged()
-            && writes.cached_due.get().is_some()
-            && writes.uncached_seen.get().is_none_or(is_old)
+        self.has_staging_buffer()
+            && writes.fsync_due.get().is_some()
+            && writes.last_uncached_at.get().is_none_or(is_old)
     }
 
     /// Copies built batches to the staging buffer, if a caller only needs them to survive a process
@@ -308,14 +317,14 @@ impl Wal {
     /// Copies built batches to the staging buffer for a caller that is about to wait for an already
     /// built batch.
     pub(super) fn stage_upto(&self, wal_seq: WalSeq) {
-        let is_built = self.chain.get().last_completes >= wal_seq.0;
-        if is_built && self.progress.borrow().written_seq < wal_seq.0 {
+        let is_built = self.last_built_seq() >= wal_seq.0;
+        if is_built && self.progress.borrow().kept_seq < wal_seq.0 {
             self.stage();
         }
     }
 
-    /// Copies the built batches to the staging buffer as far as they fit, and reports them as
-    /// written.
+    /// Copies the built batches to the staging buffer as far as they fit, and reports that they now
+    /// survive a process crash.
     fn stage(&self) {
         let Some(staging) = &self.staging else { return };
         let put = |unwritten_lsn, lsn, wal_batch: &[u8]| staging.put(unwritten_lsn, lsn, wal_batch);
@@ -323,13 +332,13 @@ impl Wal {
         self.apply_advance(advance);
     }
 
-    /// Fsyncs these batches, along with everything else written to their files. Does nothing unless
-    /// one of the batches has been requested to be durable and is not covered by an in-flight fsync
-    /// issued after its write.
+    /// Does nothing unless an fsync has been requested for one of the batches `ids`. Otherwise
+    /// fsyncs the files of the last such batch and of all earlier ones, skipping batches that are
+    /// not written yet or that an fsync in flight already covers.
     async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
         let sync = {
             let mut progress = self.progress.borrow_mut();
-            let last_wanted = progress.sync_wanted.min(*ids.end());
+            let last_wanted = progress.sync_wanted_upto_id.min(*ids.end());
             if last_wanted < *ids.start() {
                 None
             } else {
@@ -349,13 +358,14 @@ impl Wal {
         count(Counter::WalFsyncs);
         let advance = self.progress.borrow_mut().end_sync(&ids);
         self.apply_advance(advance);
-        self.signals.work.notify_one();
+        self.signals.flusher_work.notify_one();
     }
 
     /// Applies progress in order: first all log offsets advance, then observers are notified, then
     /// waiters are woken.
     fn apply_advance(&self, advance: Advance) {
-        for update in &advance.written {
+        // The *kept* updates are those that now survive a process crash, staged or written.
+        for update in &advance.kept {
             if let Some(end) = update.end {
                 update.log.written(end);
             }
@@ -375,10 +385,11 @@ impl Wal {
             }
         }
 
-        // Observers may append and read, so they run only once all offsets have advanced.
-        let any_written = !advance.written.is_empty();
+        // A log's observer is the partition that owns it. Observers may append and read, so they
+        // run only once all offsets have advanced.
+        let any_kept = !advance.kept.is_empty();
         let any_durable = !advance.durable.is_empty();
-        for update in &advance.written {
+        for update in &advance.kept {
             update.log.observe();
         }
         for batch in advance.durable {
@@ -390,21 +401,21 @@ impl Wal {
 
         // Shrink the tail cache after writes too: write-cached batches may not become durable for a
         // long time.
-        if any_written || any_durable {
+        if any_kept || any_durable {
             let unwritten_lsn = self.progress.borrow().unwritten_lsn();
             self.tail_cache.borrow_mut().shrink(unwritten_lsn);
         }
 
-        // The segment flush task may have been waiting for these batches to become durable.
-        if any_durable
-            && (!self.signals.flush_task_idle.get() || self.used_percent() >= FREE_FROM_PERCENT)
-        {
+        // Wake the segment flush task if it may be waiting for these batches to become durable:
+        // either to retire the files of previous generations, or to free a file of this WAL.
+        let wants_every_fsync = !self.signals.flush_task_ignores_fsyncs.get();
+        if any_durable && (wants_every_fsync || self.used_percent() >= FREE_FROM_PERCENT) {
             self.signals.needs_segment_flush.notify_one();
         }
     }
 
-    /// Notifies the observers of a durable batch's logs, and switches its relocated extents to
-    /// their new location.
+    /// Notifies the observers of a durable batch's logs, and switches its relocated extents
+    /// (records copied from an older WAL file) to their new location.
     #[inline]
     fn finish_durable(&self, batch: InFlightBatch) {
         for update in batch.log_updates {
@@ -414,10 +425,10 @@ impl Wal {
         // Relocated records enter the cache only now, when their logs switch to the copies. They
         // all share the batch's memory.
         if let Some(first) = batch.relocated.first() {
-            let extents = batch
-                .relocated
-                .iter()
-                .map(|relocated| (relocated.item.log.clone(), relocated.item.span.base));
+            let extents = batch.relocated.iter().map(|relocated| CachedExtent {
+                log: relocated.item.log.clone(),
+                base: relocated.item.span.base,
+            });
             self.tail_cache
                 .borrow_mut()
                 .insert(batch.lsn, &first.memory, extents.collect());
@@ -438,7 +449,7 @@ impl Wal {
     /// Requests that this batch be made durable now, even if it is write-cached.
     pub(super) fn want_durable(self: &Wal, wal_seq: WalSeq) {
         // A batch that is not built yet gets its fsync together with its write.
-        if wal_seq.0 > self.chain.get().last_completes {
+        if wal_seq.0 > self.last_built_seq() {
             return self.write_queue.borrow_mut().make_urgent(wal_seq.0);
         }
 
@@ -447,35 +458,36 @@ impl Wal {
             if progress.durable_seq >= wal_seq.0 {
                 return;
             }
-            let wanted_before = progress.sync_wanted;
+            let wanted_before = progress.sync_wanted_upto_id;
             progress
                 .want_sync_of(wal_seq.0)
                 .is_some_and(|id| id > wanted_before)
         };
         if is_new_request {
-            self.wake_fsync_timer();
+            self.expire_fsync_timer();
         }
     }
 
-    /// Makes the timer task issue the requested fsync, since that task holds no borrow and can
-    /// await.
-    fn wake_fsync_timer(&self) {
-        self.writes.cached_due.set(Some(tailwater_shards::now()));
-        self.signals.cached.notify_one();
+    /// Makes the fsync timer due at once. The callers are synchronous, so they leave it to the
+    /// timer task to issue the fsync and await it.
+    fn expire_fsync_timer(&self) {
+        self.writes.fsync_due.set(Some(tailwater_shards::now()));
+        self.signals.fsync_timer.notify_one();
     }
 
     /// Requests an immediate fsync of all built and queued batches.
-    pub(super) fn sync_everything(&self) {
+    pub(super) fn request_fsync_of_all(&self) {
         let last = self.progress.borrow().last_id();
-        self.progress.borrow_mut().sync_wanted = last;
-        self.wake_fsync_timer();
+        self.progress.borrow_mut().sync_wanted_upto_id = last;
+        self.expire_fsync_timer();
     }
 
-    /// Fsyncs write-cached batches when the earliest deadline is reached.
-    pub(super) async fn sync_cached(self: Rc<Self>) {
+    /// Runs the fsync timer task until shutdown. The task fsyncs all batches whenever `fsync_due`
+    /// is reached, which serves both write-cached data and [`Self::expire_fsync_timer`].
+    pub(super) async fn run_fsync_timer(self: Rc<Self>) {
         while !self.stopped.get() {
-            let notified = self.signals.cached.notified();
-            let Some(due) = self.writes.cached_due.get() else {
+            let notified = self.signals.fsync_timer.notified();
+            let Some(due) = self.writes.fsync_due.get() else {
                 notified.await;
                 continue;
             };
@@ -490,13 +502,16 @@ impl Wal {
 
             // The deadline has passed. Request an fsync of all built and queued batches, and issue
             // it for those that are already written.
-            self.writes.cached_due.set(None);
+            self.writes.fsync_due.set(None);
             let last = {
                 let mut progress = self.progress.borrow_mut();
                 let last = progress.last_id();
-                progress.sync_wanted = progress.sync_wanted.max(last);
+                progress.sync_wanted_upto_id = progress.sync_wanted_upto_id.max(last);
                 last
             };
+
+            // The request ends the lingering of held batches. `u64::MAX` stands for all queued
+            // batches, and the fsync for `last` includes all earlier written ones.
             self.submit_held();
             self.write_queue.borrow_mut().make_urgent(u64::MAX);
             self.sync_if_wanted(last..=last).await;

@@ -121,7 +121,7 @@ fn small_appends_overtake_the_pieces_of_huge_batches() {
 #[test]
 fn space_of_many_deleted_segments_is_freed() {
     solo(&mut Simulation::new(3), &config(), |started| async move {
-        let free = async || dir::free_bytes(Path::new(DATA)).await.unwrap().0;
+        let free = async || dir::free_bytes(Path::new(DATA)).await.unwrap().free_bytes;
         let log = started.log_with(
             0,
             LogConfig {

@@ -218,8 +218,8 @@ fn skips_compaction_on_full_disk() {
     let faults = sim.faults();
     solo(&mut sim, &small(), move |started| async move {
         let log = dirty(&started).await;
-        let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
-        faults.disk_bytes((all - free) / 2);
+        let space = dir::free_bytes(Path::new(DATA)).await.unwrap();
+        faults.disk_bytes((space.total_bytes - space.free_bytes) / 2);
         // The shard samples free space once a second.
         sleep(Duration::from_secs(2)).await;
         log.configure(compacted());

@@ -86,7 +86,7 @@ fn fast_appends_do_not_overrun_disk_reserve() {
         let appended = log.log_end_offset().0;
         assert!(appended > 100, "{appended} batches of 30 KB in 20 MB");
         sleep(Duration::from_secs(3)).await;
-        assert!(dir::free_bytes(Path::new(DATA)).await.unwrap().0 >= 4 << 20);
+        assert!(dir::free_bytes(Path::new(DATA)).await.unwrap().free_bytes >= 4 << 20);
     });
 }
 
@@ -122,8 +122,8 @@ fn snapshot_on_full_disk_fails_with_disk_full() {
     solo(&mut sim, &config, move |started| async move {
         let log = started.log(0);
         let mut writer = log.begin_snapshot(0).await.unwrap();
-        let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
-        faults.disk_bytes(all - free);
+        let space = dir::free_bytes(Path::new(DATA)).await.unwrap();
+        faults.disk_bytes(space.total_bytes - space.free_bytes);
         sleep(Duration::from_secs(3)).await;
         assert!(started.storage.is_full());
         let errors = (
@@ -168,8 +168,8 @@ fn fill_disk_externally(seed: u64, before: usize) {
             let log = started.log(i32::try_from(count % 20).unwrap());
             fill(&started, &log, 1, 4000).await;
         }
-        let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
-        faults.disk_bytes(all - free);
+        let space = dir::free_bytes(Path::new(DATA)).await.unwrap();
+        faults.disk_bytes(space.total_bytes - space.free_bytes);
         append_until_full(&started, 20, 4000).await;
         // Give every background writer time to hit the full disk.
         sleep(Duration::from_secs(5)).await;
@@ -244,8 +244,8 @@ fn accepts_deletions_when_wal_cannot_grow() {
     solo(&mut sim, &config, move |started| async move {
         sleep(Duration::from_secs(1)).await;
         // Leave some space above the reserve, but not enough for another WAL file.
-        let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
-        faults.disk_bytes(all - free + (4 << 20) + (100 << 10));
+        let space = dir::free_bytes(Path::new(DATA)).await.unwrap();
+        faults.disk_bytes(space.total_bytes - space.free_bytes + (4 << 20) + (100 << 10));
         sleep(Duration::from_secs(2)).await;
         // Each append gets its own WAL batch, so the WAL fills long before the disk does.
         let acknowledged = append_until_full(&started, 3, 10).await;

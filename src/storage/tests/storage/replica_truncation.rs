@@ -233,5 +233,7 @@ fn epochs(log: &Log) -> Vec<(i32, i64)> {
     let ends = (1..10).filter_map(|epoch| log.epoch_end(epoch, log.log_end_offset().0));
     let mut ends: Vec<_> = ends.collect();
     ends.dedup();
-    ends
+    ends.iter()
+        .map(|end| (end.leader_epoch, end.end_offset))
+        .collect()
 }

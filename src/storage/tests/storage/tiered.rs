@@ -8,7 +8,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{CutKind, CutMoment, Simulation};
 use tailwater_shards::{dir, sleep, wall_clock_ms};
 use tailwater_storage::{
-    Durability, LocalRetention, Log, LogConfig, ReadError, RemoteSummary, StorageConfig, verify,
+    Durability, EpochStart, LocalRetention, Log, LogConfig, ReadError, RemoteSummary,
+    StorageConfig, verify,
 };
 
 use crate::cluster_node::{assert_verifies, node};
@@ -230,7 +231,11 @@ fn attach_is_atomic_at_every_io() {
         sim.cut_at_io(nth, moment, kind);
         let completed = node(&mut sim, &small(), |started| async move {
             let log = open(&started);
-            let epochs = [(1, 0), (4, 50), (6, 100)];
+            let epochs = [
+                EpochStart::new(1, 0),
+                EpochStart::new(4, 50),
+                EpochStart::new(6, 100),
+            ];
             log.attach_remote(3, &epochs, uploaded(100), drop)
                 .await
                 .unwrap();
@@ -248,9 +253,17 @@ fn attach_is_atomic_at_every_io() {
             match log.remote() {
                 None => assert_eq!(
                     (state, log.log_end_offset().0),
-                    ((0, 0, 0, vec![(1, 0)]), 20)
+                    ((0, 0, 0, vec![EpochStart::new(1, 0)]), 20)
                 ),
-                Some(_) => assert_eq!(state, (3, 100, 100, vec![(1, 3), (4, 50)])),
+                Some(_) => assert_eq!(
+                    state,
+                    (
+                        3,
+                        100,
+                        100,
+                        vec![EpochStart::new(1, 3), EpochStart::new(4, 50)]
+                    )
+                ),
             }
             assert_local_part_is_readable(&log).await;
         });

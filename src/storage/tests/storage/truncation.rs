@@ -12,7 +12,7 @@ use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
 use tailwater_shards::sim::{ProcessExit, Simulation};
 use tailwater_shards::{random_u64, sleep, spawn};
 use tailwater_storage::{
-    AbortedTransaction, Compaction, Durability, Log, LogConfig, ReadError, StorageError,
+    AbortedTransaction, Compaction, Durability, EpochEnd, Log, LogConfig, ReadError, StorageError,
     verify_directory,
 };
 
@@ -366,7 +366,7 @@ fn empty_epoch_survives_power_loss_and_is_truncated() {
         let log = open(&started, 0);
         assert_eq!(
             (log.last_epoch(), log.epoch_end(2, 9)),
-            (Some(7), Some((2, 3)))
+            (Some(7), Some(EpochEnd::new(2, 3)))
         );
         for (header, bytes) in [batch(3, 5, 1, 8), batch(2, 7, 1, 8)] {
             assert!(matches!(

@@ -19,8 +19,8 @@
 //!
 //! 1. `list` lists the journal's objects, after fencing its writer if the access mode asks for
 //!    that.
-//! 2. `read_some` loads their indexes, downloads the wanted sections, and returns the batches that
-//!    continue each cursor.
+//! 2. `read_next_objects` loads their indexes, downloads the wanted sections, and returns the
+//!    batches that continue each cursor.
 //! 3. `finish` checks that no committed record is missing, and moves each cursor to its next entry.
 //!
 //! Objects are put concurrently, so a crash can leave a gap: object 8 may exist without object 7.
@@ -49,7 +49,8 @@ use crate::{Bucket, Manifest, RemoteError};
 
 /// The objects whose indexes are loaded at a time.
 const CONCURRENT_INDEXES: usize = 64;
-/// The bytes from which no further download is started, unless the shard has little memory.
+/// The size of one round of concurrent downloads. The last download may exceed it. A shard with
+/// little memory uses a lower limit.
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 /// The most index entries in a [`JournalCache`], about 70 MB. It is emptied at the limit.
 const CACHED_SECTIONS_MAX: usize = 1 << 20;
@@ -203,7 +204,7 @@ impl JournalReader {
             // Continue the current scan, or begin the next.
             let (scan, result) = match self.scan.take() {
                 Some(mut scan) => {
-                    let result = Box::pin(self.read_some(&mut scan)).await;
+                    let result = Box::pin(self.read_next_objects(&mut scan)).await;
                     (scan, result)
                 }
                 None => {
@@ -307,7 +308,7 @@ impl JournalReader {
     }
 
     /// Downloads the next objects concurrently, and adds their batches to the output.
-    async fn read_some(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
+    async fn read_next_objects(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
         if scan.indexed.is_empty() {
             let numbers = scan
                 .listed

@@ -182,7 +182,7 @@ impl Journal {
         // `buffered` runs the puts concurrently, but yields their objects in order.
         let puts = objects
             .zip(stream::iter(0..))
-            .map(|(object, number)| self.store_watched(object, number));
+            .map(|(object, number)| self.store_reporting_stalls(object, number));
         let mut stored = pin!(puts.buffered(PUTS_MAX));
         while let Some(object) = stored.next().await {
             self.commit(&object);
@@ -215,7 +215,11 @@ impl Journal {
     }
 
     /// Calls [`Self::store`], and tells all streams if that stalls.
-    async fn store_watched(&self, mut object: PendingObject, number: u64) -> PendingObject {
+    async fn store_reporting_stalls(
+        &self,
+        mut object: PendingObject,
+        number: u64,
+    ) -> PendingObject {
         let mut storing = Box::pin(self.store(&mut object, number));
         if timeout(STALL_TIME, &mut storing).await.is_err() {
             let was_stalled = self.is_stalled();

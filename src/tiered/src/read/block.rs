@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_record::{BatchHeader, HEADER_BYTES, RecordError};
 use tailwater_shards::{DmaBuf, YieldBudget, yield_now};
 use tailwater_storage::AbortedTransaction;
 
@@ -17,6 +17,21 @@ use super::{ReadLimits, RemoteRead};
 /// keeps all of it alive, and that memory counts against the response. They are `DmaBuf`s, so that
 /// [`tailwater_shards::allocation_of`] can find the buffer of a slice.
 const BUFFER_BYTES: usize = 256 << 10;
+
+/// The reason why downloaded data is not a valid block.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BlockError {
+    #[error("{0}")]
+    Header(RecordError),
+    #[error("the batch at offset {offset} is truncated or out of order")]
+    MisplacedBatch { offset: i64 },
+    #[error("offset {offset} has leader epoch {epoch}, but {expected} in this replica's log")]
+    WrongEpoch {
+        offset: i64,
+        epoch: i32,
+        expected: i32,
+    },
+}
 
 /// The end of a batch.
 #[derive(Clone, Copy)]
@@ -35,14 +50,13 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Copies downloaded data and finds its batches, yielding periodically. Fails with a
-    /// description of the problem if the data is not a sequence of whole batches, or if `check`
-    /// rejects one of them.
+    /// Copies downloaded data and finds its batches, yielding periodically. Fails if the data is
+    /// not a sequence of whole batches, or if `check` rejects one of them.
     pub(super) async fn parse(
         data: Bytes,
         aborted: Vec<AbortedTransaction>,
-        check: impl Fn(&BatchHeader) -> Result<(), String>,
-    ) -> Result<Self, String> {
+        check: impl Fn(&BatchHeader) -> Result<(), BlockError>,
+    ) -> Result<Self, BlockError> {
         let bytes = data.len();
         let mut buffers = Vec::new();
         for part in data.chunks(BUFFER_BYTES) {
@@ -64,9 +78,7 @@ impl Block {
             let header = block.header_in(position..bytes)?;
             if header.base_offset < next_offset || header.total_bytes() > bytes - position {
                 let offset = header.base_offset;
-                return Err(format!(
-                    "the batch at offset {offset} is truncated or out of order"
-                ));
+                return Err(BlockError::MisplacedBatch { offset });
             }
             check(&header)?;
             position += header.total_bytes();
@@ -158,7 +170,7 @@ impl Block {
     }
 
     /// Parses the batch header at the start of `positions`.
-    fn header_in(&self, positions: Range<usize>) -> Result<BatchHeader, String> {
+    fn header_in(&self, positions: Range<usize>) -> Result<BatchHeader, BlockError> {
         let start = positions.start;
         let contiguous = &self.buffers[start / BUFFER_BYTES][start % BUFFER_BYTES..];
         let header = if contiguous.len() >= HEADER_BYTES {
@@ -167,7 +179,7 @@ impl Block {
             let slices = self.slices(start..positions.end.min(start + HEADER_BYTES));
             BatchHeader::parse(&slices.flatten().collect::<Vec<u8>>())
         };
-        header.map_err(|error| error.to_string())
+        header.map_err(BlockError::Header)
     }
 
     /// Returns the parts of the buffers that make up `positions`, without copying.

@@ -14,7 +14,7 @@ use tailwater_record::BatchHeader;
 use tailwater_storage::{AbortedTransaction, TopicPartition};
 
 use super::RemoteLog;
-use super::block::Block;
+use super::block::{Block, BlockError};
 use super::object_cache::ObjectCache;
 use crate::{Bucket, Manifest, PageRef, RemoteError, RemoteSegment, SegmentIndex};
 
@@ -249,17 +249,20 @@ impl Catalog {
             let offset = header.last_offset();
             let epoch = header.partition_leader_epoch;
             match log.owner.epoch_at(offset) {
-                Some(expected) if expected != epoch && offsets.contains(&offset) => Err(format!(
-                    "offset {offset} has leader epoch {epoch}, but {expected} in this replica's \
-                     log"
-                )),
+                Some(expected) if expected != epoch && offsets.contains(&offset) => {
+                    Err(BlockError::WrongEpoch {
+                        offset,
+                        epoch,
+                        expected,
+                    })
+                }
                 _ => Ok(()),
             }
         };
         let block = Block::parse(data, aborted, check).await;
-        block.map_err(|detail| RemoteError::Corrupt {
+        block.map_err(|error| RemoteError::Corrupt {
             object: format!("segment {} of {}", segment.base_offset, log.tp),
-            detail,
+            detail: error.to_string(),
         })
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! A *block* is a run of whole batches from one remote segment, and the unit of caching. A *reader*
 //! in the comments is a consumer that moves through the blocks, and the readers get equal *shares*
-//! of the cache's memory.
+//! of the cache's memory. The variables named `reader` are something else: the shard's one
+//! [`RemoteReader`], which serves all of them.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -196,7 +197,8 @@ impl Downloader {
         true
     }
 
-    /// Downloads the block of a cache entry that has memory. Removes the entry if the download
+    /// Downloads the block of a cache entry that has memory. `head` has the segment's first bytes
+    /// if they are already downloaded, and is otherwise empty. Removes the entry if the download
     /// fails.
     async fn download(
         &self,

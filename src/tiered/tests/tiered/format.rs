@@ -1,7 +1,7 @@
 //! Compatibility with stored buckets, and the rejection of altered objects.
 
 use tailwater_shards::Counter;
-use tailwater_storage::AbortedTransaction;
+use tailwater_storage::{AbortedTransaction, EpochStart};
 use tailwater_tiered::{Bucket, CHUNK_BYTES, ManifestKind, RemoteConfig, RemoteError};
 
 use crate::golden::{self, UNENCRYPTED};
@@ -33,7 +33,10 @@ fn reads_buckets_of_format_version_2() {
                 (manifest.kind, manifest.log_start, manifest.max_producer_id),
                 (ManifestKind::Tiered, 1, 7)
             );
-            assert_eq!(manifest.epochs, [(2, 1), (5, 4)]);
+            assert_eq!(
+                manifest.epochs,
+                [EpochStart::new(2, 1), EpochStart::new(5, 4)]
+            );
             assert_eq!(
                 (
                     manifest.pages.len(),

@@ -40,14 +40,18 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             timers: Timers::default(),
             ids_with_deferred: BTreeSet::new(),
             unwritten_markers: Vec::new(),
-            expiry: None,
-            scan_position: ScanPosition::None,
+            expiry_timer: None,
+            scan_position: ScanPosition::NotStarted,
             bytes: 0,
         }
     }
 
-    fn batch_and_snapshot_bytes(&self) -> (u64, u64) {
-        (self.config.batch_bytes_max, self.config.snapshot_bytes_min)
+    fn batch_bytes_max(&self) -> u64 {
+        self.config.batch_bytes_max
+    }
+
+    fn snapshot_bytes_min(&self) -> u64 {
+        self.config.snapshot_bytes_min
     }
 
     fn bytes(&self) -> u64 {
@@ -100,7 +104,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     fn replay_txn_marker(&mut self, _producer_id: i64, _commits: bool) {}
 
     fn prepare(&mut self, inputs: &StepContext, _topics: &dyn Topics) -> bool {
-        if self.scan_position == ScanPosition::All {
+        if self.scan_position == ScanPosition::Finished {
             return false;
         }
 
@@ -123,12 +127,12 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 };
                 let left_ms = u64::try_from(timeout_ms - open_ms).unwrap_or(0);
                 let at = inputs.now + Duration::from_millis(left_ms);
-                entry.timeout = Some(self.timers.set(at, Timer::Timeout(id)));
+                entry.timeout_timer = Some(self.timers.set(at, Timer::Timeout(id)));
             } else if entry.metadata.state.is_ending() {
                 self.unwritten_markers.push(id);
             }
         }
-        self.scan_position != ScanPosition::All
+        self.scan_position != ScanPosition::Finished
     }
 
     fn loaded(&mut self, inputs: &StepContext, topics: &dyn Topics) -> CoordinatorResult {
@@ -171,8 +175,9 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             match timer {
                 Timer::Timeout(id) => {
                     let entry = self.ids.get_mut(&id);
-                    if let Some(entry) = entry.filter(|entry| entry.timeout == Some(timer_id)) {
-                        entry.timeout = None;
+                    if let Some(entry) = entry.filter(|entry| entry.timeout_timer == Some(timer_id))
+                    {
+                        entry.timeout_timer = None;
                         tracing::info!(
                             target: STATE_TARGET,
                             transactional_id = truncated(&id),
@@ -189,8 +194,8 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 Timer::DeferTimeout(id) => {
                     self.ids_with_deferred.remove(&id);
                     let entry = self.ids.get_mut(&id);
-                    if let Some(entry) = entry.filter(|entry| entry.defer == Some(timer_id)) {
-                        entry.defer = None;
+                    if let Some(entry) = entry.filter(|entry| entry.defer_timer == Some(timer_id)) {
+                        entry.defer_timer = None;
                         for (to, request) in std::mem::take(&mut entry.deferred) {
                             outcome.replies.push((to, concurrent_txn_reply(&request)));
                         }
@@ -232,10 +237,11 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 
     fn check_invariants(&self) {
         let mut bytes = 0;
-        let mut timers = usize::from(self.expiry.is_some());
+        let mut timers = usize::from(self.expiry_timer.is_some());
         for (id, entry) in &self.ids {
             bytes += estimated_bytes(id, &entry.metadata);
-            timers += usize::from(entry.timeout.is_some()) + usize::from(entry.defer.is_some());
+            timers += usize::from(entry.timeout_timer.is_some())
+                + usize::from(entry.defer_timer.is_some());
 
             let state = entry.metadata.state;
             assert!(
@@ -247,7 +253,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 "{id}: deferred requests are missing from the cancellation index"
             );
             assert!(
-                entry.timeout.is_none() || state == State::Ongoing,
+                entry.timeout_timer.is_none() || state == State::Ongoing,
                 "{id}: timeout is set without an open transaction"
             );
             assert!(

@@ -116,8 +116,15 @@ pub const RECORD_BYTES_MAX: usize = 1 << 30;
 /// The maximum encoded size of a partition's fixed and tagged fields, in bytes.
 const PARTITION_BYTES: usize = 112;
 
-/// The buffer space reserved for the response header, and for each topic with its name, in bytes.
+/// The buffer space reserved for the response header and the top-level fields, in bytes.
+const HEADER_BYTES: usize = 64;
+
+/// The buffer space reserved for each topic with its name, in bytes.
 const TOPIC_BYTES: usize = 64;
+
+/// The tags of a partition's tagged fields.
+const DIVERGING_EPOCH_TAG: u32 = 0;
+const CURRENT_LEADER_TAG: u32 = 1;
 
 /// A streaming encoder for a fetch response. Everything except records is written to one buffer,
 /// which is split at the positions where record slices belong.
@@ -140,7 +147,8 @@ impl FetchResponseWriter {
     ) -> Self {
         let lengths = LengthEncoding::of(header.version >= 12);
         let mut out = Pieces::default();
-        out.buffer.reserve(2 * TOPIC_BYTES + PARTITION_BYTES);
+        out.buffer
+            .reserve(HEADER_BYTES + TOPIC_BYTES + PARTITION_BYTES);
 
         header.begin_response(&mut out.buffer);
         out.buffer.put_i32(throttle_time_ms);
@@ -268,15 +276,15 @@ fn put_tags(
 ) {
     buffer.put_varint(u32::from(diverging.is_some()) + u32::from(leader.is_some()));
     if let Some(diverging) = diverging {
-        // Tag 0 (DivergingEpoch), 13 bytes: epoch, end offset and an empty tagged-field section.
-        buffer.put_varint(0);
+        // The field has 13 bytes: epoch, end offset and an empty tagged-field section.
+        buffer.put_varint(DIVERGING_EPOCH_TAG);
         buffer.put_varint(13);
         buffer.put_i32(diverging.epoch);
         buffer.put_i64(diverging.end_offset);
         buffer.put_varint(0);
     }
     if let Some(leader) = leader {
-        put_current_leader(buffer, 1, leader);
+        put_current_leader(buffer, CURRENT_LEADER_TAG, leader);
     }
 }
 

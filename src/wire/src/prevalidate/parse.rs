@@ -30,8 +30,43 @@ pub(super) struct ParseError {
     pub(super) line: usize,
     /// The unparsed remainder of the line.
     pub(super) rest: String,
-    /// The error message.
-    pub(super) what: &'static str,
+    /// The defect.
+    pub(super) what: SchemaDefect,
+}
+
+/// The reason why a line of a schema file cannot be parsed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SchemaDefect {
+    #[error("unsupported API in heading")]
+    UnsupportedApi,
+    #[error("schema before the first API heading")]
+    SchemaBeforeHeading,
+    #[error("missing FIRST-LAST version range")]
+    MissingVersions,
+    #[error("duplicate schema for a version")]
+    DuplicateVersion,
+    #[error("trailing text after the schema")]
+    TrailingText,
+    #[error("unknown field type")]
+    UnknownType,
+    #[error("unterminated array")]
+    UnterminatedArray,
+    #[error("unknown in-memory size of array element")]
+    UnknownElementSize,
+    #[error("arrays of bytes or arrays are not supported")]
+    UnsupportedElement,
+    #[error(
+        "array elements must take at least one byte, so that the frame size limits their count"
+    )]
+    EmptyElement,
+    #[error("missing space between fields")]
+    MissingSpace,
+    #[error("missing field name")]
+    MissingName,
+    #[error("tag is not a number")]
+    InvalidTag,
+    #[error("missing field after tag")]
+    MissingTaggedField,
 }
 
 /// A function that returns the in-memory size of an array's element struct, given the API and the
@@ -62,12 +97,12 @@ impl SchemaTable {
             if let Some(heading) = line.strip_prefix("## ") {
                 api = Some(
                     heading_api(heading)
-                        .ok_or_else(|| error(line, "unsupported API in heading"))?,
+                        .ok_or_else(|| error(line, SchemaDefect::UnsupportedApi))?,
                 );
             } else if !line.is_empty() && !line.starts_with('#') {
-                let api = api.ok_or_else(|| error(line, "schema before the first API heading"))?;
-                let (versions, schema) = versions(line)
-                    .ok_or_else(|| error(line, "missing FIRST-LAST version range"))?;
+                let api = api.ok_or_else(|| error(line, SchemaDefect::SchemaBeforeHeading))?;
+                let (versions, schema) =
+                    versions(line).ok_or_else(|| error(line, SchemaDefect::MissingVersions))?;
 
                 // Parse the rest of the line, which must be exactly one schema.
                 let mut parser = Parser {
@@ -82,7 +117,7 @@ impl SchemaTable {
                     .map_err(|what| error(parser.rest, what))?;
 
                 if !table.insert(api, versions, schema) {
-                    return Err(error(line, "duplicate schema for a version"));
+                    return Err(error(line, SchemaDefect::DuplicateVersion));
                 }
             }
         }
@@ -112,7 +147,7 @@ struct Parser<'a> {
     path: Vec<&'a str>,
 }
 
-type Parsed<T> = Result<T, &'static str>;
+type Parsed<T> = Result<T, SchemaDefect>;
 
 impl<'a> Parser<'a> {
     /// Consumes `token` if the input starts with it, and returns whether it did.
@@ -141,7 +176,7 @@ impl<'a> Parser<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err("trailing text after the schema")
+            Err(SchemaDefect::TrailingText)
         }
     }
 
@@ -179,7 +214,7 @@ impl<'a> Parser<'a> {
                 lengths: LengthEncoding::Compact,
                 nullable: self.eat("?"),
             },
-            _ => return Err("unknown field type"),
+            _ => return Err(SchemaDefect::UnknownType),
         };
         Ok(schema)
     }
@@ -188,7 +223,7 @@ impl<'a> Parser<'a> {
     fn array(&mut self, lengths: LengthEncoding) -> Parsed<Schema> {
         let element = self.schema()?;
         if !self.eat("]") {
-            return Err("unterminated array");
+            return Err(SchemaDefect::UnterminatedArray);
         }
 
         // Find the memory that a decoded element takes, which prevalidation charges for each one.
@@ -196,18 +231,15 @@ impl<'a> Parser<'a> {
             Schema::Fixed(bytes) => *bytes,
             Schema::Str { .. } => size_of::<StrBytes>(),
             Schema::Struct(_) => (self.element_bytes)(self.api, &self.path.join("."))
-                .ok_or("unknown in-memory size of array element")?,
+                .ok_or(SchemaDefect::UnknownElementSize)?,
             Schema::Bytes { .. } | Schema::Array(_) => {
-                return Err("arrays of bytes or arrays are not supported");
+                return Err(SchemaDefect::UnsupportedElement);
             }
         };
 
         let element_bytes_min = element.bytes_min();
         if element_bytes_min == 0 {
-            return Err(
-                "array elements must take at least one byte, so that the frame size limits their \
-                 count",
-            );
+            return Err(SchemaDefect::EmptyElement);
         }
 
         let nullable = self.eat("?");
@@ -237,7 +269,7 @@ impl<'a> Parser<'a> {
                 }
             }
             if !self.eat(" ") && !self.rest.starts_with(')') {
-                return Err("missing space between fields");
+                return Err(SchemaDefect::MissingSpace);
             }
         }
 
@@ -253,7 +285,7 @@ impl<'a> Parser<'a> {
     fn named(&mut self) -> Parsed<Schema> {
         let name = self.word();
         if name.is_empty() || !self.eat(":") {
-            return Err("missing field name");
+            return Err(SchemaDefect::MissingName);
         }
         self.path.push(name);
         let schema = self.schema();
@@ -266,9 +298,9 @@ impl<'a> Parser<'a> {
         let mut known = Vec::new();
         if self.eat("{") {
             while !self.eat("}") {
-                let tag = self.word().parse().map_err(|_| "tag is not a number")?;
+                let tag = self.word().parse().map_err(|_| SchemaDefect::InvalidTag)?;
                 if !self.eat("=") {
-                    return Err("missing field after tag");
+                    return Err(SchemaDefect::MissingTaggedField);
                 }
                 known.push((tag, self.named()?));
                 self.eat(" ");

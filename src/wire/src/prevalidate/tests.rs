@@ -79,7 +79,7 @@ fn schema_parse_errors_report_the_line() {
         ("## 3 Metadata\n0-1 (~{x=a:i8})", "tag is not a number"),
     ] {
         let error = SchemaTable::parse(text).unwrap_err();
-        assert_eq!(error.what, what, "{text}");
+        assert_eq!(error.what.to_string(), what, "{text}");
         assert_eq!(error.line, text.lines().count());
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::offsets::{DeleteRecords, OffsetQuery};
-use tailwater_metadata::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use tailwater_metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
 use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
@@ -150,7 +152,7 @@ async fn configure(
             kind: ResourceKind::Topic,
             name: topic.name.to_string(),
         },
-        alteration: Alteration::Operations(vec![(name.to_owned(), 0, Some(value.to_owned()))]),
+        alteration: Alteration::Operations(vec![ConfigOperation::set(name, value)]),
     };
     let outcome = broker.alter_configs(vec![change], false).await;
     if outcome.first().is_some_and(|(_, altered)| altered.is_ok()) {

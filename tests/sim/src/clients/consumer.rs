@@ -14,7 +14,7 @@ use tailwater_record::{
     BatchHeader, Limits, RecordStream, TimestampType, Workspace, batches, crc_is_valid,
 };
 
-use tailwater_shards::{allocation_of, sleep, spawn};
+use tailwater_shards::{Allocation, allocation_of, sleep, spawn};
 
 use super::{Client, tp_of};
 use crate::checker::is_remote;
@@ -125,8 +125,11 @@ fn kept_bytes(outcome: &FetchOutcome) -> usize {
     let slices = outcome.partitions.iter().flat_map(|part| &part.records);
     let mut buffers = BTreeMap::new();
     for slice in slices {
-        let own = (slice.as_ptr().addr(), slice.len());
-        let (address, bytes) = allocation_of(slice).unwrap_or(own);
+        let own = Allocation {
+            address: slice.as_ptr().addr(),
+            bytes: slice.len(),
+        };
+        let Allocation { address, bytes } = allocation_of(slice).unwrap_or(own);
         buffers.insert(address, bytes);
     }
     buffers.values().sum()
@@ -221,7 +224,9 @@ fn to_fetched(
         high_watermark: part.high_watermark,
         last_stable: part.last_stable_offset,
         log_start: part.log_start_offset,
-        diverging: part.diverging_epoch,
+        diverging: part
+            .diverging_epoch
+            .map(|end| (end.leader_epoch, end.end_offset)),
         batches,
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::produce::ProduceParams;
+use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_metadata::TopicTarget;
 use tailwater_partition::Isolation;
 use tailwater_record::{
@@ -52,7 +52,11 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
     let ids: Vec<u64> = records.iter().map(|record| record.id).collect();
     world.report(Event::KeyedSent { tp, records });
     let acks = produce.acks;
-    let batch = (TopicTarget::Known(tp.0), tp.1, builder.build());
+    let batch = PartitionBatch {
+        topic: TopicTarget::Known(tp.0),
+        partition: tp.1,
+        batch: builder.build(),
+    };
     let submitted = broker.submit_produce(ProduceParams::new(acks, TIMEOUT), [batch]);
     let outcome = submitted.await.wait_for_results().await;
     if let Some(Ok(produced)) = outcome.into_iter().next() {

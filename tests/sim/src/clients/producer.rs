@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::Broker;
-use tailwater_broker::produce::ProduceParams;
+use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_metadata::{TopicTarget, error_code as code};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::{sleep, spawn, wall_clock_ms};
@@ -293,7 +293,11 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         let tp = model.batches[part.batch].tp;
         drop(model);
         world.report(event);
-        batches.push((TopicTarget::Known(tp.0), tp.1, body));
+        batches.push(PartitionBatch {
+            topic: TopicTarget::Known(tp.0),
+            partition: tp.1,
+            batch: body,
+        });
     }
     let turn = client.answers.ask();
     let reply = broker

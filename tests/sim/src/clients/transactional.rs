@@ -6,9 +6,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::produce::ProduceParams;
+use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_broker::transaction::{
-    AddPartitions, EndRequest, Partitions, ProducerTransaction, TransactionError,
+    AddPartitions, EndRequest, Partitions, ProducerIdAndEpoch, ProducerTransaction,
+    TransactionError,
 };
 use tailwater_group::{CommitOffsets, OffsetToCommit, TopicRef};
 use tailwater_metadata::TopicTarget;
@@ -28,7 +29,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A producer's state for one transactional ID.
 #[derive(Debug)]
 pub(super) struct Producer {
-    given: (i64, i16),
+    given: ProducerIdAndEpoch,
     /// The number of the open transaction, if any.
     open: Option<u64>,
     /// The next sequence of each partition.
@@ -157,7 +158,11 @@ impl StepRunner<'_> {
 
     /// Sends AddPartitionsToTxn, which older clients do before writing to a partition.
     async fn add(&self, partitions: Partitions) -> bool {
-        let Some((producer_id, epoch)) = self.with(|producer| producer.given) else {
+        let Some(ProducerIdAndEpoch {
+            id: producer_id,
+            epoch,
+        }) = self.with(|producer| producer.given)
+        else {
             return false;
         };
         let add = AddPartitions {
@@ -201,7 +206,7 @@ impl StepRunner<'_> {
             *next += 1;
             (producer.given, sequence)
         });
-        let Some(((id, epoch), sequence)) = sent else {
+        let Some((ProducerIdAndEpoch { id, epoch }, sequence)) = sent else {
             return;
         };
         let value = format!("{transaction}:{record}");
@@ -221,7 +226,11 @@ impl StepRunner<'_> {
     async fn send(&self, tp: Tp, batch: BatchBuilder, transaction: u64, record: u64) {
         let mut terms = ProduceParams::new(-1, PRODUCE_TIMEOUT);
         terms.transaction = Some(self.transaction());
-        let batch = (TopicTarget::Known(tp.0), tp.1, batch.build());
+        let batch = PartitionBatch {
+            topic: TopicTarget::Known(tp.0),
+            partition: tp.1,
+            batch: batch.build(),
+        };
         let reply = self.broker.submit_produce(terms, [batch]).await;
         let client = self.client.clone();
         let id = self.id;
@@ -316,7 +325,14 @@ impl StepRunner<'_> {
             producer.is_ending = true;
             (producer.given, producer.must_abort)
         });
-        let Some(((producer_id, epoch), must_abort)) = state else {
+        let Some((
+            ProducerIdAndEpoch {
+                id: producer_id,
+                epoch,
+            },
+            must_abort,
+        )) = state
+        else {
             return;
         };
         let commits = commits && !must_abort;
@@ -345,7 +361,7 @@ impl StepRunner<'_> {
 
     /// Sends EndTxn, retrying on retriable errors. Returns the producer ID and epoch, or `None` if
     /// the producer cannot continue.
-    async fn end_with_retries(&self, ending: EndRequest) -> Option<(i64, i16)> {
+    async fn end_with_retries(&self, ending: EndRequest) -> Option<ProducerIdAndEpoch> {
         let until = now() + WAIT_MAX;
         while now() < until {
             match self.broker.end_transaction(ending.clone()).await {
@@ -362,7 +378,7 @@ impl StepRunner<'_> {
         None
     }
 
-    fn ended(&self, given: (i64, i16)) {
+    fn ended(&self, given: ProducerIdAndEpoch) {
         let is_lost = self.with(|producer| {
             // Without a producer epoch bump, the producer can only continue if it knows each
             // partition's next sequence.

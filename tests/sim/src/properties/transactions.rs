@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tailwater_broker::transaction::ProducerIdAndEpoch;
+
 use super::Property;
 use crate::event::{Event, TransactionsRead};
 use crate::model::Model;
@@ -13,7 +15,7 @@ use crate::model::Model;
 struct TxnModel {
     id: u8,
     /// The producer ID and epoch at the start of the transaction.
-    given: (i64, i16),
+    given: ProducerIdAndEpoch,
     /// Acknowledged records by partition.
     wrote: BTreeMap<i32, BTreeSet<u64>>,
     has_offset: bool,

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use tailwater_broker::produce::ProduceParams;
+use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_metadata::{MetadataImage, TopicTarget};
 use tailwater_record::BatchBuilder;
 use tailwater_shards::{ShardId, shard, spawn};
@@ -57,7 +57,14 @@ fn produce_from_first_shard(
             spawn("produce", async move {
                 let params = ProduceParams::new(-1, ms(20_000));
                 let batch = build_batch(BatchBuilder::new(), [("key", "value")]);
-                let produce = broker.submit_produce(params, [(topic, partition, batch)]);
+                let produce = broker.submit_produce(
+                    params,
+                    [PartitionBatch {
+                        topic,
+                        partition,
+                        batch,
+                    }],
+                );
                 let outcomes = produce.await.wait_for_results().await;
                 results.borrow_mut().push(outcomes[0].is_ok());
             })

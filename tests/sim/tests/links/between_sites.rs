@@ -403,7 +403,7 @@ fn switchover_and_cancellation_never_leave_both_sides_writable() {
 fn syncs_the_start_offsets_of_share_groups() {
     let mut sites = linked();
     for (at_source, expected) in [(50, 1), (0, 0)] {
-        let offsets = [((TOPIC.into(), 0), at_source)].into();
+        let offsets = [(tailwater_client::TopicPartition::new(TOPIC, 0), at_source)].into();
         sites
             .admin(SOURCE, async move |client| {
                 client.reset_share_offsets("queue", &offsets).await
@@ -411,7 +411,10 @@ fn syncs_the_start_offsets_of_share_groups() {
             .unwrap();
         sites.act(MIRROR, &LinkAction::Sync);
         let found = sites.admin(MIRROR, async |client| client.share_offsets("queue").await);
-        assert_eq!(found.unwrap()[&(TOPIC.into(), 0)].start_offset, expected);
+        assert_eq!(
+            found.unwrap()[&tailwater_client::TopicPartition::new(TOPIC, 0)].start_offset,
+            expected
+        );
     }
 }
 

@@ -6,7 +6,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Address, Client, Config, ConfigChange, Consumer, Error, OffsetQuery};
+use tailwater_client::{
+    Address, Client, Config, ConfigChange, Consumer, Error, OffsetLookup, OffsetQuery,
+};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{ACTION_CONFIG, LinkStatus, TopicStatus};
 use tailwater_server::{ListenerConfig, PollMode, ServerConfig, ServerContext};
@@ -194,13 +196,13 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
     let bounds = client.bounds(&topic).await?;
     let latest = bounds
         .keys()
-        .map(|index| (TOPIC.into(), *index, OffsetQuery::Latest));
+        .map(|index| OffsetLookup::new(TOPIC.into(), *index, OffsetQuery::Latest));
     let stable_ends = client.offsets_or_end(&Vec::from_iter(latest)).await?;
     let found: Vec<_> = topic
         .partitions
         .iter()
         .zip(stable_ends)
-        .map(|(of, stable_end)| (of.leader_epoch, (bounds[&of.index].0, stable_end)))
+        .map(|(of, stable_end)| (of.leader_epoch, (bounds[&of.index].start, stable_end)))
         .collect();
     let wanted: Vec<_> = partitions
         .iter()

@@ -24,7 +24,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_partition::{
-    FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
+    EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
     PartitionTable, ReadRange, Records, TailRead, TailSnapshotCell,
 };
 use tailwater_shards::{ReadyMarker, YieldBudget};
@@ -45,7 +45,7 @@ pub(crate) struct ReadRequest {
     /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
     /// The watch set ID, which identifies the fetch that registers the watches.
-    pub(crate) set: u64,
+    pub(crate) watch_set: u64,
     /// Whether the fetch has a session, in which case its partition watches stay registered after
     /// the response.
     pub(crate) in_session: bool,
@@ -81,7 +81,7 @@ pub(crate) struct ReadOutcome {
     pub(crate) high_watermark: i64,
     pub(crate) last_stable_offset: i64,
     pub(crate) log_start_offset: i64,
-    pub(crate) diverging_epoch: Option<(i32, i64)>,
+    pub(crate) diverging_epoch: Option<EpochEnd>,
     pub(crate) leader_epoch: Option<i32>,
     pub(crate) preferred_read_replica: Option<i32>,
     pub(crate) records: Parts<Bytes>,
@@ -100,7 +100,7 @@ pub(crate) struct ReadOutcome {
     /// If `starved`, the size of that batch, or 0 if it is unknown.
     pub(crate) oversized_batch_bytes: usize,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
-    pub(crate) more: bool,
+    pub(crate) hit_fetch_limit: bool,
     /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read
     /// cache.
     pub(crate) needs_prefetch: bool,
@@ -151,7 +151,7 @@ impl ReadOutcome {
             next_offset: offsets.high_watermark,
             starved: false,
             oversized_batch_bytes: 0,
-            more: false,
+            hit_fetch_limit: false,
             needs_prefetch: false,
             is_tiered: false,
         }
@@ -320,8 +320,8 @@ impl ReadProgress {
             }) => ReadOutcome {
                 starved: read.bytes == 0,
                 oversized_batch_bytes: read.oversized_batch_bytes,
-                // `more` is set only if the fetch's limit, not the partition's, ended the read.
-                more: has_more && self.retained.bytes_left() < part.bytes_max,
+                // The fetch's limit ended the read only if it was below the partition's limit.
+                hit_fetch_limit: has_more && self.retained.bytes_left() < part.bytes_max,
                 bytes: read.bytes,
                 next_offset: read.next,
                 records: self
@@ -361,7 +361,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
             &broker.partitions,
             part,
             request.isolation,
-            request.set,
+            request.watch_set,
             request.in_session,
         ));
     }
@@ -380,7 +380,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
         if request.mode == ReadMode::SmallCached {
             progress.outcomes.push(ReadOutcome {
                 starved: true,
-                more: true,
+                hit_fetch_limit: true,
                 ..ReadOutcome::empty(uncached.partition.offsets())
             });
             continue;
@@ -394,7 +394,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
 }
 
 /// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions
-/// concurrently. Has no results.
+/// concurrently. Returns no outcomes.
 async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadOutcome> {
     // Start the prefetches, until they cover the byte limit.
     let mut started = Vec::new();
@@ -426,7 +426,7 @@ fn watch_and_validate(
     partitions: &RefCell<PartitionTable>,
     part: ReadPart,
     isolation: Isolation,
-    set: u64,
+    watch_set: u64,
     in_session: bool,
 ) -> Validated {
     let partition = match (partitions.borrow().find(part.tp), &part.reader) {
@@ -447,8 +447,8 @@ fn watch_and_validate(
             Reader::Follower {
                 wakes_on_high_watermark,
                 ..
-            } => partition.watch_as_follower(set, marker, wakes_on_high_watermark),
-            _ => partition.watch(set, marker, in_session),
+            } => partition.watch_as_follower(watch_set, marker, wakes_on_high_watermark),
+            _ => partition.watch(watch_set, marker, in_session),
         }
     }
 
@@ -489,7 +489,7 @@ fn watch_and_validate(
             ..empty()
         },
         Ok(FetchStart::Diverging(end)) => ReadOutcome {
-            diverging_epoch: Some((end.leader_epoch, end.end_offset)),
+            diverging_epoch: Some(end),
             ..empty()
         },
         Err(error) => rejection(error, &part.reader),
@@ -579,7 +579,7 @@ pub(crate) async fn read_as_leader(
         mode: ReadMode::Reserved,
         slack_max: crate::response_memory::SLACK_BYTES,
         // No watch is registered, so the watch set ID is unused.
-        set: 0,
+        watch_set: 0,
         in_session: false,
         parts: Parts::from_buf([part]),
     };

@@ -84,9 +84,9 @@ pub(super) enum ReadRetryReason {
 /// The reads of one pass, each with its slot index, grouped by owning shard.
 type ReadsByShard = ByShard<(usize, ReadPart)>;
 
-/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots
-/// (shared copies of the newest batches) or with one message per shard. If `watch` is set, also
-/// watches the partitions for new records.
+/// Reads the ready partitions: this shard's directly, and those of other shards from their tail
+/// snapshots (shared copies of the newest batches) or with one message per shard. If `watch` is
+/// set, also watches the partitions for new records.
 ///
 /// Returns an error if the pass must be repeated, because it needs a prefetch or cannot serve the
 /// first partition that has data. That partition has waited longest and must not be starved by the
@@ -118,7 +118,7 @@ pub(super) async fn read_partitions(
     let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
 
     // Builds one shard's request. `first_batch_may_exceed` lets its first batch exceed `bytes_max`.
-    let set = partitions.borrow().id;
+    let watch_set = partitions.borrow().id;
     let has_reservation = mode != ReadMode::SmallCached;
     let request = |parts, bytes_max, first_batch_may_exceed, slack_max| ReadRequest {
         isolation: params.isolation,
@@ -130,19 +130,19 @@ pub(super) async fn read_partitions(
         },
         mode,
         slack_max,
-        set,
+        watch_set,
         in_session: params.in_session,
         parts,
     };
 
     // Read from all owning shards in parallel. Split the byte limit between them, so that together
     // they do not exceed it.
-    let owners = by_shard.len().max(1);
-    let slack_max = SLACK_BYTES / owners;
+    let owner_count = by_shard.len().max(1);
+    let slack_max = SLACK_BYTES / owner_count;
     let request_of = |parts| {
         // Only a shard that supplies the whole response may exceed the limit.
-        let first_batch_may_exceed = has_reservation && owners == 1 && snapshot_bytes == 0;
-        let shard_bytes_max = (bytes_max - snapshot_bytes) / owners;
+        let first_batch_may_exceed = has_reservation && owner_count == 1 && snapshot_bytes == 0;
+        let shard_bytes_max = (bytes_max - snapshot_bytes) / owner_count;
         request(parts, shard_bytes_max, first_batch_may_exceed, slack_max)
     };
     read_all(broker, params, by_shard, request_of, &mut found).await;
@@ -153,7 +153,8 @@ pub(super) async fn read_partitions(
     }
 
     // Give the unused bytes to the shards whose part of the limit was too small.
-    let is_limited = owners > 1 && has_reservation && results.values().any(|outcome| outcome.more);
+    let hit_limit = |outcome: &ReadOutcome| outcome.hit_fetch_limit;
+    let is_limited = owner_count > 1 && has_reservation && results.values().any(hit_limit);
     if is_limited && !results.needs_prefetch() {
         let request = |parts, bytes_max| request(parts, bytes_max, false, slack_max);
         Box::pin(refill::refill(
@@ -173,7 +174,7 @@ pub(super) async fn read_partitions(
 
     let found_bytes = results.bytes();
     assert!(
-        owners == 1 || found_bytes <= bytes_max,
+        owner_count == 1 || found_bytes <= bytes_max,
         "read exceeded the fetch's byte limit"
     );
     if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
@@ -183,11 +184,13 @@ pub(super) async fn read_partitions(
     // Reread the first starved partition alone, so that the fetch makes progress. If that partition
     // has been deleted meanwhile, move on to the next starved one. Each is reread at most once.
     while has_reservation && let Some(slot_index) = starved_first(&ready, &results) {
-        let outcome = match part_of(broker, params, &image, partitions, slot_index, false) {
+        let part = read_part_for_slot(broker, params, &image, partitions, slot_index, false);
+        let outcome = match part {
             Err(rejected) => *rejected,
             Ok(part) => {
                 let owner = broker.owner(part.tp);
                 let bytes_left = bytes_max.saturating_sub(found_bytes);
+                // The first batch may exceed the bytes that are left.
                 let request = request(Parts::from_iter([part]), bytes_left, true, slack_max);
                 read_one(broker, params, owner, request).await
             }
@@ -223,20 +226,29 @@ pub(super) async fn prefetch_partitions(
 ) {
     let ready = partitions.borrow_mut().take_ready();
     let ignored = &mut Parts::new();
-    // Register no watches, and let the tail snapshots serve no records.
-    let by_shard = group_by_shard(broker, partitions, params, &ready, false, 0, ignored);
+    let watch = false;
+    let snapshot_bytes_max = 0;
+    let by_shard = group_by_shard(
+        broker,
+        partitions,
+        params,
+        &ready,
+        watch,
+        snapshot_bytes_max,
+        ignored,
+    );
 
-    let set = partitions.borrow().id;
-    let owners = by_shard.len().max(1);
+    let watch_set = partitions.borrow().id;
+    let owner_count = by_shard.len().max(1);
     let request_of = |parts| ReadRequest {
         isolation: params.isolation,
         // Load at least `FETCH_BYTES_MIN` per shard. A shard's equal part may be too small, in
         // which case its read is repeated with a higher limit.
-        bytes_max: (bytes_max / owners).max(bytes_max.min(FETCH_BYTES_MIN)),
+        bytes_max: (bytes_max / owner_count).max(bytes_max.min(FETCH_BYTES_MIN)),
         first_batch_bytes_max: 0,
         mode: ReadMode::Prefetch,
         slack_max: 0,
-        set,
+        watch_set,
         in_session: params.in_session,
         parts,
     };
@@ -270,7 +282,7 @@ fn group_by_shard(
     let image = broker.image();
     let mut by_shard = ReadsByShard::new();
     for &slot_index in ready {
-        let part = match part_of(broker, params, &image, partitions, slot_index, watch) {
+        let part = match read_part_for_slot(broker, params, &image, partitions, slot_index, watch) {
             Ok(part) => part,
             Err(rejected) => {
                 found.push((slot_index, *rejected));
@@ -327,10 +339,10 @@ async fn read_all(
     request: impl Fn(Parts<ReadPart>) -> ReadRequest,
     found: &mut Parts<(usize, ReadOutcome)>,
 ) {
-    // Send to remote shards first and collect their results last, so that they work in parallel
+    // Send to the other shards first and collect their results last, so that they work in parallel
     // with this shard.
     by_shard.sort_unstable_by_key(|(owner, _)| *owner == broker.shard);
-    let is_remote = by_shard
+    let is_cross_shard = by_shard
         .first()
         .is_some_and(|(owner, _)| *owner != broker.shard);
 
@@ -348,7 +360,7 @@ async fn read_all(
             found.extend(slot_indexes.into_iter().zip(reading.await));
         }
     };
-    params.await_reads(is_remote, responses).await;
+    params.await_reads(is_cross_shard, responses).await;
 }
 
 /// Runs a request for a single partition on its owning shard, and returns the result.
@@ -393,7 +405,7 @@ async fn start_read(
 /// Builds one partition's read request for its owning shard, including a new watch if `watch` is
 /// set and the partition has none yet. If the outcome is known without a read, returns that outcome
 /// as `Err`.
-fn part_of(
+fn read_part_for_slot(
     broker: &BrokerShard,
     params: &FetchParams,
     image: &MetadataImage,

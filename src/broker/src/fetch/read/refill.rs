@@ -69,7 +69,9 @@ pub(super) async fn refill(
         };
         read_all(broker, params, reads, request, &mut found).await;
 
-        let is_limit_reached = found.iter().any(|(_, read)| read.more || read.starved);
+        let is_limit_reached = found
+            .iter()
+            .any(|(_, read)| read.hit_fetch_limit || read.starved);
         for (slot_index, outcome) in found {
             total += outcome.bytes;
             if let Some(before) = results.get_mut(slot_index) {
@@ -98,7 +100,7 @@ fn slots_of_limited_shards(
     for (rank, &slot_index) in ready.iter().enumerate() {
         if let Some(slot) = partitions.slot(slot_index)
             && let Some(outcome) = results.get(slot_index)
-            && (outcome.bytes > 0 || outcome.more)
+            && (outcome.bytes > 0 || outcome.hit_fetch_limit)
         {
             let tp = TopicPartition::new(slot.topic_id, slot.request.partition);
             items_of(&mut by_shard, broker.owner(tp)).push(rank);
@@ -106,7 +108,11 @@ fn slots_of_limited_shards(
     }
 
     // Keep the shards that have more data, ordered by their first slot.
-    let is_limited = |rank: &usize| results.get(ready[*rank]).is_some_and(|read| read.more);
+    let is_limited = |rank: &usize| {
+        results
+            .get(ready[*rank])
+            .is_some_and(|read| read.hit_fetch_limit)
+    };
     by_shard.retain(|(_, ranks)| ranks.iter().any(is_limited));
     by_shard.sort_unstable_by_key(|(_, ranks)| ranks[0]);
 

@@ -158,7 +158,7 @@ impl BackupContents {
     }
 
     /// Captures an image. Takes time in proportion to the number of partitions, so call it off the
-    /// shard.
+    /// shard's thread.
     pub(crate) fn capture(image: &MetadataImage, generation: u64) -> Self {
         let mut epoch_max = i32::try_from(generation).unwrap_or(i32::MAX);
         let mut topics = BTreeMap::new();
@@ -337,27 +337,27 @@ impl MetadataBackup {
             MetadataError::StoredMetadata(format!("unknown {what} {value}"))
         };
 
-        let mut from = Reader::new(bytes);
-        match from.u8()? {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
             FORMAT_VERSION => {}
             other => return Err(unknown("format version", other)),
         }
 
-        let written_ms = from.i64()?;
+        let written_ms = reader.i64()?;
         let provenance = Provenance {
-            generation: from.u64()?,
-            version: from.u64()?,
-            node_id: from.i32()?,
-            incarnation: from.uuid()?,
+            generation: reader.u64()?,
+            version: reader.u64()?,
+            node_id: reader.i32()?,
+            incarnation: reader.uuid()?,
         };
-        let epoch_bound = from.i32()?;
+        let epoch_bound = reader.i32()?;
 
         let mut topics = BTreeMap::new();
-        for _ in 0..from.count(TOPIC_ENTRY_BYTES)? {
-            let id = from.uuid()?;
-            let partitions = from.i32()?;
-            let replication_factor = from.u16()?;
-            let kind = match from.u8()? {
+        for _ in 0..reader.count(TOPIC_ENTRY_BYTES)? {
+            let id = reader.uuid()?;
+            let partitions = reader.i32()?;
+            let replication_factor = reader.u16()?;
+            let kind = match reader.u8()? {
                 0 => None,
                 1 => Some(ManifestKind::Tiered),
                 2 => Some(ManifestKind::Snapshot),
@@ -373,10 +373,10 @@ impl MetadataBackup {
             );
         }
 
-        let records = (0..from.count(RECORD_BYTES_MIN)?)
-            .map(|_| from.bytes().map(|record| bytes.slice_ref(record)));
+        let records = (0..reader.count(RECORD_BYTES_MIN)?)
+            .map(|_| reader.bytes().map(|record| bytes.slice_ref(record)));
         let records = records.collect::<Result<_, _>>()?;
-        from.finish()?;
+        reader.finish()?;
 
         Ok(Self {
             number,

@@ -7,7 +7,7 @@
 //! missing.
 //!
 //! A cluster that was restored, or started from disk snapshots, has the same ID and bucket as its
-//! original. If such another cluster wrote the newest backup, there is a *conflict*, and this node
+//! original. If such a second cluster wrote the newest backup, there is a *conflict*, and this node
 //! stops all its uploads and deletions.
 //!
 //! # Terms
@@ -117,7 +117,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         checked_version: None,
         next_refresh: now(),
         has_conflict: false,
-        claimed_in: None,
+        claimed_generation: None,
     };
     spawn("metadata backup", Box::pin(task.run())).detach();
 }
@@ -139,7 +139,7 @@ struct BackupTask {
     /// stays set for the generation.
     has_conflict: bool,
     /// The generation in which this node has claimed the bucket.
-    claimed_in: Option<u64>,
+    claimed_generation: Option<u64>,
 }
 
 impl BackupTask {
@@ -148,7 +148,7 @@ impl BackupTask {
         self.wait_for_leaders().await;
 
         let mut next_warning = now();
-        let mut next_alarm = now();
+        let mut next_conflict_log = now();
         let mut generation = self.broker.bucket_generation();
         while !self.broker.is_stopping() {
             // Start afresh in a new generation, which a cluster enters when it takes the bucket
@@ -159,10 +159,10 @@ impl BackupTask {
                 self.next_refresh = now();
             }
 
-            // Keep the backup up to date. After a conflict, only raise an alarm periodically,
-            // unless the operator has left the bucket to the other cluster (`Detached`).
-            let conflict = self.broker.settings().bucket_conflict;
-            if !self.has_conflict && conflict == BucketConflict::None {
+            // Keep the backup up to date. After a conflict, only log an error periodically, unless
+            // the operator has left the bucket to the other cluster (`Detached`).
+            let recorded_conflict = self.broker.settings().bucket_conflict;
+            if !self.has_conflict && recorded_conflict == BucketConflict::None {
                 if let Err(error) = self.update().await {
                     count(Counter::RemoteMetadataBackupErrors);
                     if now() >= next_warning {
@@ -175,7 +175,8 @@ impl BackupTask {
                     }
                 }
 
-                // A shutdown also ends the wait for the claim, which is no conflict.
+                // A shutdown interrupts the claim, which then looks like a conflict. Return before
+                // that is reported.
                 if self.broker.is_stopping() {
                     return;
                 }
@@ -187,8 +188,8 @@ impl BackupTask {
                         .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
                         .await;
                 }
-            } else if conflict != BucketConflict::Detached && now() >= next_alarm {
-                next_alarm = now() + LOG_INTERVAL;
+            } else if recorded_conflict != BucketConflict::Detached && now() >= next_conflict_log {
+                next_conflict_log = now() + LOG_INTERVAL;
                 count(Counter::RemoteMetadataBackupConflicts);
                 tracing::error!(
                     help = "tailwater cluster bucket --help",
@@ -490,13 +491,13 @@ impl BackupTask {
 
         // Claim the bucket once per generation.
         let generation = self.broker.bucket_generation();
-        if !self.has_conflict && self.claimed_in != Some(generation) {
+        if !self.has_conflict && self.claimed_generation != Some(generation) {
             let last_writer = latest
                 .as_ref()
                 .and_then(|backup| self.unknown_writer(backup));
             self.has_conflict =
                 !Box::pin(claim::acquire(&self.broker, bucket, last_writer)).await?;
-            self.claimed_in = Some(generation);
+            self.claimed_generation = Some(generation);
         }
 
         // A node with a conflict publishes no backup, which blocks all its writes.
@@ -522,30 +523,30 @@ impl BackupTask {
     /// Returns whether a restore, or a copy of this cluster, wrote `backup`.
     async fn is_foreign(&self, backup: &MetadataBackup) -> Result<bool, BackupError> {
         let image = self.broker.image();
-        let other = backup.provenance;
+        let theirs = backup.provenance;
         let own = self.provenance(&image).expect("a node stays in its images");
-        if other.generation > own.generation {
+        if theirs.generation > own.generation {
             return Ok(true);
         }
 
         // On a standalone broker, the backup is foreign if the data directory never recorded its
         // number, or if another process wrote it in this generation.
-        let is_same_generation = other.generation == own.generation;
+        let is_same_generation = theirs.generation == own.generation;
         let Some(cluster) = image.cluster() else {
             let recorded = self.broker.storage.load_backup_number().await?;
             return Ok(recorded.is_some_and(|recorded| backup.number > recorded)
-                || (is_same_generation && other.incarnation != own.incarnation));
+                || (is_same_generation && theirs.incarnation != own.incarnation));
         };
 
         // In a cluster, compare the backup's writer with the registration under its node ID. The
         // broker epoch is the metadata version of the registration. Suppose node 2 registered at
         // version 40 and is still registered. A backup of version 55 by node 2 must then have that
         // registration's incarnation, or else a copy wrote it.
-        let is_other_process = cluster.broker(other.node_id).is_some_and(|writer| {
-            writer.epoch.unsigned_abs() < other.version
-                && writer.identity.incarnation != other.incarnation
+        let is_other_process = cluster.broker(theirs.node_id).is_some_and(|writer| {
+            writer.epoch.unsigned_abs() < theirs.version
+                && writer.identity.incarnation != theirs.incarnation
         });
-        Ok(is_same_generation && other.version <= own.version && is_other_process)
+        Ok(is_same_generation && theirs.version <= own.version && is_other_process)
     }
 
     /// Makes `latest` the newest known backup, on all shards.

@@ -6,8 +6,8 @@ use crate::producer::queue::Sequence;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn partition() -> Position {
-    (Arc::from("t"), 0)
+fn partition() -> TopicPartition {
+    TopicPartition::new("t", 0)
 }
 
 fn error(code: ErrorCode) -> Result<i64, Error> {

@@ -18,13 +18,13 @@ fn full_group_rejects_new_members() {
         ..GroupConfig::default()
     });
     let (ids, generation) = harness.stable("g", 2);
-    let (error, _) = harness.rejected_join(join("g", ""));
+    let error = harness.rejected_join(join("g", "")).error;
     assert_eq!(error, GroupError::GroupMaxSizeReached);
     assert_eq!(harness.classic_heartbeat("g", generation, &ids[1]), Ok(()));
     // Pending member IDs alone can fill an empty group.
     harness.member_id("h");
     harness.member_id("h");
-    let (error, _) = harness.rejected_join(join("h", ""));
+    let error = harness.rejected_join(join("h", "")).error;
     assert_eq!(error, GroupError::GroupMaxSizeReached);
 }
 
@@ -36,13 +36,13 @@ fn enforces_group_count_and_memory_limits() {
     });
     harness.budget = 10_000;
     harness.member_id("g");
-    let (error, _) = harness.rejected_join(join("h", ""));
+    let error = harness.rejected_join(join("h", "")).error;
     assert!(matches!(error, GroupError::LimitReached(_)));
     let large = JoinGroup {
         protocols: vec![("range".into(), Bytes::from(vec![0; 10_000]))],
         ..join("g", "")
     };
-    let (error, _) = harness.rejected_join(large);
+    let error = harness.rejected_join(large).error;
     assert!(matches!(error, GroupError::LimitReached(_)));
 }
 
@@ -53,7 +53,7 @@ fn existing_members_rebalance_at_memory_limit() {
     // Leave no memory for new members, while existing members may still grow slightly.
     harness.budget = harness.coordinator.bytes() * 8 / 7;
     for group in ["g", "h"] {
-        let (error, _) = harness.rejected_join(join(group, ""));
+        let error = harness.rejected_join(join(group, "")).error;
         assert!(matches!(error, GroupError::LimitReached(_)));
         assert_eq!(error.code(), 81);
     }
@@ -92,7 +92,7 @@ fn pending_ids_and_protocol_names_count_towards_memory_limit() {
     let mut harness = Harness::new(GroupConfig::default());
     harness.budget = 100_000;
     let ids = (0..1_000).take_while(|_| {
-        let (error, _) = harness.rejected_join(join("g", ""));
+        let error = harness.rejected_join(join("g", "")).error;
         error == GroupError::MemberIdRequired
     });
     let ids = ids.count();
@@ -107,7 +107,7 @@ fn pending_ids_and_protocol_names_count_towards_memory_limit() {
     for number in 0..3 {
         harness.send(Request::Join(names(number)));
     }
-    let (error, _) = harness.rejected_join(names(3));
+    let error = harness.rejected_join(names(3)).error;
     assert!(matches!(error, GroupError::LimitReached(_)));
 }
 
@@ -130,7 +130,7 @@ fn topic_names_are_charged_at_parsed_size_on_join() {
         protocols: vec![("range".into(), metadata(names))],
         ..old_join(group)
     };
-    let (error, _) = harness.rejected_join(member("g", 1_000));
+    let error = harness.rejected_join(member("g", 1_000)).error;
     assert!(matches!(error, GroupError::LimitReached(_)));
     let before = harness.coordinator.bytes();
     let waiting_join = harness.send(Request::Join(member("g", 100)));
@@ -238,7 +238,7 @@ fn members_rejoin_after_restart_with_smaller_budget() {
     assert!(matches!(reply, Reply::Synced(Ok(_))), "{reply:?}");
     harness.restart(harness.log.len());
     harness.budget = harness.coordinator.bytes() / 2;
-    let (error, _) = harness.rejected_join(join("g", ""));
+    let error = harness.rejected_join(join("g", "")).error;
     assert!(matches!(error, GroupError::LimitReached(_)));
     for _ in 0..3 {
         let joined = rejoin_all(&mut harness, joins(&ids));
@@ -256,8 +256,8 @@ fn rejects_join_with_too_many_protocols() {
             .collect(),
         ..join("g", "")
     };
-    let (error, _) = harness.rejected_join(with(100));
+    let error = harness.rejected_join(with(100)).error;
     assert_eq!(error, GroupError::MemberIdRequired);
-    let (error, _) = harness.rejected_join(with(101));
+    let error = harness.rejected_join(with(101)).error;
     assert!(matches!(error, GroupError::InvalidRequest(_)), "{error}");
 }

@@ -13,7 +13,7 @@ use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::PartitionChange;
 use super::{PendingStates, Records};
 use crate::cluster_request::{
-    AlterPartitionRequest, AlterPartitionResponse, IsrChange, ReportLostReplicasRequest,
+    AlterPartitionRequest, AlterPartitionResponse, IsrChange, IsrMember, ReportLostReplicasRequest,
 };
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
 
@@ -85,7 +85,9 @@ impl Controller {
     ) -> bool {
         let is_below_min =
             state.isr.len() < state.effective_min_isr(topic.config.min_insync_replicas);
-        proposal.new_isr.iter().all(|&(id, epoch)| {
+        proposal.new_isr.iter().all(|member| {
+            let id = member.id;
+            let epoch = member.broker_epoch;
             let is_member = state.isr.contains(&id);
 
             // A leader may send -1 as the epoch of a broker that is in the ISR already. The mutant
@@ -155,7 +157,7 @@ fn check_proposal(
     }
 
     let mut isr = BrokerIds::new();
-    for (id, _) in &proposal.new_isr {
+    for IsrMember { id, .. } in &proposal.new_isr {
         if !state.replicas.contains(id) || isr.contains(id) {
             return invalid("The members of the ISR must be distinct replicas of the partition.");
         }

@@ -47,7 +47,7 @@ impl Controller {
             let Some(state) = self.balanced_state(topic, change, &brokers) else {
                 return false;
             };
-            let (_, index) = change.partition;
+            let index = change.partition.partition;
             pending.set(topic, index, state);
             true
         });
@@ -65,7 +65,7 @@ impl Controller {
         change: &Change,
         brokers: &ActiveBrokers,
     ) -> Option<PartitionState> {
-        let (_, index) = change.partition;
+        let index = change.partition.partition;
         let old = topic.state(index)?;
         if old.partition_epoch != change.partition_epoch || old.leader == NO_LEADER {
             return None;

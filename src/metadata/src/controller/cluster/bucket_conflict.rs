@@ -126,7 +126,7 @@ impl Controller {
     }
 
     /// Checks the value of [`BUCKET_CONFLICT_CONFIG`] among the new dynamic `values` of `scope`.
-    pub(in crate::controller) fn check_bucket_conflict_key(
+    pub(in crate::controller) fn check_bucket_conflict_setting(
         &self,
         scope: BrokerScope,
         values: &Overrides,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use rpds::RedBlackTreeMapSync;
-use uuid::Uuid;
+use tailwater_group::TopicIdPartition;
 
 use super::brokers::ActiveBrokers;
 use super::partition_change::{Election, PartitionChange};
@@ -28,8 +28,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct PreferredLeaderSchedule {
     /// `auto.leader.rebalance.enable`.
     is_enabled: bool,
-    /// The time of each partition's election, by topic ID and index.
-    due: RedBlackTreeMapSync<(Uuid, i32), Duration>,
+    /// The time of each partition's election.
+    due: RedBlackTreeMapSync<TopicIdPartition, Duration>,
     /// Nothing is due before this time.
     next_round: Duration,
 }
@@ -49,14 +49,14 @@ impl PreferredLeaderSchedule {
         for topic in image.topics() {
             for (index, state) in (0..).zip(&topic.states) {
                 if awaits_preferred_leader(state) {
-                    schedule.insert((topic.id, index), now);
+                    schedule.insert(TopicIdPartition::new(topic.id, index), now);
                 }
             }
         }
         schedule
     }
 
-    fn insert(&mut self, partition: (Uuid, i32), now: Duration) {
+    fn insert(&mut self, partition: TopicIdPartition, now: Duration) {
         if self.is_enabled {
             let due = now + PREFERRED_LEADER_DELAY;
             self.due.insert_mut(partition, due);
@@ -76,9 +76,10 @@ impl PreferredLeaderSchedule {
             let was_waiting = topic.state(*index).is_some_and(awaits_preferred_leader);
             let is_waiting = awaits_preferred_leader(state);
             if is_waiting && !was_waiting {
-                self.insert((topic.id, *index), now);
+                self.insert(TopicIdPartition::new(topic.id, *index), now);
             } else if was_waiting && !is_waiting {
-                self.due.remove_mut(&(topic.id, *index));
+                self.due
+                    .remove_mut(&TopicIdPartition::new(topic.id, *index));
             }
         }
     }
@@ -87,12 +88,12 @@ impl PreferredLeaderSchedule {
     /// to keep up with topics that are created and deleted in a loop.
     pub(super) fn remove(&mut self, topic: &Topic) {
         for index in 0..topic.partitions {
-            self.due.remove_mut(&(topic.id, index));
+            self.due.remove_mut(&TopicIdPartition::new(topic.id, index));
         }
     }
 
     /// Removes and returns the partitions of the next round, if it is due.
-    fn take_due(&mut self, now: Duration) -> Vec<(Uuid, i32)> {
+    fn take_due(&mut self, now: Duration) -> Vec<TopicIdPartition> {
         if now < self.next_round {
             return Vec::new();
         }
@@ -122,13 +123,19 @@ impl Controller {
 
         let brokers = self.active_brokers();
         let mut pending = PendingStates::default();
-        for (id, index) in round {
+        for TopicIdPartition {
+            topic_id: id,
+            index,
+        } in round
+        {
             if let Some(topic) = self.state.image().topic_by_id(id)
                 && elect(topic, index, Election::Preferred, &brokers, &mut pending)
                     == Err(MetadataError::PreferredLeaderNotAvailable)
             {
                 // The preferred replica is degraded or in maintenance, so try again later.
-                self.control_mut().schedule.insert((id, index), now);
+                self.control_mut()
+                    .schedule
+                    .insert(TopicIdPartition::new(id, index), now);
             }
         }
         self.write_pending(pending, records);

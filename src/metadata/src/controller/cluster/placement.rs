@@ -31,6 +31,20 @@ struct Candidate {
     followers: usize,
 }
 
+/// The reason why the replicas of a partition cannot be placed.
+#[derive(Debug, thiserror::Error)]
+enum PlacementError {
+    #[error("All brokers are currently fenced, or have all their log directories cordoned.")]
+    NoActiveBroker,
+    #[error(
+        "The target replication factor of {factor} cannot be reached because only {brokers} \
+         broker(s) are registered or some brokers have all their log directories cordoned."
+    )]
+    TooFewBrokers { factor: usize, brokers: usize },
+    #[error("A partition has at most {REPLICAS_MAX} replicas.")]
+    TooManyReplicas,
+}
+
 /// Places the partitions of one topic. Leaders are spread evenly over brokers and their shards, and
 /// the replicas of each partition over racks.
 struct Placer {
@@ -212,7 +226,7 @@ impl Controller {
         topic_id: Uuid,
         factor: usize,
         leader_rack: Option<&str>,
-    ) -> Result<Placer, String> {
+    ) -> Result<Placer, PlacementError> {
         let active = self.active_brokers();
 
         // Every broker is a candidate, unless an operator has cordoned it to keep new replicas
@@ -237,20 +251,16 @@ impl Controller {
         let health = |candidate: &Candidate| active.health(candidate.id);
         let best: Option<Health> = candidates.iter().filter_map(health).min();
         if best.is_none() {
-            return Err(
-                "All brokers are currently fenced, or have all their log directories cordoned."
-                    .to_owned(),
-            );
+            return Err(PlacementError::NoActiveBroker);
         }
         if factor > candidates.len() {
-            return Err(format!(
-                "The target replication factor of {factor} cannot be reached because only {} \
-                 broker(s) are registered or some brokers have all their log directories cordoned.",
-                candidates.len()
-            ));
+            return Err(PlacementError::TooFewBrokers {
+                factor,
+                brokers: candidates.len(),
+            });
         }
         if factor > REPLICAS_MAX {
-            return Err(format!("A partition has at most {REPLICAS_MAX} replicas."));
+            return Err(PlacementError::TooManyReplicas);
         }
 
         let mut leaders: Vec<usize> = (0..candidates.len())

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::AvroSchema;
-use crate::types::{Kind, split_name};
+use crate::types::{Kind, NameParts, split_name};
 
 /// The outcome of a pair that is incompatible for both, but with other kinds or another first path.
 /// In a recursive schema, Java compares the fields of records with different names while it tries a
@@ -97,7 +97,7 @@ fn lacks_enclosing_record(case: &Value, schema: &AvroSchema) -> bool {
     let Some((_, undefined)) = error.split_once("Undefined schema: ") else {
         return false;
     };
-    let (namespace, simple) = split_name(undefined);
+    let NameParts { namespace, simple } = split_name(undefined);
     let mut types = schema.types.before(schema.types.next_id()).iter();
     !namespace.is_empty()
         && types.any(|one| matches!(one.kind, Kind::Record(_)) && one.full_name() == simple)

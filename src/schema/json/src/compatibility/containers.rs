@@ -5,6 +5,7 @@
 //!   (*open*), no value (*closed*), or the values of a subschema (*partially open*).
 //! - A [`View`] is a subschema with its kind (`facet`). `view.at(id)` is another subschema of the
 //!   same schema.
+//! - `written` and `read` are the writer's and the reader's version of the same part.
 //! - `steps` is the budget to which work is charged. It limits the comparison's CPU time.
 //!
 //! A property or tuple item that both schemas declare is compared directly. If only one schema

@@ -91,8 +91,15 @@ impl Report {
     }
 }
 
-/// The identity of a writer's and a reader's view, in that order.
-type Pair = [(*const Node, Facet); 2];
+/// The identity of a [`View`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ViewId {
+    node: *const Node,
+    facet: Facet,
+}
+
+/// A writer's and a reader's view, in that order.
+type Pair = [ViewId; 2];
 
 struct Comparison {
     steps: Budget,
@@ -110,7 +117,10 @@ impl Comparison {
     /// Returns the incompatibilities of one pair, from memory if the pair was compared before.
     fn compare(&mut self, writer: View<'_>, reader: View<'_>) -> Result<Report, SchemaError> {
         self.steps.spend(PAIR_STEPS)?;
-        let pair = [writer, reader].map(|view| (std::ptr::from_ref(view.node), view.facet));
+        let pair = [writer, reader].map(|view| ViewId {
+            node: std::ptr::from_ref(view.node),
+            facet: view.facet,
+        });
         if let Some(report) = self.incompatible.get(&pair) {
             self.steps.spend(report.cost())?;
             return Ok(report.clone());

@@ -24,8 +24,8 @@
 //! other uncharged input.
 //!
 //! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. An
-//! uncharged frame's buffer is never larger than the first step or [`FRAME_GROWTH_FACTOR`] times
-//! the bytes received, so a declared length alone allocates nothing.
+//! uncharged frame's buffer is never larger than [`FRAME_FIRST_STEP_BYTES`] or
+//! [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length alone allocates nothing.
 
 use std::cell::RefCell;
 use std::io;
@@ -195,7 +195,7 @@ impl<R: ByteSource> FrameReader<R> {
             } else {
                 let scratch = Rc::clone(&self.resources.scratch);
                 let mut scratch = scratch.borrow_mut();
-                let count = ready!(self.poll_step(cx, &mut scratch))?;
+                let count = ready!(self.poll_read_between_frames(cx, &mut scratch))?;
                 if count == 0 {
                     // The stream has ended, which is an error inside a length prefix.
                     if arrived > 0 {
@@ -203,7 +203,7 @@ impl<R: ByteSource> FrameReader<R> {
                     }
                     return Poll::Ready(Ok(None));
                 }
-                self.take_in(&scratch[..count])?
+                self.consume_read(&scratch[..count])?
             };
             if frame.is_some() {
                 return Poll::Ready(Ok(frame));
@@ -234,7 +234,11 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Performs one socket read between frames. The read is small if memory for read-ahead bytes is
     /// short.
-    fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read_between_frames(
+        &self,
+        cx: &mut Context<'_>,
+        scratch: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         let step = if self
             .resources
             .request_memory
@@ -274,7 +278,7 @@ impl<R: ByteSource> FrameReader<R> {
             }));
         }
 
-        self.take_in(&received)
+        self.consume_read(&received)
     }
 
     /// Returns the current size limit for a frame.
@@ -287,7 +291,7 @@ impl<R: ByteSource> FrameReader<R> {
     /// Takes in the bytes of one read. Returns the frame at their start if it is complete and
     /// charged, and keeps the remaining bytes in `ahead`. That first frame is thus copied only
     /// once.
-    fn take_in(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
+    fn consume_read(&mut self, mut received: &[u8]) -> Result<Option<Frame>, FrameError> {
         self.control.record_received(received.len());
 
         // Leftover bytes in `ahead` are the start of a length prefix. `received` then continues

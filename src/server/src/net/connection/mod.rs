@@ -156,7 +156,7 @@ pub(crate) async fn serve<S: Service>(
         frames,
         next: None,
         next_socket_wait: Duration::ZERO,
-        next_held_in: None,
+        next_wait_stage: None,
         socket_waits: SocketWaits::new(pauses),
         last_response: Instant::from_nanos(0),
         ordered: Ordered::Idle,
@@ -182,7 +182,7 @@ struct Connection<'a, S: Service> {
     next_socket_wait: Duration,
     /// The stage under which the metrics count the time that `next` waits to be decoded: behind an
     /// earlier request, or because of throttling. `None` if the frame can be decoded at once.
-    next_held_in: Option<Stage>,
+    next_wait_stage: Option<Stage>,
     socket_waits: SocketWaits,
     /// When the last response was sent.
     last_response: Instant,
@@ -295,7 +295,7 @@ impl<S: Service> Connection<'_, S> {
             Poll::Ready(Ok(Some(frame))) => {
                 self.next_socket_wait = self.socket_wait(&frame);
                 let is_busy = !matches!(self.ordered, Ordered::Idle);
-                self.next_held_in = is_busy.then_some(Stage::RequestQueue);
+                self.next_wait_stage = is_busy.then_some(Stage::RequestQueue);
                 self.next = Some(frame);
                 self.control.set_has_next_request(true);
             }
@@ -375,7 +375,7 @@ impl<S: Service> Connection<'_, S> {
             && let Some(until) = self.control.muted_until.take()
         {
             self.ordered = Ordered::Muted(sleep_until(until));
-            self.next_held_in = Some(Stage::Throttle);
+            self.next_wait_stage = Some(Stage::Throttle);
         }
         if let Ordered::Muted(timer) = &mut self.ordered {
             if self.close_reason.is_none() {
@@ -417,8 +417,8 @@ impl<S: Service> Connection<'_, S> {
         };
 
         self.control.set_has_next_request(false);
-        let read_at = frame.began;
-        let held = self.next_held_in.map(|stage| (stage, now().as_nanos()));
+        let arrived_at = frame.began;
+        let held = self.next_wait_stage.map(|stage| (stage, now().as_nanos()));
         let mut pending = match self.service.decode(frame) {
             Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.
@@ -435,7 +435,7 @@ impl<S: Service> Connection<'_, S> {
         let overlaps = pending.overlaps();
         let starts_now = self.in_flight.admits(&pending);
         if overlaps {
-            self.socket_waits.record_produce(read_at);
+            self.socket_waits.record_produce(arrived_at);
         }
         // Skip the decode timestamp for a produce that starts immediately: its decoding and
         // validation are timed as one stage.

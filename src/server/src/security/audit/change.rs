@@ -180,6 +180,14 @@ pub(super) struct ChangeRecord {
     pub(super) change: Change,
 }
 
+/// The resource that a change affects, as the audit log shows it.
+pub(super) struct AffectedResource {
+    /// The resource type, or `None` if an ACL request names no specific one.
+    pub(super) kind: Option<&'static str>,
+    /// The resource's name.
+    pub(super) name: Value,
+}
+
 impl Change {
     /// Returns whether the change creates, deletes or alters something.
     pub(super) fn operation(&self) -> Operation {
@@ -204,7 +212,7 @@ impl Change {
     }
 
     /// Returns the type and the name of the affected resource.
-    pub(super) fn resource(&self) -> (Option<&'static str>, Value) {
+    pub(super) fn resource(&self) -> AffectedResource {
         let (kind, name) = match self {
             Self::CreateTopic(topic, _)
             | Self::DeleteTopic(topic)
@@ -221,15 +229,26 @@ impl Change {
             } => (*kind, name.json()),
             Self::CreateAcl(acl) | Self::DeleteAcl(acl) => {
                 let kind = ResourceType::from_code(acl.resource_type);
-                return (kind.map(ResourceType::name), acl.name.json());
+                return AffectedResource {
+                    kind: kind.map(ResourceType::name),
+                    name: acl.name.json(),
+                };
             }
             Self::DeleteMatchingAcls(filter) => {
                 let kind = ResourceType::from_code(filter.resource_type);
                 let name = filter.name.as_ref().map(Text::json);
-                return (kind.map(ResourceType::name), name.into());
+                return AffectedResource {
+                    kind: kind.map(ResourceType::name),
+                    name: name.into(),
+                };
             }
             Self::AlterCredential { user, .. } => (ResourceType::User, user.json()),
-            Self::AlterQuota { entity, .. } => return (Some("QUOTA"), entity.json()),
+            Self::AlterQuota { entity, .. } => {
+                return AffectedResource {
+                    kind: Some("QUOTA"),
+                    name: entity.json(),
+                };
+            }
             Self::CreateToken { id, .. } => (ResourceType::DelegationToken, id.json()),
             Self::SetTokenExpiry { id, .. } => (ResourceType::DelegationToken, json!(&**id)),
             Self::DeleteGroup(group)
@@ -240,7 +259,10 @@ impl Change {
             | Self::SetFeatureLevel(..)
             | Self::Interrupted => (ResourceType::Cluster, json!("kafka-cluster")),
         };
-        (Some(kind.name()), name)
+        AffectedResource {
+            kind: Some(kind.name()),
+            name,
+        }
     }
 
     /// Returns what changed about the resource.

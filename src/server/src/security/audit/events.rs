@@ -92,6 +92,14 @@ impl Event<'_> {
     }
 }
 
+/// The contents of a table at a flush.
+pub(super) struct TakenEvents {
+    /// The entries, oldest first.
+    pub(super) entries: Vec<Entry>,
+    /// The number of events that were dropped.
+    pub(super) dropped: u64,
+}
+
 /// An event, with how often and when it occurred.
 pub(super) struct Entry {
     hash: u64,
@@ -173,12 +181,15 @@ impl EventTable {
         self.entries.insert_unique(hash, entry, |entry| entry.hash);
     }
 
-    /// Empties the table. Returns the entries, oldest first, and the number of dropped events.
-    pub(super) fn take(&mut self) -> (Vec<Entry>, u64) {
+    /// Empties the table, and returns its contents.
+    pub(super) fn take(&mut self) -> TakenEvents {
         let taken = std::mem::replace(self, Self::new(self.category, self.seed));
         let mut entries: Vec<Entry> = taken.entries.into_iter().collect();
         entries.sort_by_key(|entry| entry.first_ms);
-        (entries, taken.dropped)
+        TakenEvents {
+            entries,
+            dropped: taken.dropped,
+        }
     }
 
     /// Reserves room for a new entry, if the category and the client are within their limits.

@@ -167,22 +167,25 @@ impl Audit {
     /// Writes the changes, then the events of the categories that are due.
     async fn flush(
         &self,
-        write: &impl AsyncFn(Vec<String>) -> Result<(), String>,
+        write: &impl AsyncFn(Vec<String>) -> Result<(), sink::SinkError>,
         is_due: impl Fn(Category) -> bool,
     ) {
         let _permit = self.flushing.acquire(1).await;
         self.flush_changes(write).await;
         for (category, table) in Category::ALL.into_iter().zip(&self.events) {
             if is_due(category) {
-                let (entries, dropped) = table.borrow_mut().take();
-                flush_events(write, category, &entries, dropped).await;
+                let taken = table.borrow_mut().take();
+                flush_events(write, category, &taken.entries, taken.dropped).await;
             }
         }
     }
 
     /// Writes the queued changes in chunks. A change leaves the queue only once it has been
     /// written, or moved to the broker's log.
-    async fn flush_changes(&self, write: &impl AsyncFn(Vec<String>) -> Result<(), String>) {
+    async fn flush_changes(
+        &self,
+        write: &impl AsyncFn(Vec<String>) -> Result<(), sink::SinkError>,
+    ) {
         // Later changes wait for the next flush, so that they cannot starve the events.
         let end = self.changes_recorded();
         while self.changes_done.get() < end {
@@ -242,7 +245,7 @@ fn may_have_changed(error_code: i16) -> bool {
 
 /// Writes the entries of a category, and how many of its events were dropped.
 async fn flush_events(
-    write: &impl AsyncFn(Vec<String>) -> Result<(), String>,
+    write: &impl AsyncFn(Vec<String>) -> Result<(), sink::SinkError>,
     category: Category,
     entries: &[events::Entry],
     dropped: u64,

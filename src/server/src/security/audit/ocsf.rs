@@ -17,7 +17,7 @@ use tailwater_security::escape::one_line;
 use tailwater_shards::wall_clock_ms;
 use tailwater_wire::ApiKey;
 
-use super::change::{ChangeRecord, Text};
+use super::change::{AffectedResource, ChangeRecord, Text};
 use super::events::{Action, Category, Entry};
 
 /// An OCSF `status_id` and its name.
@@ -83,7 +83,7 @@ pub(super) fn change(record: &ChangeRecord) -> String {
     let status = if record.is_certain { SUCCESS } else { UNKNOWN };
     let change = &record.change;
     let user = Text::new(record.principal.name());
-    let (kind, name) = change.resource();
+    let AffectedResource { kind, name } = change.resource();
     let parts = [
         common("change", status, record.time_ms, 1),
         source(record.host),

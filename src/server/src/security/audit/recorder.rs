@@ -150,7 +150,7 @@ impl<'a> Recorder<'a> {
     fn create_topics(&self, request: &m::CreateTopicsRequest, response: &m::CreateTopicsResponse) {
         let results = response.topics.iter();
         let outcomes = Outcomes::new(results.map(|result| (&result.name, result.error_code)));
-        for (topic, code) in outcomes.of(&request.topics, |topic| &topic.name) {
+        for (topic, code) in outcomes.pair_with(&request.topics, |topic| &topic.name) {
             let name = Text::new(&topic.name);
             self.record(code, || {
                 Change::CreateTopic(name.clone(), topic.num_partitions)
@@ -182,7 +182,7 @@ impl<'a> Recorder<'a> {
     ) {
         let results = response.results.iter();
         let outcomes = Outcomes::new(results.map(|result| (&result.name, result.error_code)));
-        for (topic, code) in outcomes.of(&request.topics, |topic| &topic.name) {
+        for (topic, code) in outcomes.pair_with(&request.topics, |topic| &topic.name) {
             self.record(code, || {
                 Change::SetPartitionCount(Text::new(&topic.name), topic.count)
             });
@@ -214,7 +214,7 @@ impl<'a> Recorder<'a> {
                 result.error_code,
             )
         }));
-        let changed = outcomes.of(&request.resources, |requested| {
+        let changed = outcomes.pair_with(&request.resources, |requested| {
             (requested.resource_type, &requested.resource_name)
         });
 
@@ -245,7 +245,7 @@ impl<'a> Recorder<'a> {
                 result.error_code,
             )
         }));
-        let changed = outcomes.of(&request.resources, |requested| {
+        let changed = outcomes.pair_with(&request.resources, |requested| {
             (requested.resource_type, &requested.resource_name)
         });
 
@@ -278,7 +278,7 @@ impl<'a> Recorder<'a> {
     }
 
     fn delete_acls(&self, request: &m::DeleteAclsRequest, response: &m::DeleteAclsResponse) {
-        for (error_code, change) in acl_deletions(request, response) {
+        for AclDeletion { error_code, change } in acl_deletions(request, response) {
             self.record(error_code, || change);
         }
     }
@@ -303,7 +303,7 @@ impl<'a> Recorder<'a> {
 
         let results = response.results.iter();
         let outcomes = Outcomes::new(results.map(|result| (&result.user, result.error_code)));
-        let changed = outcomes.of(deletions.chain(upsertions), |(user, ..)| *user);
+        let changed = outcomes.pair_with(deletions.chain(upsertions), |(user, ..)| *user);
         for ((user, mechanism, iterations), code) in changed {
             self.record(code, || Change::AlterCredential {
                 user: Text::new(user),
@@ -399,8 +399,8 @@ impl<'a> Recorder<'a> {
 
 impl Drop for Recorder<'_> {
     fn drop(&mut self) {
-        // A request that is still here was cancelled before it had a response. UNKNOWN_SERVER_ERROR
-        // makes the audit log report the outcome as unknown.
+        // A request that `finish` has not taken was cancelled before it had a response.
+        // UNKNOWN_SERVER_ERROR makes the audit log report the outcome as unknown.
         if self.request.is_some() {
             self.record(UNKNOWN_SERVER_ERROR, || Change::Interrupted);
         }
@@ -412,7 +412,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
     match request {
         Request::Metadata(request) => {
             shard.broker.image().settings().auto_create_topics
-                && handlers::metadata::creates(shard, request)
+                && handlers::metadata::may_create_topics(shard, request)
         }
         Request::CreateTopics(request) => !request.validate_only,
         Request::CreatePartitions(request) => !request.validate_only,
@@ -517,7 +517,7 @@ impl<K: Ord> Outcomes<K> {
     }
 
     /// Pairs each item of the request that may have taken effect with its error code.
-    fn of<T>(
+    fn pair_with<T>(
         self,
         items: impl IntoIterator<Item = T>,
         key: impl Fn(&T) -> K,
@@ -529,13 +529,22 @@ impl<K: Ord> Outcomes<K> {
     }
 }
 
+/// One change that a DeleteAcls request attempted.
+#[derive(Debug)]
+pub(super) struct AclDeletion {
+    /// The error code in the response.
+    pub(super) error_code: i16,
+    /// The deletion of one ACL, or of all that match a filter.
+    pub(super) change: Change,
+}
+
 /// Returns the changes of a DeleteAcls request with their error codes. A filter that failed, for
 /// example by timing out, lists no ACLs but may have deleted some, so the filter itself is
 /// returned.
 pub(super) fn acl_deletions(
     request: &m::DeleteAclsRequest,
     response: &m::DeleteAclsResponse,
-) -> impl Iterator<Item = (i16, Change)> {
+) -> impl Iterator<Item = AclDeletion> {
     let results = request.filters.iter().zip(&response.filter_results);
     results.flat_map(|(filter, result)| {
         let failed = (result.error_code != NONE).then(|| {
@@ -548,7 +557,10 @@ pub(super) fn acl_deletions(
                 operation: filter.operation,
                 permission: filter.permission_type,
             };
-            (result.error_code, Change::DeleteMatchingAcls(filter))
+            AclDeletion {
+                error_code: result.error_code,
+                change: Change::DeleteMatchingAcls(filter),
+            }
         });
         let deleted = result.matching_acls.iter().map(|acl| {
             let binding = AclBinding {
@@ -560,7 +572,10 @@ pub(super) fn acl_deletions(
                 operation: acl.operation,
                 permission: acl.permission_type,
             };
-            (acl.error_code, Change::DeleteAcl(binding))
+            AclDeletion {
+                error_code: acl.error_code,
+                change: Change::DeleteAcl(binding),
+            }
         });
         failed.into_iter().chain(deleted)
     })

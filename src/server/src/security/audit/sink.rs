@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tailwater_broker::produce::ProduceParams;
+use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::{CreateTopic, MetadataError, TopicTarget};
 use tailwater_record::{BatchBuilder, NewRecord};
@@ -54,15 +54,31 @@ impl AuditSink {
     }
 }
 
+/// A failure to write to the audit log.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SinkError {
+    #[error("{}: {error}", path.display())]
+    File {
+        path: PathBuf,
+        error: std::io::Error,
+    },
+    #[error("cannot create topic {topic}: {error}")]
+    CreateTopic { topic: String, error: BrokerError },
+    #[error("topic {0} does not exist")]
+    MissingTopic(String),
+    #[error("cannot write to topic {topic}: {error}")]
+    Produce { topic: String, error: BrokerError },
+}
+
 /// Writes lines, in order.
 ///
 /// # Errors
-/// A message that describes the failure. Some lines may have been written.
+/// The file or the topic cannot be written. Some lines may have been written.
 pub(super) async fn write(
     sink: &Arc<AuditSink>,
     broker: &Broker,
     lines: Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), SinkError> {
     match &**sink {
         AuditSink::Topic(topic) => produce(broker, topic, &lines).await,
         AuditSink::File(..) => {
@@ -75,7 +91,10 @@ pub(super) async fn write(
                 };
                 let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
                 let appended = append(path, &mut file, &lines, true);
-                appended.map_err(|error| format!("{}: {error}", path.display()))
+                appended.map_err(|error| SinkError::File {
+                    path: path.clone(),
+                    error,
+                })
             })
             .await
         }
@@ -159,7 +178,7 @@ fn changes_by_api(file: File) -> std::io::Result<BTreeMap<String, Vec<String>>> 
 }
 
 /// Creates the audit topic with the broker's defaults, unless it exists.
-async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), String> {
+async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), SinkError> {
     if broker.image().topic(topic).is_some() {
         return Ok(());
     }
@@ -178,7 +197,12 @@ async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), String> {
         match outcome {
             // Another shard may have created the topic first.
             Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
-            Err(error) => return Err(format!("cannot create topic {topic}: {error}")),
+            Err(error) => {
+                return Err(SinkError::CreateTopic {
+                    topic: topic.to_owned(),
+                    error,
+                });
+            }
         }
     }
     Ok(())
@@ -186,7 +210,7 @@ async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), String> {
 
 /// Writes lines to the audit topic, in batches of at most [`BATCH_BYTES_MAX`]. Returns the first
 /// error.
-async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
+async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), SinkError> {
     ensure_topic(broker, topic).await?;
 
     let mut rest = lines;
@@ -208,11 +232,11 @@ async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), S
 }
 
 /// Writes lines as one batch, with acks=all.
-async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
+async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), SinkError> {
     let image = broker.image();
     let found = image
         .topic(topic)
-        .ok_or_else(|| format!("topic {topic} does not exist"))?;
+        .ok_or_else(|| SinkError::MissingTopic(topic.to_owned()))?;
 
     let mut batch = BatchBuilder::new();
     for line in lines {
@@ -228,12 +252,19 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     let partition = i32::from(shard().0) % found.partitions.max(1);
 
     // Produce the batch with acks=all (-1), and wait for the result.
-    let batch = (TopicTarget::Known(found.id), partition, batch.build());
+    let batch = PartitionBatch {
+        topic: TopicTarget::Known(found.id),
+        partition,
+        batch: batch.build(),
+    };
     let submitted = broker.submit_produce(ProduceParams::new(-1, PRODUCE_MAX), [batch]);
     let outcome = submitted.await.wait_for_results().await;
     let rejected = outcome.into_iter().find_map(Result::err);
     rejected.map_or(Ok(()), |rejected| {
-        Err(format!("cannot write to topic {topic}: {}", rejected.error))
+        Err(SinkError::Produce {
+            topic: topic.to_owned(),
+            error: rejected.error,
+        })
     })
 }
 

@@ -111,7 +111,7 @@ fn a_stalled_sink_applies_backpressure_and_loses_no_change() {
 fn a_failed_write_is_retried_and_never_blocks_administration() {
     Simulation::new(1).run(async {
         let audit = audit();
-        let broken = async |_| Err("disk full".to_owned());
+        let broken = async |_| Err(sink::SinkError::MissingTopic("audit".to_owned()));
         delete_topic(&audit, "t");
         audit.flush(&broken, |_| true).await;
         assert_eq!(flushed(&audit).await.len(), 1);
@@ -155,7 +155,7 @@ fn timed_out_delete_acls_records_its_filter() {
     let timed_out = DeleteAclsFilterResult::default().with_error_code(REQUEST_TIMED_OUT);
     let response = DeleteAclsResponse::default().with_filter_results(vec![timed_out]);
     let changes: Vec<_> = recorder::acl_deletions(&request, &response).collect();
-    let [(error_code, change)] = &changes[..] else {
+    let [recorder::AclDeletion { error_code, change }] = &changes[..] else {
         panic!("{changes:?}");
     };
     assert!(may_have_changed(*error_code));

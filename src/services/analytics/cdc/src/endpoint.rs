@@ -106,7 +106,7 @@ impl Endpoint {
             tls: tls
                 .map(|tls| tls.load())
                 .transpose()
-                .map_err(JobError::Invalid)?,
+                .map_err(|error| JobError::Invalid(error.to_string()))?,
         })
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! ```no_run
 //! # fn main() -> std::io::Result<()> {
-//! # let load: tailwater_jobs::SettingsLoader = |_| Err(String::new());
+//! # let load: tailwater_jobs::SettingsLoader = |_| Err("no settings".into());
 //! tailwater_jobs::run_processor(load, tailwater_cdc::open)
 //! # }
 //! ```

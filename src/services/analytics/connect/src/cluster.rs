@@ -48,8 +48,8 @@ impl ConnectCluster {
         trust: Option<&Keystore>,
         login: Option<(Secrets, String)>,
         allows_inline_secrets: bool,
-    ) -> std::result::Result<Self, String> {
-        let rest = RestClient::new(url, trust, "application/json").map_err(reason)?;
+    ) -> std::result::Result<Self, RestError> {
+        let rest = RestClient::new(url, trust, "application/json")?;
         Ok(Self {
             rest,
             login,
@@ -196,13 +196,10 @@ fn rejection(error: &RestError) -> Option<ConnectError> {
 
 fn reason(error: RestError) -> String {
     match error {
-        RestError::InvalidUrl(reason)
-        | RestError::Unreachable(reason)
-        | RestError::InvalidResponse(reason) => reason,
         RestError::Rejected(StatusCode::UNAUTHORIZED, _) => {
             "authentication failed; check --connect-secret".to_owned()
         }
-        RestError::Rejected(status, _) => format!("HTTP status {status}"),
+        error => error.to_string(),
     }
 }
 

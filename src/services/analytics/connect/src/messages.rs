@@ -11,7 +11,9 @@ use axum::Json;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
-use tailwater_analytics_api::{CONNECTOR_CLASS, ConnectorConfig, TargetState, connector_config};
+use tailwater_analytics_api::{
+    CONNECTOR_CLASS, ConnectorConfig, ConnectorConfigError, TargetState, connector_config,
+};
 use tailwater_jobs::JobError;
 use tailwater_service::{ServiceError, error_response};
 
@@ -23,6 +25,12 @@ pub(crate) type Result<T> = std::result::Result<T, ConnectError>;
 pub(crate) struct ConnectError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
+}
+
+impl From<ConnectorConfigError> for ConnectError {
+    fn from(error: ConnectorConfigError) -> Self {
+        Self::invalid(error.to_string())
+    }
 }
 
 impl ConnectError {
@@ -197,7 +205,7 @@ impl Endpoint {
 
 /// Parses the configuration of connector `name`, and adds that name.
 pub(crate) fn named_config(name: &str, object: &Value) -> Result<ConnectorConfig> {
-    let mut config = connector_config(object).map_err(ConnectError::invalid)?;
+    let mut config = connector_config(object)?;
     match config.insert("name".to_owned(), name.to_owned()) {
         Some(other) if other != name => Err(ConnectError::invalid(format!(
             "the property name is {other:?}, but the request is for connector {name:?}"
@@ -214,7 +222,7 @@ pub(crate) fn named_config(name: &str, object: &Value) -> Result<ConnectorConfig
 pub(crate) fn patched(name: &str, old: &ConnectorConfig, patch: &Value) -> Result<ConnectorConfig> {
     let mut config = old.clone();
     config.retain(|key, _| patch.get(key).is_none());
-    config.extend(connector_config(patch).map_err(ConnectError::invalid)?);
+    config.extend(connector_config(patch)?);
     named_config(name, &Value::from_iter(config))
 }
 

@@ -112,7 +112,7 @@ async fn list(call: Call) -> Result<Reply> {
     }
 
     let mut built_in = BuiltIn::all(&call.jobs).await?;
-    if call.has("expand", "status") {
+    if call.has_parameter("expand", "status") {
         let jobs = built_in
             .iter_mut()
             .map(|built_in| &mut built_in.job)
@@ -202,8 +202,8 @@ async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Re
         Endpoint::Info | Endpoint::Delete => rest,
         Endpoint::Restart => format!(
             "/restart?includeTasks={}&onlyFailed={}",
-            call.has("includeTasks", "true"),
-            call.has("onlyFailed", "true")
+            call.has_parameter("includeTasks", "true"),
+            call.has_parameter("onlyFailed", "true")
         ),
         _ => format!("/{rest}"),
     };
@@ -227,7 +227,7 @@ async fn plugins(call: Call) -> Result<Reply> {
     if let Some(cluster) = call.listed_cluster() {
         let path = format!(
             "/connector-plugins?connectorsOnly={}",
-            !call.has("connectorsOnly", "false")
+            !call.has_parameter("connectorsOnly", "false")
         );
         all.extend(
             cluster
@@ -256,7 +256,7 @@ async fn definitions(Path(class): Path<String>, call: Call) -> Result<Reply> {
 }
 
 async fn validate(Path(class): Path<String>, call: Call) -> Result<Reply> {
-    let config = connector_config(&call.body).map_err(ConnectError::invalid)?;
+    let config = connector_config(&call.body)?;
 
     // Some tools put only the last part of the class's name in the path.
     let class = if class_of(&config).ends_with(&format!(".{class}")) {
@@ -352,7 +352,7 @@ impl FromRequest<Backends> for Call {
 
 impl Call {
     /// Returns whether the query has a parameter with this value, in any case.
-    fn has(&self, parameter: &str, value: &str) -> bool {
+    fn has_parameter(&self, parameter: &str, value: &str) -> bool {
         self.query
             .iter()
             .any(|(name, given)| name == parameter && given.eq_ignore_ascii_case(value))
@@ -360,7 +360,7 @@ impl Call {
 
     /// Returns the Connect cluster, unless the request lists only what is built in.
     fn listed_cluster(&self) -> Option<&Arc<ConnectCluster>> {
-        if self.has("builtInOnly", "true") {
+        if self.has_parameter("builtInOnly", "true") {
             return None;
         }
         self.cluster.as_ref()
@@ -433,8 +433,8 @@ impl Call {
         let class = classes::find(class_of(&config))?;
         let spec = class.job(&config, target)?;
 
-        // An existing job must allow the change. A new job's name must be free among the jobs, and
-        // the connector's name on the Connect cluster.
+        // An existing job must allow the change. For a new connector, no job may have its job's
+        // name, and no connector on the Connect cluster may have its own name.
         if let Some(old) = old {
             class.check_change(&old.job.spec, &spec)?;
         } else if self
@@ -533,11 +533,11 @@ impl Call {
                 empty(StatusCode::NO_CONTENT)
             }
             Endpoint::Restart => {
-                let only_failed = self.has("onlyFailed", "true");
+                let only_failed = self.has_parameter("onlyFailed", "true");
                 if !only_failed || found.job.status.state == JobState::Failed {
                     restart(None).await?;
                 }
-                if only_failed || self.has("includeTasks", "true") {
+                if only_failed || self.has_parameter("includeTasks", "true") {
                     Reply::new(
                         StatusCode::ACCEPTED,
                         self.reload(&connector.name).await?.status(),

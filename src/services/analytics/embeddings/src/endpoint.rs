@@ -52,7 +52,7 @@ impl EmbeddingEndpoint {
         }
         Ok(Self {
             agent: tailwater_security::http::agent(TIMEOUT, false, None)
-                .map_err(EmbeddingError::Unavailable)?,
+                .map_err(|error| EmbeddingError::Unavailable(error.to_string()))?,
             url: format!(
                 "{}/embeddings",
                 base_url

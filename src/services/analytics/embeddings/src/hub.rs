@@ -78,7 +78,7 @@ impl ModelHub {
 
         // With `true`, the agent reports a status of 400 or above as an error.
         let agent = tailwater_security::http::agent(DOWNLOAD_TIMEOUT, true, None)
-            .map_err(EmbeddingError::Unavailable)?;
+            .map_err(|error| EmbeddingError::Unavailable(error.to_string()))?;
 
         // Download to a temporary directory and then rename it, so that the cache never has a
         // partial model.

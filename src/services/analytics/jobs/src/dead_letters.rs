@@ -33,12 +33,19 @@ pub(crate) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the next chunk of earlier dead letters.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The position of a rejected record in the job's topic.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourcePosition {
+    partition: i32,
+    offset: i64,
+}
+
 /// The producer of the dead letters of one session.
 pub(crate) struct DeadLetters {
     topic: Arc<str>,
     producer: TransactionalProducer,
     /// The source partitions and offsets that earlier sessions have sent.
-    sent: BTreeSet<(i32, i64)>,
+    sent: BTreeSet<SourcePosition>,
 }
 
 impl DeadLetters {
@@ -86,7 +93,10 @@ impl DeadLetters {
         let mut letters = Vec::new();
         for rejection in rejections {
             let record = &chunk.records[rejection.index];
-            let was_sent = self.sent.remove(&(chunk.partition, record.offset));
+            let was_sent = self.sent.remove(&SourcePosition {
+                partition: chunk.partition,
+                offset: record.offset,
+            });
             if !was_sent {
                 letters.push(source.dead_letter(record, &rejection.reason));
             }
@@ -195,7 +205,7 @@ async fn read_sent(
     context: &JobContext,
     topic: &str,
     positions: &Offsets,
-) -> Result<BTreeSet<(i32, i64)>, JobError> {
+) -> Result<BTreeSet<SourcePosition>, JobError> {
     // Read up to the high watermark, because another producer's open transaction can precede this
     // job's committed ones.
     let mut client = connect(&Config {
@@ -218,7 +228,7 @@ async fn read_sent(
         let offset: i64 = parse_header(record, header::OFFSET)?;
         let is_own = job_id == context.id && topic_id == context.topic.id;
         let is_ahead = offset >= positions.get(&partition).copied().unwrap_or(0);
-        (is_own && is_ahead).then_some((partition, offset))
+        (is_own && is_ahead).then_some(SourcePosition { partition, offset })
     };
 
     let mut sent = BTreeSet::new();

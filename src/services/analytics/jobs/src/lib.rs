@@ -71,15 +71,16 @@ pub use job_type::{
 pub use partitioners::{Admission, Partitioners};
 pub use peers::Peers;
 pub use processing::{
-    InputPartition, Inputs, Outputs, Prepared, Processed, Processor, ProcessorContext,
-    ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler, run_processor,
+    InputPartition, Inputs, OutputError, Outputs, PolledChunk, Prepared, Processed, Processor,
+    ProcessorContext, ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler,
+    TruncateError, run_processor,
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
 pub use secrets::Secrets;
 pub use session_policy::SessionPolicy;
 pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;
-pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};
+pub use worker::{ClientSettings, SettingsLoader, WorkerCommand, WorkerLogin};
 
 /// Shortens a message, which may quote a record or another server, to a size that fits a status or
 /// a header.

@@ -240,8 +240,8 @@ async fn group_edges(client: &mut Client<Tokio>) -> Result<BTreeSet<LineageEdge>
             Err(error) if error.is_unauthorized() => continue,
             partitions => partitions?,
         };
-        edges.extend(partitions.iter().map(|(topic, _)| LineageEdge {
-            from: node(NodeKind::Topic, topic),
+        edges.extend(partitions.iter().map(|partition| LineageEdge {
+            from: node(NodeKind::Topic, &partition.topic),
             to: node(NodeKind::Group, &listed.group),
         }));
     }

@@ -110,7 +110,11 @@ fn from_secret(runtime: &JobRuntime, secret: &str) -> Result<SaslCredentials, Jo
     let path = runtime.config.secrets.path(secret)?;
     (runtime.config.load_credentials)(&path).map_err(|error| {
         // The error may quote the file, so it is only logged.
-        tracing::warn!(secret, error, "cannot read a job's credentials");
+        tracing::warn!(
+            secret,
+            error = error.to_string(),
+            "cannot read a job's credentials"
+        );
         JobError::Unavailable(format!(
             "secret {secret} is missing, or is not a client properties file with SASL credentials"
         ))

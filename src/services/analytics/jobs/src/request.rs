@@ -56,6 +56,13 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 type Result<T> = std::result::Result<T, JobError>;
 
+/// Whether [`JOBS_PER_OWNER_MAX`] applies to a new job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnerLimit {
+    Enforced,
+    Waived,
+}
+
 /// Offsets in all topics of a job, in the form in which they are stored.
 #[derive(Default)]
 pub(crate) struct StoredOffsets {
@@ -213,8 +220,12 @@ impl JobRequest {
         };
         let id = random_id();
         let name = spec.name.clone();
-        let is_limited = !access::is_administrator(caller).await?;
-        self.check_room(&name, &owner, is_limited)?;
+        let owner_limit = if access::is_administrator(caller).await? {
+            OwnerLimit::Waived
+        } else {
+            OwnerLimit::Enforced
+        };
+        self.check_name_and_limits(&name, &owner, owner_limit)?;
 
         // Fail now if this instance cannot use its directory.
         runtime.instance_id().await?;
@@ -257,7 +268,7 @@ impl JobRequest {
                 accepted_losses: BTreeMap::new(),
             }),
         };
-        let stored = self.store_definition(id, &definition, is_limited).await;
+        let stored = self.store_definition(id, &definition, owner_limit).await;
 
         // If another request was faster, delete the topics of this job again.
         if let Err(JobError::Conflict(_)) = stored {
@@ -326,12 +337,12 @@ impl JobRequest {
         &self,
         id: Uuid,
         definition: &Definition,
-        is_limited: bool,
+        owner_limit: OwnerLimit,
     ) -> Result<()> {
         // Check again under the lock, because other requests may have created jobs meanwhile.
         let _changing = self.runtime.changing.lock().await;
         let spec = &definition.initial.spec;
-        self.check_room(&spec.name, &definition.owner, is_limited)?;
+        self.check_name_and_limits(&spec.name, &definition.owner, owner_limit)?;
         let check_connector = || self.runtime.state().check_connector(id, spec);
         check_connector()?;
 
@@ -349,7 +360,7 @@ impl JobRequest {
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
         let job = self.controlled("delete", name).await?;
         if self.kind == JobKind::View {
-            self.check_unread(&job)?;
+            self.check_no_job_reads(&job)?;
         }
         if self.kind.is_processor() {
             self.release_processor(&job).await?;
@@ -360,7 +371,7 @@ impl JobRequest {
 
     /// Fails if a job of the same owner reads a view. Another user's job must not keep the owner
     /// from deleting it.
-    fn check_unread(&self, view: &StoredJob) -> Result<()> {
+    fn check_no_job_reads(&self, view: &StoredJob) -> Result<()> {
         let name = &view.settings.spec.name;
         let jobs = self.runtime.state().jobs();
         for job in &jobs {
@@ -422,8 +433,8 @@ impl JobRequest {
         }
         // Look for conflicts before a capture is prepared, because that changes its database.
         if spec.capture().is_some() && old.is_none() {
-            // Pass `false` to skip the limit for each owner, which `create` checks later.
-            self.check_room(&spec.name, self.caller.name(), false)?;
+            // `create` checks the owner's limit later.
+            self.check_name_and_limits(&spec.name, self.caller.name(), OwnerLimit::Waived)?;
             lineage::check_flows(&self.runtime.state().jobs(), spec)?;
         }
         if self.kind == JobKind::Cdc {
@@ -477,9 +488,13 @@ impl JobRequest {
         Ok(spec)
     }
 
-    /// Fails if the name is taken or the cluster has too many jobs. If `is_limited`, the owner's
-    /// own limit applies too.
-    fn check_room(&self, name: &str, owner: &str, is_limited: bool) -> Result<()> {
+    /// Fails if the name is taken, or the cluster or the owner has too many jobs.
+    fn check_name_and_limits(
+        &self,
+        name: &str,
+        owner: &str,
+        owner_limit: OwnerLimit,
+    ) -> Result<()> {
         let state = self.runtime.state();
         let jobs = state.jobs();
         let owned = jobs.iter().filter(|job| job.definition.owner == owner);
@@ -490,7 +505,7 @@ impl JobRequest {
             Err(JobError::Conflict(format!(
                 "the cluster has reached its limit of {JOBS_MAX} jobs"
             )))
-        } else if is_limited && owned.count() >= JOBS_PER_OWNER_MAX {
+        } else if owner_limit == OwnerLimit::Enforced && owned.count() >= JOBS_PER_OWNER_MAX {
             Err(JobError::Conflict(format!(
                 "a user without Alter on the cluster can own at most {JOBS_PER_OWNER_MAX} jobs"
             )))
@@ -578,7 +593,7 @@ impl JobRequest {
             set_end_offsets(&mut job.status, &job.spec, topic, &start);
         }
 
-        // A topic that was recreated has just added a loss.
+        // `set_end_offsets` reports a loss if a topic was recreated, so show that loss too.
         show_loss(&mut job.status);
         if job.status.warning.is_none() {
             job.status.warning = topics::unmatched_warning(&job.spec, &job.status);

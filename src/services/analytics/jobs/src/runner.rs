@@ -59,8 +59,8 @@ const REPORTED_BYTES_MAX: usize = 900_000;
 const SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between checks whether a capture is running.
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the concurrent requests to such databases, so that unreachable ones leave threads for the
-/// requests of users. Further requests wait in FIFO order.
+/// Limits the concurrent requests to the databases of captures that are not running, so that
+/// unreachable ones leave threads for the requests of users. Further requests wait in FIFO order.
 static SOURCE_REFRESHES: Semaphore = Semaphore::const_new(8);
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -228,7 +228,8 @@ pub(crate) struct Runner {
     sessions: Semaphore,
     /// Whether the job has more topics than sessions, so that each session must end after a while.
     pub(crate) takes_turns: AtomicBool,
-    /// Held during a commit, so that the writers of several topics do not conflict.
+    /// Held during a commit. The sessions of a job with several topics write to one output, where
+    /// concurrent commits would conflict.
     pub(crate) committing: tokio::sync::Mutex<()>,
     is_stopping: watch::Sender<bool>,
 }
@@ -552,8 +553,8 @@ impl Runner {
                         Some(shorten(&error.to_string())),
                     );
                 }
-                // Retry without showing an error at first. Probably the writer of another of the
-                // job's topics has added columns.
+                // Retry without showing an error until the backoff has reached its maximum. The
+                // session of another of the job's topics has probably added columns to the output.
                 Err(JobError::Conflict(_))
                     if spec.has_several_topics() && backoff.peek() < BACKOFF_MAX => {}
                 Err(error) => self.report_error(topic, &error),

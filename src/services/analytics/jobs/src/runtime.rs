@@ -27,7 +27,8 @@ use crate::{
 
 /// A function that reads the SASL credentials in a client properties file. Its error is a message
 /// for the operator.
-pub type CredentialsLoader = fn(&Path) -> Result<SaslCredentials, String>;
+pub type CredentialsLoader =
+    fn(&Path) -> Result<SaslCredentials, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The settings of a [`JobRuntime`].
 pub struct JobsConfig {
@@ -74,6 +75,15 @@ pub struct JobRuntime {
     instance: OnceCell<InstanceFile>,
 }
 
+/// The reason why the service is not ready. It has no details, because anyone can read it.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("the service has stopped")]
+    Stopped,
+    #[error("cannot store jobs; see the log, and check --analytics-client-config")]
+    CannotStore,
+}
+
 impl JobRuntime {
     /// Creates a runtime without connecting, and registers its metrics and its part of
     /// `GET /ready`.
@@ -112,10 +122,10 @@ impl JobRuntime {
         context.set_readiness_check(move || {
             let runtime = weak.upgrade();
             Box::pin(async move {
-                let runtime = runtime.ok_or("the service has stopped")?;
+                let runtime = runtime.ok_or(NotReady::Stopped)?;
                 Box::pin(runtime.log.check_access()).await.map_err(|error| {
                     tracing::warn!(%error, "the analytics service is not ready");
-                    "cannot store jobs; see the log, and check --analytics-client-config".to_owned()
+                    NotReady::CannotStore
                 })
             })
         });

@@ -13,7 +13,13 @@
 //!
 //! The *cursor* holds the position and the *fingerprint* of each partition. A fingerprint includes
 //! a checksum of the last record read, which reveals a log that was truncated and has grown again.
-//! A pipeline's *buffer* is a topic in which its results wait for an external output.
+//! A pipeline's *buffer* is a topic in which its results wait for an external output. A *sink* is a
+//! job whose output is a table.
+//!
+//! The job's status has two kinds of warning about the log. A *loss* means that the output lacks
+//! records, or has records that the log has replaced. A *missing record* is only a doubt: the last
+//! record read is no longer in the log, so its fingerprint cannot be verified. A user *accepts*
+//! both by resuming the job with `--skip-deleted`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +40,7 @@ use crate::login::OwnerLogin;
 use crate::loss::{add_warning, dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::progress::{reset_counts, set_committed_offsets, set_end_offsets};
 use crate::runner::Runner;
+use crate::session_policy::BUFFER_PARTITION;
 use crate::state::StoredJob;
 use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
@@ -46,10 +53,12 @@ const POLL_WAIT: Duration = Duration::from_millis(200);
 /// The time between requests for the topic's partitions and offsets.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The duration of a session while other topics of its job wait for one.
-const TURN: Duration = Duration::from_secs(10);
+const TURN_DURATION: Duration = Duration::from_secs(10);
 /// The time between an idle job's updates of `caught_up_ms` in its status. Each update writes a
 /// record.
 const CAUGHT_UP_INTERVAL_MS: i64 = 600_000;
+/// The step with which `caught_up_ms` is updated whenever it has advanced at all.
+const ANY_ADVANCE_MS: i64 = 0;
 
 /// A job's open reader and writer.
 ///
@@ -60,11 +69,13 @@ pub(crate) struct Session<'a> {
     context: JobContext,
     policy: SessionPolicy,
     reader: TopicReader,
-    /// It has no positions until the first refresh.
+    /// The cursor has no positions until the first refresh.
     cursor: InputCursor,
     /// Present if the writer needs time order and the topic has several partitions.
     order: Option<TimeOrder>,
-    /// Present if the policy needs tombstones.
+    /// Present if the policy needs tombstones. The watch tracks `caught_up_ms`, the time before
+    /// which the job has read all records, because compaction can remove an unread tombstone only
+    /// if that time is older than `delete.retention.ms`. Other sessions do not track the time.
     tombstones: Option<TombstoneWatch>,
     writer: Box<dyn JobWriter>,
     /// Opened when the first record is rejected.
@@ -101,14 +112,14 @@ impl<'a> Session<'a> {
         let start = job.definition.start_in(topic.id);
         set_end_offsets(&mut lock(&runner.status), spec, &topic, &start);
 
-        // Open the output with the owner's credentials.
+        // Load the history ID, under which a sink stores its offsets so that it can continue its
+        // table after a failover to another cluster. No other kind of job can do that.
         let history = match spec.output {
             JobOutput::Sink(_) => TopicHistory::load(&mut login.client, name).await?,
             _ => None,
         };
 
-        // Of the topics that were created for a job, a session reads only a pipeline's buffer.
-        let is_buffer = job.definition.own_topics.contains_key(name);
+        // Open the output with the owner's credentials.
         let registry = runtime.config.registry.as_ref();
         let context = JobContext {
             id: job.id,
@@ -116,7 +127,7 @@ impl<'a> Session<'a> {
                 topic: name.to_owned(),
                 ..spec.clone()
             },
-            is_one_of_several: spec.has_several_topics() && !is_buffer,
+            is_one_of_several: spec.has_several_topics() && !is_buffer(job, name),
             topic,
             history,
             registry: registry.map(|registry| registry.with_credentials(login.kafka.sasl.as_ref())),
@@ -133,13 +144,13 @@ impl<'a> Session<'a> {
         if committed.is_empty() && !context.is_one_of_several {
             let mut status = lock(&runner.status);
             reset_counts(&mut status, spec);
+            // An empty output has no row whose tombstone the job could have missed so far.
             status.caught_up_ms = policy.needs_tombstones().then(now_ms);
         }
 
-        // Until the job's first commit, use the fingerprints that were taken when the job was
-        // created. Do not use them for an output that can be rebuilt. Such an output is also empty
-        // after it was discarded because the log had changed, and the old fingerprints would not
-        // match that log.
+        // An empty output normally means that the job has never committed, so the fingerprints from
+        // the job's creation apply. An output that can be rebuilt is the exception: it may be
+        // starting over on a changed log, which those fingerprints would not match.
         let fingerprints = if committed.is_empty() && !policy.can_rebuild() {
             job.definition.start_fingerprints_in(topic.id)
         } else {
@@ -172,13 +183,13 @@ impl<'a> Session<'a> {
             login_due_ms: login.renew_at_ms,
             writer,
         };
-        session.check_output().await?;
+        session.check_log_against_output().await?;
         session.report_warnings(warnings);
         Ok(session)
     }
 
     /// Fails if the log has replaced records of the output, unless a user has accepted that.
-    async fn check_output(&mut self) -> Result<(), JobError> {
+    async fn check_log_against_output(&mut self) -> Result<(), JobError> {
         if let Some(loss) = self.reader.continue_after(&mut self.cursor).await? {
             report_loss(&mut lock(&self.runner.status), &loss);
         }
@@ -197,7 +208,8 @@ impl<'a> Session<'a> {
             self.runner.set_state(&name, JobState::Running, None);
         }
         // An earlier session may have ended between a commit and the deletion of its records.
-        self.trim_buffer(self.committed.get(&0).copied()).await?;
+        self.trim_buffer(self.committed.get(&BUFFER_PARTITION).copied())
+            .await?;
 
         // The backlog is committed as soon as it has been read, without waiting for the commit
         // interval.
@@ -221,7 +233,9 @@ impl<'a> Session<'a> {
                 // may have delivered and deleted them, so end without an error. The next session
                 // compares the buffer with the output again.
                 Err(SourceError::Deleted { log_start, .. })
-                    if self.policy.drains_below(&self.context.topic, log_start) =>
+                    if self
+                        .policy
+                        .has_buffered_records_below(&self.context.topic, log_start) =>
                 {
                     return Ok(());
                 }
@@ -242,7 +256,7 @@ impl<'a> Session<'a> {
         }
 
         self.commit().await?;
-        self.report_caught_up(0);
+        self.report_caught_up(ANY_ADVANCE_MS);
         Ok(())
     }
 
@@ -250,7 +264,7 @@ impl<'a> Session<'a> {
     /// had its time while other topics wait for a session.
     fn must_end(&self, began: Instant) -> bool {
         let is_turn_over =
-            self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
+            self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN_DURATION;
         self.runner.is_stopping() || now_ms() >= self.login_due_ms || is_turn_over
     }
 
@@ -265,14 +279,8 @@ impl<'a> Session<'a> {
 
     /// Applies a new snapshot of the topic to the reader, the status and the writer.
     async fn follow(&mut self, topic: &TopicSnapshot) -> Result<(), JobError> {
-        // A sink commits all partitions, so a partition that its table lacks was added later and
-        // must be read from offset 0.
         let job = &self.runner.job;
-        let start_offsets = if self.committed.is_empty() || self.policy.can_rebuild() {
-            job.definition.start_in(topic.id)
-        } else {
-            Offsets::new()
-        };
+        let start_offsets = self.start_of_uncommitted_partitions(topic);
         for &partition in topic.partitions.keys() {
             let start = start_offsets.get(&partition).copied().unwrap_or(0);
             self.committed.entry(partition).or_insert(start);
@@ -297,6 +305,19 @@ impl<'a> Session<'a> {
 
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         self.writer.maintain(&topic.start_offsets()).await
+    }
+
+    /// Returns where to start in the partitions for which the output has no offset. A partition
+    /// that the result lacks too starts at offset 0.
+    fn start_of_uncommitted_partitions(&self, topic: &TopicSnapshot) -> Offsets {
+        if self.committed.is_empty() || self.policy.can_rebuild() {
+            // The output is new, or may have been discarded. Start where the job was told to.
+            self.runner.job.definition.start_in(topic.id)
+        } else {
+            // Each commit has the offsets of all partitions. Any other partition was added to the
+            // topic later, so the job needs all its records.
+            Offsets::new()
+        }
     }
 
     /// Starts to read a partition if it is new, and moves past its deleted records if that is
@@ -338,29 +359,30 @@ impl<'a> Session<'a> {
     }
 
     async fn write_round(&mut self, round: Vec<RecordChunk>) -> Result<(), JobError> {
-        // A record that stops the job may commit the part of the round before it only if all
-        // records are from one partition. Otherwise that commit would break the time order.
-        let is_divisible = round
+        // If a rejected record stops the job, the records before it are committed only when the
+        // whole round is from one partition. Otherwise that commit would break the time order.
+        let is_single_partition = round
             .iter()
             .filter(|chunk| !chunk.records.is_empty())
             .count()
             == 1;
         for chunk in round {
-            let chunk = self.whole_changes(chunk);
+            let chunk = self.hold_back_incomplete(chunk);
             self.check_tombstones(&chunk).await?;
-            self.write(Arc::new(chunk), is_divisible).await?;
+            self.write(Arc::new(chunk), is_single_partition).await?;
         }
         Ok(())
     }
 
-    /// Moves the ends of a chunk so that no commit separates records that the writer needs
-    /// together.
-    fn whole_changes(&mut self, mut chunk: RecordChunk) -> RecordChunk {
+    /// Holds back the last records of a chunk until the partition's next chunk, if they must be in
+    /// one commit with a record that has not arrived yet. For example, a changed primary key
+    /// appears as a delete and then an insert, and a commit between the two would lose the row.
+    fn hold_back_incomplete(&mut self, mut chunk: RecordChunk) -> RecordChunk {
         // Begin with the records that were held back from the partition's previous chunk.
         let held = self.held.entry(chunk.partition).or_default();
         chunk.records.splice(..0, held.drain(..));
 
-        // Hold back the last records if their change is incomplete.
+        // Hold back the incomplete records, and keep the cursor from passing them.
         let complete = chunk.records.len() - self.writer.incomplete_records(&chunk.records);
         *held = chunk.records.split_off(complete);
         if let Some(first_held) = held.first() {
@@ -392,8 +414,13 @@ impl<'a> Session<'a> {
 
     /// Gives a chunk to the writer, applies the error policy, and advances the cursor.
     ///
-    /// If a record stops the job and the round `is_divisible`, the records before it are committed.
-    async fn write(&mut self, chunk: Arc<RecordChunk>, is_divisible: bool) -> Result<(), JobError> {
+    /// If a rejected record stops the job, the records before it are committed only if the round
+    /// `is_single_partition`.
+    async fn write(
+        &mut self,
+        chunk: Arc<RecordChunk>,
+        is_single_partition: bool,
+    ) -> Result<(), JobError> {
         if chunk.records.is_empty() {
             self.advance(&chunk, 0);
             return Ok(());
@@ -408,7 +435,7 @@ impl<'a> Session<'a> {
             self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
             let remedy = self.policy.rejection_remedy(&self.context.spec);
-            if is_divisible {
+            if is_single_partition {
                 self.commit().await?;
             }
             return Err(JobError::Fatal(format!("{rejection}; {remedy}")));
@@ -420,6 +447,8 @@ impl<'a> Session<'a> {
             lock(&self.runner.status).warning = Some(shorten(&self.describe(&chunk, last)));
         }
 
+        // The writer may have *interrupted* the write before the end of the chunk, because its
+        // output is slow or has failed. Only the records before that point are done.
         let done = match &report.interruption {
             Some(interruption) => interruption.index,
             None => chunk.records.len(),
@@ -432,7 +461,7 @@ impl<'a> Session<'a> {
             if let Some(error) = interruption.error {
                 return self.commit_and_fail(error).await;
             }
-            // Commit now, and fetch the rest of the chunk again.
+            // The output has not failed, so commit now and fetch the rest of the chunk again.
             let position = self.cursor.position(chunk.partition);
             self.reader.assign(chunk.partition, position..i64::MAX);
             self.commit_due = Instant::now();
@@ -513,10 +542,13 @@ impl<'a> Session<'a> {
 
         self.writer
             .set_fingerprints(self.cursor.fingerprints().clone());
-        let turn = self.runner.committing.lock().await;
+
+        // The sessions of a job with several topics share one output, so they commit one at a time.
+        let commit_guard = self.runner.committing.lock().await;
         let report = self.writer.commit(&offsets).await?;
-        drop(turn);
-        self.trim_buffer(offsets.get(&0).copied()).await?;
+        drop(commit_guard);
+        self.trim_buffer(offsets.get(&BUFFER_PARTITION).copied())
+            .await?;
         self.committed = offsets;
         self.commit_due = Instant::now() + self.writer.commit_interval();
 
@@ -529,8 +561,8 @@ impl<'a> Session<'a> {
             self.cursor.fingerprints(),
         );
 
-        // The step of 0 reports any advance, because the status is about to be written anyway.
-        self.report_caught_up(0);
+        // The status is about to be written anyway, so even a small advance costs nothing.
+        self.report_caught_up(ANY_ADVANCE_MS);
         lock(&self.runner.status).bytes_rewritten += report.rewritten_bytes;
         self.report_warnings(report.warnings);
         set_committed_offsets(&mut lock(&self.runner.status), name, &self.committed);
@@ -562,9 +594,14 @@ impl<'a> Session<'a> {
     async fn trim_buffer(&mut self, offset: Option<i64>) -> Result<(), JobError> {
         let topic = &self.context.topic;
         if let Some(offset) = offset
-            && self.policy.drains_below(topic, offset)
+            && self.policy.has_buffered_records_below(topic, offset)
         {
-            Box::pin(self.reader.client().trim(&topic.name, 0, offset)).await?;
+            Box::pin(
+                self.reader
+                    .client()
+                    .trim(&topic.name, BUFFER_PARTITION, offset),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -611,6 +648,12 @@ impl<'a> Session<'a> {
             status.caught_up_ms = Some(latest_ms);
         }
     }
+}
+
+/// Returns whether the topic `name`, which a session of `job` reads, is a pipeline's buffer. The
+/// other topics that are created for a job, such as its state topic, never have a session.
+fn is_buffer(job: &StoredJob, name: &str) -> bool {
+    job.definition.own_topics.contains_key(name)
 }
 
 /// Fails if `topic` has replaced the topic `name` for which the job was created.

@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use tailwater_analytics_api::JobSpec;
 use tailwater_source::{LossPolicy, MissingRecord, TopicSnapshot};
 
+/// The only partition of a pipeline's buffer.
+pub(crate) const BUFFER_PARTITION: i32 = 0;
+
 /// How a job's output relates to the topic that the job reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionPolicy {
@@ -46,10 +49,10 @@ impl SessionPolicy {
         self == Self::Merge
     }
 
-    /// Returns whether committed records are deleted from the topic, and the topic still had
-    /// records below `offset` when the snapshot was taken.
-    pub(crate) fn drains_below(self, topic: &TopicSnapshot, offset: i64) -> bool {
-        self == Self::DrainBuffer && offset > topic.partitions[&0].start
+    /// Returns whether the topic is a pipeline's buffer, and still had records below `offset` when
+    /// the snapshot was taken.
+    pub(crate) fn has_buffered_records_below(self, topic: &TopicSnapshot, offset: i64) -> bool {
+        self == Self::DrainBuffer && offset > topic.partitions[&BUFFER_PARTITION].start
     }
 
     /// Keeps only the entries of `missing` that deserve a warning. Each entry is the last record

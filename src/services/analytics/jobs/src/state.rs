@@ -270,8 +270,8 @@ impl StoredJob {
             .map(|report| report.status.clone())
             .unwrap_or_default();
 
-        // A report stays valid while an instance runs the job with these settings, and a failure
-        // stays in any case.
+        // A report for the current settings is valid while a live instance has the job. A reported
+        // failure stays valid without an instance.
         let is_valid = |state| state == JobState::Failed || self.instance.is_some();
         let state = if self.settings.is_paused {
             JobState::Paused
@@ -432,7 +432,7 @@ impl ClusterState {
             .find(|job| job.settings.spec.kind() == kind && job.settings.spec.name == name)
     }
 
-    /// Fails if the connector in `spec` has another job than `id`.
+    /// Fails if a job other than `id` already has the connector name in `spec`.
     pub(crate) fn check_connector(&self, id: Uuid, spec: &JobSpec) -> Result<(), JobError> {
         let Some(own) = &spec.connector else {
             return Ok(());
@@ -529,8 +529,8 @@ impl ClusterState {
         jobs.sort_by_key(|job| (job.instance.is_some(), job.settings.spec.kind()));
         let mut claimed = Vec::new();
         for job in jobs {
-            // Give the job to the instance with the fewest jobs, unless its own instance has at
-            // most one more.
+            // Give the job to the instance with the fewest jobs. An assigned job moves only if its
+            // instance has at least two jobs more than that one.
             let Some((&target, &least)) = loads.iter().min_by_key(|(_, load)| **load) else {
                 break;
             };

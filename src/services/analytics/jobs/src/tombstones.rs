@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tailwater_client::now_ms;
-use tailwater_client::{Client, OffsetQuery, Tokio};
+use tailwater_client::{Client, OffsetLookup, OffsetQuery, Tokio};
 use tailwater_source::{InputCursor, Loss, Verdict, is_uncompacted};
 
 use crate::JobError;
@@ -34,30 +34,56 @@ pub(crate) struct TombstoneWatch {
     retentions: BTreeMap<Arc<str>, CachedRetention>,
 }
 
-/// An answer of [`retention_ms`].
+/// A result of [`TombstoneConfig::assumed_retention_ms`].
 #[derive(Default)]
 struct CachedRetention {
     requested_ms: i64,
     retention_ms: Option<i64>,
 }
 
-/// Returns how long a topic keeps tombstones, if it is compacted.
-async fn retention_ms(client: &mut Client<Tokio>, topic: &str) -> Result<Option<i64>, JobError> {
-    let policies = client
-        .topic_config_values(&[topic], "cleanup.policy")
-        .await?;
-    if policies
-        .get(topic)
-        .is_some_and(|policy| !policy.contains("compact"))
-    {
-        return Ok(None);
+/// The configs of a topic that decide how long it keeps tombstones. A field is `None` if the job
+/// cannot read the config, as without `DescribeConfigs` on the topic.
+pub(crate) struct TombstoneConfig {
+    is_compacted: Option<bool>,
+    /// `delete.retention.ms`. It is not requested for a topic that is known not to be compacted.
+    retention_ms: Option<i64>,
+}
+
+impl TombstoneConfig {
+    pub(crate) async fn read(client: &mut Client<Tokio>, topic: &str) -> Result<Self, JobError> {
+        let policies = client
+            .topic_config_values(&[topic], "cleanup.policy")
+            .await?;
+        let is_compacted = policies.get(topic).map(|policy| policy.contains("compact"));
+
+        let mut retention_ms = None;
+        if is_compacted != Some(false) {
+            let values = client
+                .topic_config_values(&[topic], "delete.retention.ms")
+                .await?;
+            retention_ms = values.get(topic).and_then(|value| value.parse().ok());
+        }
+        Ok(Self {
+            is_compacted,
+            retention_ms,
+        })
     }
 
-    let values = client
-        .topic_config_values(&[topic], "delete.retention.ms")
-        .await?;
-    let configured = values.get(topic).and_then(|value| value.parse().ok());
-    Ok(Some(configured.unwrap_or(DEFAULT_RETENTION_MS)))
+    /// Returns how long the topic keeps tombstones, if the topic is known to be compacted and its
+    /// retention is known too.
+    pub(crate) fn known_retention_ms(&self) -> Option<i64> {
+        self.retention_ms
+            .filter(|_| self.is_compacted == Some(true))
+    }
+
+    /// Returns how long the topic keeps tombstones, unless the topic is known not to be compacted.
+    /// An unknown retention counts as Kafka's default.
+    fn assumed_retention_ms(&self) -> Option<i64> {
+        if self.is_compacted == Some(false) {
+            return None;
+        }
+        Some(self.retention_ms.unwrap_or(DEFAULT_RETENTION_MS))
+    }
 }
 
 impl TombstoneWatch {
@@ -114,7 +140,11 @@ impl TombstoneWatch {
             // It is unknown how far behind the job is. The gap is recent if the first record with a
             // timestamp of `horizon_ms` or later is at or before the job's position.
             None => {
-                let query = [(Arc::clone(topic), partition, OffsetQuery::At(horizon_ms))];
+                let query = [OffsetLookup::new(
+                    Arc::clone(topic),
+                    partition,
+                    OffsetQuery::At(horizon_ms),
+                )];
                 Box::pin(client.offsets_or_end(&query)).await?[0] <= position
             }
         };
@@ -148,9 +178,11 @@ impl TombstoneWatch {
     ) -> Result<Option<i64>, JobError> {
         let cached = self.retentions.entry(Arc::clone(topic)).or_default();
         if now_ms() - cached.requested_ms > CONFIG_AGE_MAX_MS {
+            let requested_ms = now_ms();
+            let config = Box::pin(TombstoneConfig::read(client, topic)).await?;
             *cached = CachedRetention {
-                requested_ms: now_ms(),
-                retention_ms: Box::pin(retention_ms(client, topic)).await?,
+                requested_ms,
+                retention_ms: config.assumed_retention_ms(),
             };
         }
         Ok(cached

@@ -5,6 +5,7 @@
 //! loads its client settings with a [`SettingsLoader`], and calls [`WorkerLogin::apply`] to add the
 //! brokers and the user's credentials.
 
+use std::error::Error;
 use std::io;
 use std::net::IpAddr;
 
@@ -22,9 +23,17 @@ pub struct WorkerCommand {
     pub settings: String,
 }
 
+/// The settings with which a worker reaches the brokers and the schema registry.
+pub struct ClientSettings {
+    /// The configuration of Kafka clients.
+    pub kafka: Config,
+    /// The schema registry, if there is one.
+    pub registry: Option<RegistryClient>,
+}
+
 /// A function that builds the Kafka configuration and the registry client, both without
-/// credentials, from [`WorkerCommand::settings`]. Its error is a message for the operator.
-pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), String>;
+/// credentials, from [`WorkerCommand::settings`]. Its error is shown to the operator.
+pub type SettingsLoader = fn(&str) -> Result<ClientSettings, Box<dyn Error + Send + Sync>>;
 
 /// A worker's brokers and credentials. It does not implement `Debug`, so that the credentials are
 /// never logged.
@@ -54,24 +63,21 @@ impl WorkerLogin {
     ///
     /// # Errors
     /// An address is invalid.
-    pub fn apply(
-        &self,
-        (kafka, registry): &(Config, Option<RegistryClient>),
-    ) -> io::Result<(Config, Option<RegistryClient>)> {
-        let brokers: Result<_, String> =
-            self.brokers.iter().map(|address| address.parse()).collect();
+    pub fn apply(&self, loaded: &ClientSettings) -> io::Result<ClientSettings> {
+        let brokers: Result<_, _> = self.brokers.iter().map(|address| address.parse()).collect();
         let sasl = self.credentials.clone().map(Into::into);
-        let registry = registry
+        let registry = loaded
+            .registry
             .as_ref()
             .map(|registry| registry.with_credentials(sasl.as_ref()));
-        Ok((
-            Config {
+        Ok(ClientSettings {
+            kafka: Config {
                 bootstrap: brokers.map_err(io::Error::other)?,
                 sasl,
                 forwarded_for: self.forwarded_for,
-                ..client_config("analytics", kafka.clone())
+                ..client_config("analytics", loaded.kafka.clone())
             },
             registry,
-        ))
+        })
     }
 }

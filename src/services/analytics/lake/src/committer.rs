@@ -19,7 +19,7 @@ use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
 use crate::error::Result;
-use crate::files::DataFile;
+use crate::files::{Bounds, DataFile};
 use crate::location::Location;
 use crate::partitioning::PartitionField;
 
@@ -61,7 +61,7 @@ pub(crate) struct StoredFile {
     /// The names and values of the partition columns that are not in the file.
     pub constants: Vec<(String, Option<String>)>,
     /// The lowest and highest `_key`, if they are known and the column has no nulls.
-    pub key_bounds: Option<(String, String)>,
+    pub key_bounds: Option<Bounds<String>>,
 }
 
 /// The kind of a commit. All but an append require that the table has not changed since

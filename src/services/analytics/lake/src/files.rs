@@ -48,12 +48,19 @@ pub(crate) struct DataFile {
     pub columns: Vec<ColumnStatistics>,
 }
 
+/// The inclusive bounds of a column's values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Bounds<T> {
+    pub lower: T,
+    pub upper: T,
+}
+
 /// The statistics of one top-level column, which let readers skip a file.
 #[derive(Debug, Clone)]
 pub(crate) struct ColumnStatistics {
     pub field: FieldRef,
     pub nulls: u64,
-    pub bounds: Option<(Bound, Bound)>,
+    pub bounds: Option<Bounds<Bound>>,
 }
 
 /// An inclusive bound. Dates and timestamps are integers. A double is finite.
@@ -266,25 +273,22 @@ fn statistics(
 }
 
 /// Returns the lower and upper bound that enclose two pairs of bounds.
-fn enclosing(
-    (lower, upper): (Bound, Bound),
-    (other_lower, other_upper): (Bound, Bound),
-) -> (Bound, Bound) {
-    let lower = if other_lower < lower {
-        other_lower
+fn enclosing(first: Bounds<Bound>, second: Bounds<Bound>) -> Bounds<Bound> {
+    let lower = if second.lower < first.lower {
+        second.lower
     } else {
-        lower
+        first.lower
     };
-    let upper = if other_upper > upper {
-        other_upper
+    let upper = if second.upper > first.upper {
+        second.upper
     } else {
-        upper
+        first.upper
     };
-    (lower, upper)
+    Bounds { lower, upper }
 }
 
 /// Returns the lower and upper bound of a column in one row group, if its type has usable bounds.
-fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<(Bound, Bound)> {
+fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<Bounds<Bound>> {
     let text = |bytes: &[u8]| {
         Some(Bound::Text(
             str::from_utf8(bytes)
@@ -294,21 +298,25 @@ fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<(Bound, Bound
         ))
     };
     match (data_type, statistics) {
-        (DataType::Int32 | DataType::Date32, Statistics::Int32(values)) => Some((
-            Bound::Int(*values.min_opt()?),
-            Bound::Int(*values.max_opt()?),
-        )),
-        (DataType::Int64 | DataType::Timestamp(..), Statistics::Int64(values)) => Some((
-            Bound::Long(*values.min_opt()?),
-            Bound::Long(*values.max_opt()?),
-        )),
+        (DataType::Int32 | DataType::Date32, Statistics::Int32(values)) => Some(Bounds {
+            lower: Bound::Int(*values.min_opt()?),
+            upper: Bound::Int(*values.max_opt()?),
+        }),
+        (DataType::Int64 | DataType::Timestamp(..), Statistics::Int64(values)) => Some(Bounds {
+            lower: Bound::Long(*values.min_opt()?),
+            upper: Bound::Long(*values.max_opt()?),
+        }),
         (_, Statistics::Double(values)) => {
             let finite = |value: &f64| value.is_finite().then_some(Bound::Double(*value));
-            finite(values.min_opt()?).zip(finite(values.max_opt()?))
+            Some(Bounds {
+                lower: finite(values.min_opt()?)?,
+                upper: finite(values.max_opt()?)?,
+            })
         }
-        (DataType::Utf8, _) => {
-            text(statistics.min_bytes_opt()?).zip(text(statistics.max_bytes_opt()?))
-        }
+        (DataType::Utf8, _) => Some(Bounds {
+            lower: text(statistics.min_bytes_opt()?)?,
+            upper: text(statistics.max_bytes_opt()?)?,
+        }),
         _ => None,
     }
 }
@@ -348,7 +356,10 @@ mod tests {
             );
             assert_eq!(
                 file.columns[0].bounds,
-                Some((Bound::Int(n), Bound::Int(n + 1000)))
+                Some(Bounds {
+                    lower: Bound::Int(n),
+                    upper: Bound::Int(n + 1000)
+                })
             );
         }
     }

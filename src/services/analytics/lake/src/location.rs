@@ -59,8 +59,10 @@ impl Location {
                     path.to_owned(),
                 )
             } else if path.contains("://") {
-                tailwater_cloud::open_bucket(&url.replacen("s3a://", "s3://", 1), variables)
-                    .map_err(|error| invalid(error.to_string()))?
+                let bucket =
+                    tailwater_cloud::open_bucket(&url.replacen("s3a://", "s3://", 1), variables)
+                        .map_err(|error| invalid(error.to_string()))?;
+                (bucket.store, bucket.prefix)
             } else {
                 return Err(invalid(format!(
                     "{url:?} is neither an absolute path nor an s3://, gs:// or az:// URL"

@@ -78,6 +78,24 @@ pub(crate) enum PartitionValue {
     Month(i32),
 }
 
+/// A row's value that cannot name a partition.
+#[derive(Debug, thiserror::Error)]
+#[error("the value of partition column {column} {problem}")]
+pub(crate) struct InvalidValue {
+    column: String,
+    problem: ValueProblem,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ValueProblem {
+    #[error("is reserved for null")]
+    Reserved,
+    #[error("is too long for a directory name")]
+    TooLong,
+    #[error("is outside the years 1 to 9999")]
+    OutOfRange,
+}
+
 impl PartitionField {
     /// Parses `COLUMN`, a form like `day(COLUMN)`, or a bare `hour`, `day` or `month`, which
     /// applies to the record's timestamp.
@@ -173,7 +191,11 @@ impl PartitionField {
     }
 
     /// Returns the value for a row of [`Self::source`], or the reason to reject the row.
-    pub(crate) fn value(&self, column: &dyn Array, row: usize) -> Result<PartitionValue, String> {
+    pub(crate) fn value(
+        &self,
+        column: &dyn Array,
+        row: usize,
+    ) -> Result<PartitionValue, InvalidValue> {
         let value = match column.data_type() {
             _ if column.is_null(row) => Ok(PartitionValue::Null),
             DataType::Boolean => Ok(PartitionValue::Boolean(column.as_boolean().value(row))),
@@ -184,13 +206,13 @@ impl PartitionField {
                 column.as_primitive::<Int64Type>().value(row),
             )),
             DataType::Utf8 => match column.as_string::<i32>().value(row) {
-                NULL_DIRECTORY => Err("is reserved for null"),
+                NULL_DIRECTORY => Err(ValueProblem::Reserved),
                 // Escaping at most triples the length, so short text need not be escaped to check
                 // it.
                 text if text.len() * 3 > VALUE_BYTES_MAX
                     && escape(text).len() > VALUE_BYTES_MAX =>
                 {
-                    Err("is too long for a directory name")
+                    Err(ValueProblem::TooLong)
                 }
                 text => Ok(PartitionValue::Text(text.to_owned())),
             },
@@ -204,13 +226,16 @@ impl PartitionField {
                     .div_euclid(MICROS_PER_HOUR),
             ),
         };
-        value.map_err(|reason| format!("the value of partition column {} {reason}", self.column))
+        value.map_err(|problem| InvalidValue {
+            column: self.column.clone(),
+            problem,
+        })
     }
 
     /// Returns the hour, day or month of a time in hours since 1970.
-    fn time_value(&self, hours: i64) -> Result<PartitionValue, &'static str> {
+    fn time_value(&self, hours: i64) -> Result<PartitionValue, ValueProblem> {
         if !VALID_HOURS.contains(&hours) {
-            return Err("is outside the years 1 to 9999");
+            return Err(ValueProblem::OutOfRange);
         }
         let hours = hours as i32;
         Ok(match self.transform {

@@ -16,7 +16,8 @@ use tailwater_analytics_api::{SchemaMode, SinkMode, SinkSpec};
 use tailwater_jobs::{JobError, Rejection};
 use tailwater_source::{Offsets, Record, RecordChunk, RegistryClient};
 use tailwater_table::{
-    AppendError, BatchBuilder, KEY, OVERFLOW, SinkRules, TOMBSTONE, TableSchema, TopicTypes,
+    AppendError, BatchBuilder, KEY, OVERFLOW, RuleError, SinkRules, TOMBSTONE, TableSchema,
+    TopicTypes,
 };
 
 use crate::error::{OrFatal, Result};
@@ -33,7 +34,8 @@ pub(crate) struct RowOptions {
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
     /// The topic's end offsets when the sink started. The table's first columns come from a sample
-    /// up to there, so it may have columns that only records ahead of the sink have.
+    /// up to these offsets, so some columns may occur only in records that the sink has not read
+    /// yet.
     pub sampled_ends: Offsets,
     pub partitioning: Vec<PartitionField>,
     /// Whether files leave out the columns that they are partitioned by, as in Hive-style layouts.
@@ -138,9 +140,9 @@ impl RowDecoder {
         };
 
         // Append records until the batch is full or a record needs another schema. The records
-        // before `examined` are already known to need no new columns.
+        // before `examined_end` are already known to need no new columns.
         let mut indices = Vec::new();
-        let mut examined = start;
+        let mut examined_end = start;
         while decoded.next < chunk.records.len()
             && decoded.new_schema.is_none()
             && self
@@ -149,7 +151,7 @@ impl RowDecoder {
                 .is_none_or(|table| !table.builder.is_full())
         {
             let index = decoded.next;
-            match self.append(chunk, index, &mut examined)? {
+            match self.append(chunk, index, &mut examined_end)? {
                 Outcome::Appended => indices.push(index),
                 Outcome::Rejected(reason) => decoded.rejections.push(Rejection { index, reason }),
                 Outcome::Needs(schema) => {
@@ -205,12 +207,12 @@ impl RowDecoder {
     }
 
     /// Appends the record at `index` to the batch, or says why that is not possible. Advances
-    /// `examined` past the records that are found to need no new columns.
+    /// `examined_end` past the records that are found to need no new columns.
     fn append(
         &mut self,
         chunk: &RecordChunk,
         index: usize,
-        examined: &mut usize,
+        examined_end: &mut usize,
     ) -> Result<Outcome> {
         let following = &chunk.records[index..chunk.records.len().min(index + LOOKAHEAD_RECORDS)];
         let Some(Table { schema, builder }) = &mut self.table else {
@@ -234,13 +236,13 @@ impl RowDecoder {
         }
 
         // Try to add or widen columns. The following records help to choose the types.
-        if index >= *examined && !matches!(misfit, AppendError::Rejected(_)) {
+        if index >= *examined_end && !matches!(misfit, AppendError::Rejected(_)) {
             // Use all following records if possible. If one of them has a field name that the table
             // cannot hold, use only this record.
             for records in [following, &following[..1]] {
                 let extended = schema.extended(options.registry.as_ref(), records)?;
                 if extended.arrow() == schema.arrow() {
-                    *examined = index + records.len();
+                    *examined_end = index + records.len();
                     break;
                 } else if let Ok(extended) = options.check_names(&extended) {
                     return Ok(Outcome::Needs(extended));
@@ -312,7 +314,7 @@ impl RowDecoder {
         }
         let schema = match schema {
             Ok(schema) => schema,
-            Err(reason) => return Ok(Outcome::Rejected(reason)),
+            Err(error) => return Ok(Outcome::Rejected(error.to_string())),
         };
 
         for field in &options.partitioning {
@@ -329,6 +331,19 @@ impl RowDecoder {
         }
         Ok(Outcome::Needs(schema))
     }
+}
+
+/// The reason why a table cannot have the names of some columns.
+#[derive(Debug, thiserror::Error)]
+enum NameError {
+    #[error("the name {0} is taken by the table's partition field")]
+    TakenByPartitionField(String),
+    #[error("{}", .0.message())]
+    Ambiguous(Box<iceberg::Error>),
+}
+
+fn invalid_rule(error: RuleError) -> JobError {
+    JobError::Invalid(error.to_string())
 }
 
 impl RowOptions {
@@ -353,9 +368,9 @@ impl RowOptions {
             ..SinkRules::default()
         };
         for hint in &spec.types {
-            rules.add_hint(hint).map_err(JobError::Invalid)?;
+            rules.add_hint(hint).map_err(invalid_rule)?;
         }
-        rules.check_paths().map_err(JobError::Invalid)?;
+        rules.check_paths().map_err(invalid_rule)?;
 
         Ok(Self {
             topic: topic.to_owned(),
@@ -370,21 +385,19 @@ impl RowOptions {
 
     /// Rejects names that readers cannot tell apart, such as a column `a.b` beside a struct `a`
     /// with a field `b`.
-    fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, String> {
+    fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, NameError> {
         let columns: &Schema = schema.arrow();
         let derived = self.partitioning.iter().filter(|by| by.is_derived());
         for name in derived.map(PartitionField::name) {
             let mut fields = columns.fields().iter();
             if fields.any(|field| field.name().eq_ignore_ascii_case(&name)) {
-                return Err(format!(
-                    "the name {name} is taken by the table's partition field"
-                ));
+                return Err(NameError::TakenByPartitionField(name));
             }
         }
 
         // Iceberg's own conversion rejects the remaining ambiguous names.
         iceberg::arrow::arrow_schema_to_schema_auto_assign_ids(columns)
-            .map_err(|error| error.message().to_owned())?;
+            .map_err(|error| NameError::Ambiguous(Box::new(error)))?;
         Ok(schema.arrow().clone())
     }
 
@@ -443,7 +456,8 @@ impl RowOptions {
                 .map(|(field, column)| field.value(column, row));
             match values.collect() {
                 Ok(partition) => partitions.entry(partition).or_default().push(row as u32),
-                Err(reason) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     rejections.push(Rejection { index, reason });
                     if self.stops_at_rejection {
                         break;

@@ -208,7 +208,7 @@ impl CheckedSteps {
     }
 
     /// Returns whether there are results, and all have this operation.
-    fn are_all(&mut self, results: &[Record], operation: &str) -> Result<bool> {
+    fn all_have_operation(&mut self, results: &[Record], operation: &str) -> Result<bool> {
         for result in results {
             if self.operation(result)?.as_deref() != Some(operation) {
                 return Ok(false);
@@ -240,8 +240,8 @@ impl CheckedSteps {
             self.is_key_verified = true;
         }
 
-        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key, so it
-        // does not end here.
+        // Accept a record that the steps leave as it is, without decoding it. A TRUNCATE has no
+        // key, so it never takes this shortcut.
         if has_kept_key
             && results
                 .last()
@@ -251,24 +251,24 @@ impl CheckedSteps {
             return Ok(None);
         }
 
-        let unless = |is_safe: bool, reason| if is_safe { None } else { Some(reason) };
+        let reject_unless = |is_safe: bool, reason| if is_safe { None } else { Some(reason) };
         let reason = match self.operation(record)?.as_deref() {
             Some("t") if self.has_several_inputs => Some(UNORDERED),
-            Some("t") => unless(self.are_all(results, "t")?, NOT_REMOVED),
+            Some("t") => reject_unless(self.all_have_operation(results, "t")?, NOT_REMOVED),
             // The steps may drop a database's delete, because its tombstone follows.
             Some("d") if self.is_database && record.value.is_some() && keeps_key => {
-                self.has_delete_passed = self.are_all(results, "d")?;
+                self.has_delete_passed = self.all_have_operation(results, "d")?;
                 None
             }
-            // They may drop a tombstone only if the delete before it has passed, or if it has no
-            // key.
+            // The steps may drop a tombstone only if the delete before it has reached the output,
+            // or if the tombstone has no key.
             Some("d") if record.value.is_none() => {
                 let is_deleted = (follows_passed_delete && results.is_empty())
                     || record.key.is_none()
-                    || self.are_all(results, "d")?;
-                unless(is_deleted, NOT_REMOVED)
+                    || self.all_have_operation(results, "d")?;
+                reject_unless(is_deleted, NOT_REMOVED)
             }
-            Some("d") if keeps_key && self.are_all(results, "d")? => None,
+            Some("d") if keeps_key && self.all_have_operation(results, "d")? => None,
             // A delete in a topic need not be followed by a tombstone. So run the steps on a
             // tombstone with the delete's key, and use those results in place of the delete's.
             Some("d") if !self.is_database => {
@@ -277,20 +277,20 @@ impl CheckedSteps {
                     ..record.clone()
                 };
                 *results = self.run(input, &tombstone, outputs)?.unwrap_or_default();
-                unless(self.are_all(results, "d")?, NOT_REMOVED)
+                reject_unless(self.all_have_operation(results, "d")?, NOT_REMOVED)
             }
             // A plain record without a key is an event, which replaces no other.
             None if record.key.is_none() => None,
-            // The steps may drop only an insert, which has no earlier row. A snapshot's record can
-            // repeat a row.
-            operation if results.is_empty() => unless(operation == Some("c"), DROPPED),
+            // The steps may drop only an insert, which has no earlier row. A snapshot's record does
+            // not count as an insert, because the output may already have its row.
+            operation if results.is_empty() => reject_unless(operation == Some("c"), DROPPED),
             _ if keeps_key => None,
             // The steps have changed the key. A later tombstone must get the same keys.
             _ => {
                 let deletes = self.run_tombstone(input, record, outputs)?;
                 let result_keys = keys(results);
                 let is_reached = result_keys == keys(&deletes) && !result_keys.contains(&None);
-                unless(is_reached, REKEYED)
+                reject_unless(is_reached, REKEYED)
             }
         };
         Ok(reason)
@@ -330,7 +330,7 @@ impl Processor for CheckedSteps {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed> {
-        let &(_, partition) = input;
+        let partition = input.partition;
         let record = &records[0];
         if partition > 0 && !self.has_several_inputs {
             self.has_several_inputs = true;
@@ -360,8 +360,8 @@ impl Processor for CheckedSteps {
             return Ok(Processed::Rejected(reason));
         }
         for result in &results {
-            if let Err(reason) = outputs.check(&self.topic, result) {
-                return Ok(Processed::Rejected(reason));
+            if let Err(error) = outputs.check(&self.topic, result) {
+                return Ok(Processed::Rejected(error.to_string()));
             }
         }
 

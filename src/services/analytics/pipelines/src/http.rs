@@ -112,8 +112,8 @@ impl HttpClient {
         // With `false`, the agent returns a status of 400 or above as a response and not as an
         // error.
         let timeout = Duration::from_millis(timeout_ms);
-        let agent =
-            tailwater_security::http::agent(timeout, false, trust.as_ref()).or_else(invalid)?;
+        let agent = tailwater_security::http::agent(timeout, false, trust.as_ref())
+            .or_else(|error| invalid(error.to_string()))?;
         let headers = match settings.headers_secret {
             Some(name) => read_headers(name, secrets)?,
             None => Vec::new(),

@@ -59,7 +59,7 @@ impl MovedKeys {
     /// the state to `outputs`.
     pub(crate) fn admit(
         &mut self,
-        (topic, partition): &InputPartition,
+        InputPartition { topic, partition }: &InputPartition,
         record: &Record,
         outputs: &mut Outputs,
     ) -> Result<bool> {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
 use percent_encoding::percent_decode_str;
+use rmqtt_codec::error::EncodeError;
 use rmqtt_codec::v5::{Codec, Connect, ConnectAck, ConnectAckReason, Packet};
 use tailwater_cdc::Transport;
 use tailwater_jobs::{JobError, Secrets};
@@ -119,7 +120,8 @@ impl MqttServer {
             ..ClientTls::default()
         };
         if has_tls {
-            tls.load().map_err(JobError::Invalid)?;
+            tls.load()
+                .map_err(|error| JobError::Invalid(error.to_string()))?;
         }
 
         Ok(Self {
@@ -190,6 +192,17 @@ pub(crate) enum Incoming {
     },
 }
 
+/// The reason why a packet cannot be sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PacketError {
+    #[error("its key does not make a valid MQTT topic name; set the key in a step")]
+    InvalidTopic,
+    #[error("the packet exceeds the server's limit of {bytes_max} bytes")]
+    TooLarge { bytes_max: u32 },
+    #[error("the packet cannot be encoded: {0}")]
+    Unencodable(EncodeError),
+}
+
 pub(crate) struct MqttConnection {
     server: MqttServer,
     transport: Transport,
@@ -245,13 +258,13 @@ impl MqttConnection {
     }
 
     /// Adds a packet to the next [`Self::send`], or returns why the server would not accept it.
-    pub(crate) fn enqueue(&mut self, packet: Packet) -> Result<(), String> {
+    pub(crate) fn enqueue(&mut self, packet: Packet) -> Result<(), PacketError> {
         let start = self.unsent.len();
         let limit = self.connack.max_packet_size.unwrap_or(u32::MAX);
         let reason = match Codec::default().encode(packet, &mut self.unsent) {
             Ok(()) if self.unsent.len() - start <= limit as usize => return Ok(()),
-            Ok(()) => format!("the packet exceeds the server's limit of {limit} bytes"),
-            Err(error) => format!("the packet cannot be encoded: {error}"),
+            Ok(()) => PacketError::TooLarge { bytes_max: limit },
+            Err(error) => PacketError::Unencodable(error),
         };
 
         self.unsent.truncate(start);

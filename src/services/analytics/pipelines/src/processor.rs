@@ -135,7 +135,10 @@ impl Steps {
     /// Processes an item from `origin`, which is a table or the pipeline's name. If this fails, the
     /// item has had no effect.
     fn apply(&mut self, origin: Arc<str>, item: Item, outputs: &mut Outputs) -> Result<()> {
-        let input = (origin, 0);
+        let input = InputPartition {
+            topic: origin,
+            partition: 0,
+        };
         match item {
             Item::Record(record) => {
                 let record = self.stamp(record);
@@ -168,7 +171,7 @@ impl Steps {
     /// that the source could not read.
     fn reject(
         &mut self,
-        (origin, _): &InputPartition,
+        InputPartition { topic: origin, .. }: &InputPartition,
         record: &Record,
         reason: &str,
         has_content: bool,

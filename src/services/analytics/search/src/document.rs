@@ -10,6 +10,7 @@ use tailwater_source::Record;
 use tantivy::TantivyDocument;
 
 use crate::decoder::display;
+use crate::error::RecordError;
 use crate::json::{JsonVisitor, is_vector_field};
 use crate::schema::{
     FIELDS, HEADERS, KEY, ValueKind, encode_date, encode_number, is_selected, key_term,
@@ -50,7 +51,7 @@ impl RecordDocument {
         record: &Record,
         key: Option<&[u8]>,
         value: Option<&[u8]>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, RecordError> {
         let mut builder = Builder {
             spec: Some(spec),
             path: String::new(),
@@ -81,18 +82,12 @@ impl RecordDocument {
         // Check the limits, and add the record's position.
         let mut output = builder.output;
         if output.size_bytes > DOCUMENT_BYTES_MAX {
-            return Err("the record is too large to index; select fewer fields".to_owned());
+            return Err(RecordError::TooLarge);
         }
         if !output.vector.is_empty() {
-            let invalid = || {
-                format!(
-                    "the vector must be an array of at most {DIMENSIONS_MAX} finite numbers that \
-                     are not all zero"
-                )
-            };
             output.vector = normalize(&output.vector)
                 .filter(|vector| vector.len() <= DIMENSIONS_MAX)
-                .ok_or_else(invalid)?;
+                .ok_or(RecordError::InvalidVector)?;
         }
 
         output.document.add_i64(FIELDS.partition, partition.into());

@@ -13,7 +13,7 @@ use tailwater_embeddings::{EmbeddingEndpoint, EmbeddingError, LocalModel, ModelH
 use tailwater_jobs::Secrets;
 use tokio::sync::Mutex;
 
-use crate::error::{Result, SearchError, invalid};
+use crate::error::{RecordError, Result, SearchError, invalid};
 use crate::{SearchConfig, blocking};
 
 /// The maximum number of local models in memory. A job that needs another model retries.
@@ -59,13 +59,13 @@ impl Embedder {
     }
 
     /// Returns for each text its vector, or the reason why the endpoint rejects that text.
-    pub(crate) fn embed_each(&self, texts: &[&str]) -> Result<Vec<Result<Vec<f32>, String>>> {
+    pub(crate) fn embed_each(&self, texts: &[&str]) -> Result<Vec<Result<Vec<f32>, RecordError>>> {
         match self.embed(texts) {
             Err(SearchError::Embedding(EmbeddingError::Rejected(reason))) if texts.len() == 1 => {
                 // Check that the endpoint accepts a harmless text. If it rejects everything, the
                 // job must stop, whatever its error policy.
                 self.embed(&["test"])?;
-                Ok(vec![Err(reason)])
+                Ok(vec![Err(RecordError::TextRejected(reason))])
             }
             Err(SearchError::Embedding(EmbeddingError::Rejected(_))) => {
                 // Bisect the batch to find the texts that the endpoint rejects.

@@ -13,7 +13,29 @@ use tailwater_source::SourceError;
 use tantivy::TantivyError;
 use tantivy::directory::error::OpenReadError;
 
+use crate::document::DIMENSIONS_MAX;
+
 pub(crate) type Result<T, E = SearchError> = std::result::Result<T, E>;
+
+/// The reason why one record cannot be indexed. The job's error policy applies.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum RecordError {
+    /// The decoder's description of the problem.
+    #[error("{0}")]
+    Undecodable(String),
+    #[error("the record is too large to index; select fewer fields")]
+    TooLarge,
+    #[error(
+        "the vector must be an array of at most {DIMENSIONS_MAX} finite numbers that are not all \
+         zero"
+    )]
+    InvalidVector,
+    #[error("the vector has {actual} dimensions instead of {expected}")]
+    WrongDimensions { actual: usize, expected: usize },
+    /// The embedding endpoint's reason for rejecting the record's text.
+    #[error("{0}")]
+    TextRejected(String),
+}
 
 /// The reason why a search or an index failed. Every message is shown to users.
 #[derive(Debug, thiserror::Error)]

@@ -103,14 +103,15 @@ async fn fetch_part(
         // A response has a size limit, so repeat the request for the offsets that it did not cover.
         let mut pending = offsets.as_slice();
         while !pending.is_empty() {
-            let records;
-            (records, pending) = Box::pin(client.records_at(
+            let fetched = Box::pin(client.records_at(
                 topic,
                 partition,
                 pending,
                 RESULT_BYTES_MAX / CONNECTIONS_MAX,
             ))
             .await?;
+            pending = fetched.pending;
+            let records = fetched.records;
             budget.charge(records.iter().map(size_bytes).sum())?;
             for record in records {
                 found.push((

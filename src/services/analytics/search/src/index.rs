@@ -69,7 +69,14 @@ pub(crate) struct CommitPayload {
 }
 
 /// The size and modification time of each segment file whose checksum was correct.
-type VerifiedFiles = BTreeMap<PathBuf, (u64, SystemTime)>;
+type VerifiedFiles = BTreeMap<PathBuf, FileVersion>;
+
+/// The metadata that shows whether a file has changed.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    size_bytes: u64,
+    modified: SystemTime,
+}
 
 /// An open index, which its writer shares with searches. Its methods block.
 pub(crate) struct TopicIndex {
@@ -250,7 +257,10 @@ fn verify_files(
         for component in components {
             let file = segment.relative_path(component);
             let metadata = fs::metadata(path.join(&file))?;
-            let version = (metadata.len(), metadata.modified()?);
+            let version = FileVersion {
+                size_bytes: metadata.len(),
+                modified: metadata.modified()?,
+            };
             let is_intact = match known.get(&file) {
                 // Segment files are immutable, and reading the memory map of a truncated one would
                 // raise SIGBUS.

@@ -14,7 +14,7 @@ use tantivy::{IndexWriter, Term};
 use crate::decoder::RecordDecoder;
 use crate::document::{DIMENSIONS_MAX, RecordDocument};
 use crate::embedder::Embedder;
-use crate::error::{Result, invalid};
+use crate::error::{RecordError, Result, invalid};
 use crate::fetch::size_bytes;
 use crate::index::{CommitPayload, TopicIndex};
 use crate::retention::BelowLogStart;
@@ -33,7 +33,7 @@ const QUEUED_BYTES_MAX: usize = 48 << 20;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A record's document, or the reason why the record is rejected.
-type Converted = Result<RecordDocument, String>;
+type Converted = Result<RecordDocument, RecordError>;
 
 /// The progress of writing a chunk.
 #[derive(Default)]
@@ -102,7 +102,7 @@ impl Indexer {
             if let Err(reason) = &converted {
                 progress.rejections.push(Rejection {
                     index: progress.next_record,
-                    reason: reason.clone(),
+                    reason: reason.to_string(),
                 });
                 if self.stops_at_rejection {
                     progress.is_done = true;
@@ -142,7 +142,7 @@ impl Indexer {
                     self.decoder.key(record)?.as_deref(),
                     value.as_deref(),
                 ),
-                Err(SourceError::Undecodable(reason)) => Err(reason),
+                Err(SourceError::Undecodable(reason)) => Err(RecordError::Undecodable(reason)),
                 Err(error) => return Err(error.into()),
             };
 
@@ -199,7 +199,7 @@ impl Indexer {
     }
 
     /// Checks a vector's length against the index's. The first vector sets that length.
-    fn check_dimensions(&mut self, vector: &[f32]) -> Result<(), String> {
+    fn check_dimensions(&mut self, vector: &[f32]) -> Result<(), RecordError> {
         if vector.is_empty() {
             return Ok(());
         }
@@ -209,10 +209,10 @@ impl Indexer {
             .dimensions
             .get_or_insert(vector.len().min(DIMENSIONS_MAX));
         if vector.len() != expected {
-            return Err(format!(
-                "the vector has {} dimensions instead of {expected}",
-                vector.len()
-            ));
+            return Err(RecordError::WrongDimensions {
+                actual: vector.len(),
+                expected,
+            });
         }
         Ok(())
     }

@@ -63,9 +63,9 @@ pub(crate) fn compile(text: &str, spec: &IndexSpec) -> Result<BoxQuery> {
     Ok(words)
 }
 
-/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as
-/// `localhost:9092`, if a record has exactly its words. `has_matches` tells whether a query matches
-/// any record.
+/// Compiles a query like [`compile`]. Text that only looks like syntax, such as `localhost:9092`,
+/// is also tried as a literal phrase, if some record has that phrase. `has_matches` tells whether a
+/// query matches any record.
 pub(crate) fn compile_or_quote(
     text: &str,
     spec: &IndexSpec,
@@ -305,13 +305,13 @@ impl Compiler<'_> {
         }
 
         let is_quoted = literal.delimiter != Delimiter::None;
-        let stem = if is_quoted {
+        let before_wildcard = if is_quoted {
             None
         } else {
             literal.phrase.strip_suffix('*')
         };
-        let text = stem.unwrap_or(&literal.phrase);
-        let is_prefix = stem.is_some() || literal.prefix;
+        let text = before_wildcard.unwrap_or(&literal.phrase);
+        let is_prefix = before_wildcard.is_some() || literal.prefix;
         if !is_quoted && text.contains('*') {
             return invalid("a wildcard is supported only at the end of a word");
         }
@@ -405,7 +405,8 @@ impl Compiler<'_> {
         Ok(any_of(ranges))
     }
 
-    /// Checks that a field is indexed, and counts a condition on it against the limits.
+    /// Checks that a field is indexed, and adds a condition's `terms` and `scans` to the query's
+    /// totals. Fails if a total exceeds its limit.
     fn admit(&mut self, path: &str, terms: usize, scans: usize) -> Result<()> {
         let is_metadata =
             column(path).is_some() || is_within(path, KEY) || is_within(path, HEADERS);

@@ -28,7 +28,15 @@ const RRF_K: f32 = 60.0;
 /// The minimum length of the two rankings that a hybrid search fuses.
 const FUSION_CANDIDATES_MIN: usize = 100;
 
-/// Documents with their scores, best first.
+/// The result of a search in one index.
+pub(crate) struct Ranked {
+    /// The best hits, without their records.
+    pub(crate) hits: Vec<SearchHit>,
+    /// The number of matches, unless the mode uses vectors.
+    pub(crate) total: Option<u64>,
+}
+
+/// Documents with their scores, best first, in the form that Tantivy's `TopDocs` returns.
 type Ranking = Vec<(f32, DocAddress)>;
 
 /// One search in a snapshot of an index.
@@ -39,13 +47,8 @@ pub(crate) struct Ranker<'a> {
 }
 
 impl Ranker<'_> {
-    /// Returns the best hits without their records, and the number of matches unless the mode uses
-    /// vectors. If the mode uses vectors, the request must have a normalized vector.
-    pub(crate) fn search(
-        &self,
-        request: &SearchRequest,
-        log_start: &Offsets,
-    ) -> Result<(Vec<SearchHit>, Option<u64>)> {
+    /// Returns the best hits. If the mode uses vectors, the request must have a normalized vector.
+    pub(crate) fn search(&self, request: &SearchRequest, log_start: &Offsets) -> Result<Ranked> {
         let limit = request.limit.unwrap_or(SEARCH_LIMIT_DEFAULT);
         let filters = self.filters(request, log_start)?;
         let nearest = |limit| {
@@ -85,7 +88,10 @@ impl Ranker<'_> {
                 (fuse([by_words, nearest(candidates)?], limit), None)
             }
         };
-        Ok((self.hits(ranking)?, total))
+        Ok(Ranked {
+            hits: self.hits(ranking)?,
+            total,
+        })
     }
 
     /// Returns the conditions that a hit must meet, but that do not affect its score.

@@ -5,6 +5,7 @@
 //! another instance has the index, the request is forwarded there and returns only partitions and
 //! offsets. The instance that received the request then fetches the records from the broker.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ use crate::fetch::{fetch_records, render_hits};
 use crate::index::TopicIndex;
 use crate::job_type::index_spec;
 use crate::query::QUERY_BYTES_MAX;
-use crate::ranking::Ranker;
+use crate::ranking::{Ranked, Ranker};
 use crate::store::IndexStore;
 
 /// The maximum number of concurrent searches. Further requests get status 503.
@@ -112,13 +113,11 @@ impl TopicSearch for SearchService {
         &self,
         caller: Caller,
         request: SearchRequest,
-    ) -> BoxFuture<'_, Result<Vec<ScoredRecord>, String>> {
+    ) -> BoxFuture<'_, Result<Vec<ScoredRecord>, Box<dyn Error + Send + Sync>>> {
         let search = async move { self.admit(caller, request)?.run().await };
         Box::pin(async move {
-            search
-                .await
-                .map(|(_, records)| records)
-                .map_err(|error| error.to_string())
+            let (_, records) = search.await?;
+            Ok(records)
         })
     }
 }
@@ -264,8 +263,9 @@ impl Search<'_> {
                 || vectors.is_some_and(|vectors| vectors.model.is_some() || vector.is_some())
         };
 
-        // Rank the indexes by these drawbacks, the worst first. Any reader of the topic can create
-        // an index, so another user's index must not displace the caller's own.
+        // Choose the index with the least drawbacks, which are listed from the most to the least
+        // serious. Any reader of the topic can create an index, so another user's index must not
+        // displace the caller's own.
         let drawbacks = |placed: &PlacedJob| {
             (
                 !self.is_own(&placed.job),
@@ -367,7 +367,7 @@ impl Search<'_> {
         {
             index.mark_suspect();
         }
-        let (hits, total) = result?;
+        let Ranked { hits, total } = result?;
 
         // Tell the caller why the result may be incomplete.
         let mut warnings = Vec::new();

@@ -78,9 +78,8 @@ impl Fixture {
             searcher: self.index.searcher(),
             deadline: Instant::now() + self.timeout,
         };
-        let (hits, _) =
-            ranker.search(&serde_json::from_value(request).unwrap(), &Offsets::new())?;
-        Ok(hits.iter().map(|hit| hit.offset).collect())
+        let ranked = ranker.search(&serde_json::from_value(request).unwrap(), &Offsets::new())?;
+        Ok(ranked.hits.iter().map(|hit| hit.offset).collect())
     }
 
     #[track_caller]

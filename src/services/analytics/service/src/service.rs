@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tailwater_analytics_api::AnalyticsClient;
 use tailwater_connect::ConnectCluster;
-use tailwater_jobs::{Secrets, WorkerCommand, run_processor};
+use tailwater_jobs::{
+    ClientSettings, JobError, Secrets, SettingsLoader, WorkerCommand, run_processor,
+};
 use tailwater_security::tls::Keystore;
 use tailwater_service_host::{
     BoxFuture, ExtraListener, KafkaEndpoint, RunContext, Service, ServiceUrl, ValidationContext,
-    service_credentials,
+    ValidationError, service_credentials,
 };
-use tailwater_settings::{Key, Settings, duration, size};
-use tailwater_terminal::to_message;
+use tailwater_settings::{Key, Settings, SettingsError, ValueError, duration, size};
 
 use crate::keys::KEYS;
 use crate::{AnalyticsConfig, serve};
@@ -57,7 +58,7 @@ impl Service for AnalyticsService {
         true
     }
 
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         if context.uses_sasl && !settings.is_set("analytics-client-config") {
             settings.warn(
@@ -67,15 +68,13 @@ impl Service for AnalyticsService {
         }
 
         let advertised = settings.parse("analytics-advertise", |url| {
-            AnalyticsClient::new(url, None)
-                .map(|_| url.trim_end_matches('/').to_owned())
-                .map_err(to_message)
+            AnalyticsClient::new(url, None).map(|_| url.trim_end_matches('/').to_owned())
         });
         let memory = settings.parse("analytics-query-memory", |text| {
             let bytes = usize::try_from(size(text)?)
                 .ok()
                 .filter(|bytes| *bytes >= QUERY_MEMORY_BYTES_MIN);
-            bytes.ok_or_else(|| "expected at least 16MiB".to_owned())
+            bytes.ok_or(SetupError::TooLittleMemory)
         });
         let timeout = settings.parse("analytics-query-timeout", |text| {
             duration(text, Duration::from_secs(1), Duration::from_hours(24))
@@ -84,7 +83,7 @@ impl Service for AnalyticsService {
             if Path::new(path).is_dir() {
                 Ok(PathBuf::from(path))
             } else {
-                Err("expected an existing directory".to_owned())
+                Err(SetupError::NoDirectory)
             }
         };
         let secrets = settings.parse("analytics-secrets-dir", directory);
@@ -95,7 +94,7 @@ impl Service for AnalyticsService {
             secrets_directory: secrets?,
             source_directories: settings
                 .parse("analytics-source-dirs", |list| {
-                    list.split(',').map(directory).collect()
+                    list.split(',').map(directory).collect::<Result<_, _>>()
                 })?
                 .unwrap_or_default(),
             connect: ConnectSettings::read(settings)?,
@@ -108,7 +107,7 @@ impl Service for AnalyticsService {
             query_memory_bytes: memory?.expect("the key has a default"),
             query_timeout: timeout?.expect("the key has a default"),
         };
-        serde_json::to_value(own).map(Some).map_err(to_message)
+        Ok(Some(serde_json::to_value(own)?))
     }
 
     fn run(&self, mut context: RunContext) -> BoxFuture<io::Result<()>> {
@@ -127,7 +126,7 @@ impl Service for AnalyticsService {
                 directory: own.directory.unwrap_or_else(|| state_directory(&local.url)),
                 secrets_directory: own.secrets_directory,
                 source_directories: own.source_directories,
-                load_credentials: service_credentials,
+                load_credentials: |file| Ok(service_credentials(file)?),
                 url: own.advertised_url.unwrap_or(local.url),
                 trust: local.trust.truststore(),
                 allows_insecure: own.allows_insecure,
@@ -152,16 +151,16 @@ impl Service for AnalyticsService {
     /// Runs a job or SQL queries for the parent process. `load` parses the settings that `run` put
     /// in the [`WorkerCommand`].
     fn run_worker(&self, role: &str) -> io::Result<()> {
-        let load = |settings: &str| {
+        let load: SettingsLoader = |settings| {
             let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
-                serde_json::from_str(settings).map_err(to_message)?;
-            Ok((
-                kafka.load()?,
-                registry
+                serde_json::from_str(settings)?;
+            Ok(ClientSettings {
+                kafka: kafka.load()?,
+                registry: registry
                     .as_ref()
                     .map(ServiceUrl::registry_client)
                     .transpose()?,
-            ))
+            })
         };
         match role {
             "transform" => run_processor(load, tailwater_transforms::open),
@@ -172,6 +171,30 @@ impl Service for AnalyticsService {
             _ => tailwater_sql::run_worker(load),
         }
     }
+}
+
+/// The reason why the analytics service's own settings are invalid.
+#[derive(Debug, thiserror::Error)]
+enum SetupError {
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error("expected at least 16MiB")]
+    TooLittleMemory,
+    #[error("expected an existing directory")]
+    NoDirectory,
+    #[error("connect-url: {0}")]
+    ConnectUrl(tailwater_schema::rest::RestError),
+    #[error("connect-ca requires a connect-url with https://")]
+    CaWithoutTls,
+    #[error("connect-secret: {0}")]
+    ConnectSecret(JobError),
+    #[error(
+        "connect-secret requires a connect-url with https:// or on loopback, unless you accept the \
+         risk with --services-allow-insecure"
+    )]
+    ExposedSecret,
 }
 
 /// The settings that only the analytics service has.
@@ -200,7 +223,7 @@ struct ConnectSettings {
 
 impl ConnectSettings {
     /// Reads and checks the `connect-*` settings. Returns `None` if no cluster is configured.
-    fn read(settings: &Settings) -> Result<Option<Self>, String> {
+    fn read(settings: &Settings) -> Result<Option<Self>, SetupError> {
         let text = |key| settings.value(key).map(|(value, _)| value.to_owned());
         let secrets = Secrets::new(settings.path("analytics-secrets-dir"));
         let own = Self {
@@ -211,20 +234,14 @@ impl ConnectSettings {
         };
 
         if own.ca.is_some() && !own.url.starts_with("https://") {
-            return Err("connect-ca requires a connect-url with https://".to_owned());
+            return Err(SetupError::CaWithoutTls);
         }
         if let Some((secrets, name)) = &own.login {
-            secrets
-                .read(name)
-                .map_err(|error| format!("connect-secret: {error}"))?;
+            secrets.read(name).map_err(SetupError::ConnectSecret)?;
             if !tailwater_schema::is_confidential(&own.url)
                 && !settings.switch("services-allow-insecure")?
             {
-                return Err(
-                    "connect-secret requires a connect-url with https:// or on loopback, unless \
-                     you accept the risk with --services-allow-insecure"
-                        .to_owned(),
-                );
+                return Err(SetupError::ExposedSecret);
             }
         } else if own.url.is_empty() {
             return Ok(None);
@@ -234,7 +251,7 @@ impl ConnectSettings {
         own.cluster().map(|_| Some(own))
     }
 
-    fn cluster(&self) -> Result<ConnectCluster, String> {
+    fn cluster(&self) -> Result<ConnectCluster, SetupError> {
         let trust = self.ca.clone().map(|path| Keystore::File(path, None));
         ConnectCluster::new(
             &self.url,
@@ -242,7 +259,7 @@ impl ConnectSettings {
             self.login.clone(),
             self.allows_inline_secrets,
         )
-        .map_err(|reason| format!("connect-url: {reason}"))
+        .map_err(SetupError::ConnectUrl)
     }
 }
 

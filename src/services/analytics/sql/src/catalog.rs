@@ -382,13 +382,14 @@ impl TopicCatalog {
         Ok(is_wider)
     }
 
-    /// Reads about `bytes` of unexamined records, and returns the types that hold them and
-    /// `misfit`. Advances `table.examined`, which is the end of each partition's examined prefix.
+    /// Reads unexamined records until the budget `bytes_left` is used up, and returns the types
+    /// that hold them and `misfit`. Advances `table.examined`, which is the end of each partition's
+    /// examined prefix.
     async fn examine(
         &self,
         table: &mut TopicTable,
         misfit: Option<&Misfit>,
-        mut bytes: usize,
+        mut bytes_left: usize,
     ) -> QueryResult<TopicTypes> {
         let mut types = TopicTypes::clone(&table.types);
         let registry = self.query.registry.as_ref();
@@ -431,7 +432,7 @@ impl TopicCatalog {
                 // Stop at the end of the budget, or at a read error. The error can be ignored here:
                 // if the query needs these records, its own scan reports it.
                 let chunk = match reader.next().await {
-                    Ok(Some(chunk)) if bytes > 0 => chunk,
+                    Ok(Some(chunk)) if bytes_left > 0 => chunk,
                     Ok(None) => break,
                     _ => return Ok(types),
                 };
@@ -442,7 +443,7 @@ impl TopicCatalog {
 
                 for record in &chunk.records {
                     let size = record.value.as_ref().map_or(0, |value| value.len());
-                    bytes = bytes.saturating_sub(size.max(RECORD_BYTES_MIN));
+                    bytes_left = bytes_left.saturating_sub(size.max(RECORD_BYTES_MIN));
                 }
             }
             if is_contiguous {

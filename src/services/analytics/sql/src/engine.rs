@@ -5,6 +5,8 @@
 //! [`RunningQuery`] that the client reads. It stops the worker if the query exceeds a limit or the
 //! client disconnects.
 //!
+//! A *slot* is the right to run, of which all queries share a limited number.
+//!
 //! A *followed* query keeps returning rows as records arrive. Such queries have their own quota and
 //! take no slot.
 
@@ -134,8 +136,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             }
         }
 
-        // Take a worker. A background query is one of a principal that already runs several, and
-        // its process gets a low priority.
+        // Take a worker. If the principal already runs several queries, this one is a *background*
+        // query, and its process gets a low priority.
         let worker = engine.workers.take(
             &self.principal,
             slot.as_ref().is_some_and(QuerySlot::is_background),
@@ -265,7 +267,7 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         let hits = search
             .search(self.caller.clone(), request)
             .await
-            .map_err(|message| ErrorKind::InvalidQuery.error(message))?;
+            .map_err(|error| ErrorKind::InvalidQuery.error(error.to_string()))?;
         Ok(hits.into_iter().map(SearchHit::from).collect())
     }
 }

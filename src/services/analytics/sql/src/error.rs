@@ -49,14 +49,22 @@ pub(crate) enum ErrorKind {
     TimeLimit,
 }
 
+/// The codes by which clients recognize an [`ErrorKind`].
+pub(crate) struct ErrorCodes {
+    /// The code of the HTTP API.
+    pub(crate) error_code: i32,
+    /// The code of PostgreSQL's protocol.
+    pub(crate) sqlstate: &'static str,
+}
+
 impl ErrorKind {
     /// Returns the HTTP API's `error_code` and PostgreSQL's SQLSTATE.
     ///
     /// An `error_code` is an HTTP status followed by two digits that tell its causes apart: 50302
     /// is status 503, cause 02. `docs/sql.md` lists them. The SQLSTATEs are from "PostgreSQL Error
     /// Codes" in PostgreSQL's manual.
-    pub(crate) fn codes(self) -> (i32, &'static str) {
-        match self {
+    pub(crate) fn codes(self) -> ErrorCodes {
+        let (error_code, sqlstate) = match self {
             Self::Protocol => (40001, "08P01"),
             Self::Syntax => (40010, "42601"),
             Self::InvalidQuery => (40010, "42000"),
@@ -79,6 +87,10 @@ impl ErrorKind {
             Self::Busy => (50301, "53000"),
             Self::Unavailable => (50302, "58000"),
             Self::TimeLimit => (50401, "57014"),
+        };
+        ErrorCodes {
+            error_code,
+            sqlstate,
         }
     }
 
@@ -133,7 +145,7 @@ impl QueryError {
             None => self.message,
         };
         QueryFailure {
-            error_code: self.kind.codes().0,
+            error_code: self.kind.codes().error_code,
             message,
             position: self.position,
         }

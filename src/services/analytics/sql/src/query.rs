@@ -14,6 +14,7 @@ use datafusion::execution::memory_pool::{
 };
 use tailwater_analytics_api::QueryStatistics;
 use tailwater_client::{Client, Config, Tokio};
+use tailwater_jobs::ClientSettings;
 use tailwater_service::{ServiceError, lock};
 use tailwater_source::RegistryClient;
 
@@ -64,7 +65,7 @@ impl QueryContext {
     /// Creates a context with one thread, which skips no records.
     pub(crate) fn new(
         user: String,
-        (kafka, registry): (Config, Option<RegistryClient>),
+        ClientSettings { kafka, registry }: ClientSettings,
         service: Arc<ServiceChannel>,
         memory_bytes: usize,
     ) -> Self {

@@ -49,6 +49,13 @@ pub(crate) struct ResultRows {
     rows_left: usize,
 }
 
+/// Consecutive rows of a result.
+struct Slice {
+    rows: RecordBatch,
+    /// The size of the rows.
+    bytes: usize,
+}
+
 impl ResultRows {
     /// Runs a statement until its first rows can be sent. Calls `on_hold` when the statement has
     /// proved valid and the wait for its first rows begins, which can be long.
@@ -95,9 +102,9 @@ impl ResultRows {
         let deadline = Instant::now() + HOLD_TIME;
         let mut bytes = 0;
         let mut next = self.next_slice().await?;
-        while let Some((slice, slice_bytes)) = next.take() {
-            self.held.push_back(slice);
-            bytes += slice_bytes;
+        while let Some(slice) = next.take() {
+            self.held.push_back(slice.rows);
+            bytes += slice.bytes;
             if bytes < HOLD_BYTES {
                 next = timeout_at(deadline, self.next_slice())
                     .await
@@ -116,7 +123,7 @@ impl ResultRows {
         let slice = match self.held.pop_front() {
             Some(slice) => Some(slice),
             None => match self.next_slice().await {
-                Ok(next) => next.map(|(slice, _)| slice),
+                Ok(next) => next.map(|slice| slice.rows),
                 Err(error) => {
                     // Rows have been sent, so the query cannot restart. If a record needed wider
                     // types, cache these types for the next query.
@@ -133,7 +140,7 @@ impl ResultRows {
     }
 
     /// Returns the next rows with their size in bytes. It is cancel safe.
-    async fn next_slice(&mut self) -> QueryResult<Option<(RecordBatch, usize)>> {
+    async fn next_slice(&mut self) -> QueryResult<Option<Slice>> {
         while self.rest.num_rows() == 0 {
             let Some(batches) = &mut self.batches else {
                 return Ok(None);
@@ -168,6 +175,6 @@ impl ResultRows {
         let slice = self.rest.slice(0, rows);
         self.rest = self.rest.slice(rows, self.rest.num_rows() - rows);
         self.rows_left -= rows;
-        Ok(Some((slice, bytes)))
+        Ok(Some(Slice { rows: slice, bytes }))
     }
 }

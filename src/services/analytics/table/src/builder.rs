@@ -44,9 +44,9 @@ enum Conversion {
     /// Every field must fit a column.
     Strict,
     /// What fits no column goes to `_overflow`.
-    Partial,
+    OverflowMisfits,
     /// The whole value goes to `_overflow`.
-    Whole,
+    OverflowAll,
 }
 
 /// A record batch under construction.
@@ -223,9 +223,9 @@ impl BatchBuilder {
 
         // If the value cannot be split into columns, put all of it in `_overflow`. If that fails
         // too, report the first error.
-        match self.convert(partition, record, Conversion::Partial) {
+        match self.convert(partition, record, Conversion::OverflowMisfits) {
             Err(error @ (AppendError::Rejected(_) | AppendError::Mismatch(_))) => self
-                .convert(partition, record, Conversion::Whole)
+                .convert(partition, record, Conversion::OverflowAll)
                 .map_err(|_| error),
             other => other,
         }
@@ -240,12 +240,14 @@ impl BatchBuilder {
         record: &Record,
         conversion: Conversion,
     ) -> Result<(), AppendError> {
-        let mut context = self.context(conversion, self.is_sink);
+        let ignores_case = self.is_sink;
+        let mut context = self.context(conversion, ignores_case);
         match self.try_convert(partition, record, conversion, &mut context) {
             // Two fields whose names differ only in case may have filled the same column, so retry
             // with exact names.
             Err(AppendError::Rejected(_)) if context.has_ignored_case => {
-                let mut context = self.context(conversion, false);
+                let ignores_case = false;
+                let mut context = self.context(conversion, ignores_case);
                 self.try_convert(partition, record, conversion, &mut context)
             }
             other => other,
@@ -322,7 +324,7 @@ impl BatchBuilder {
             self.check_declared_type(record, value.as_ref())?;
             match &value {
                 _ if !self.reads_fields => {}
-                Some(value) if conversion == Conversion::Whole => {
+                Some(value) if conversion == Conversion::OverflowAll => {
                     self.write_whole(value, context)?
                 }
                 Some(value) => self.write_fields(value, context)?,

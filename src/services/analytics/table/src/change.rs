@@ -438,9 +438,9 @@ impl ChangeDecoder {
     pub fn key_framing(&mut self, record: &Record) -> Result<Vec<u8>, SourceError> {
         let key = record.key.as_deref().unwrap_or_default();
         if self.decodes_key(key, record)?
-            && let Some((id, _)) = split_schema_id(key, header(record, schema_id_header(true)))
+            && let Some(split) = split_schema_id(key, header(record, schema_id_header(true)))
         {
-            return Ok(id.to_be_bytes().into());
+            return Ok(split.id.to_be_bytes().into());
         }
 
         // The payload is a slice of the key, so the wrapper is the bytes before and after it.

@@ -42,6 +42,7 @@ pub(crate) struct RowContext {
     /// Whether the row is for a sink and not a query. A sink's text columns hold any value, and its
     /// timestamps may be numbers. A query's types are strict.
     pub(crate) is_sink: bool,
+    /// Whether the value was decoded with a registered schema.
     pub(crate) has_schema: bool,
     pub(crate) record_timestamp_ms: i64,
     /// Whether a value is also kept in `_overflow` if its column alters it, for example by
@@ -59,6 +60,7 @@ pub(crate) struct RowContext {
     pub(crate) has_ignored_case: bool,
     /// The values that fit no column, or `None` if such a value rejects the record.
     pub(crate) overflow: Option<Overflow>,
+    /// The memory that the row takes so far.
     pub(crate) size_bytes: usize,
 }
 
@@ -508,7 +510,7 @@ impl Column {
         let is_guess = matches!(data_type, DataType::Timestamp(..))
             && self.time_unit.is_none()
             && scalar::has_uncertain_unit(original, context.record_timestamp_ms);
-        if is_guess || context.keeps_originals && self.has_changed(original) {
+        if is_guess || (context.keeps_originals && self.has_altered_last_value(original)) {
             match &mut context.overflow {
                 Some(overflow) => overflow.push(start..json.current_index()),
                 None => return self.mismatch(row, json, start, context),
@@ -521,7 +523,7 @@ impl Column {
     /// Returns whether the column has altered the last value: it has rounded a number or a time, or
     /// has turned a number or a boolean into text. `original` is the value's JSON.
     #[inline]
-    fn has_changed(&self, original: &[u8]) -> bool {
+    fn has_altered_last_value(&self, original: &[u8]) -> bool {
         match (&self.values, self.field.data_type()) {
             (Values::Float(values), _) => {
                 !scalar::is_same_number(original, values[values.len() - 1])

@@ -12,6 +12,23 @@ const EXCERPT_BYTES_MAX: usize = 80;
 #[error("column {} has the unsupported type {}", .0.name(), .0.data_type())]
 pub struct UnsupportedColumn(pub FieldRef);
 
+/// The reason why a sink's rule for a field is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    /// This type hint is malformed.
+    #[error(
+        "invalid type hint {0:?}: expected FIELD=TYPE with boolean, int, long, float, double, \
+         decimal(P,S), string, json, binary, date, timestamp or timestamp(s|ms|us|ns)"
+    )]
+    InvalidHint(String),
+    /// This path is a JSON Pointer or a JSONPath.
+    #[error(
+        "invalid field {0:?}: expected names with dots and without list indexes, such as \
+         items.price"
+    )]
+    InvalidPath(String),
+}
+
 /// The reason why a record was not appended to a batch.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AppendError {

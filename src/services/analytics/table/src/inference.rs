@@ -258,8 +258,8 @@ fn count_fields(value: &ValueType) -> usize {
 /// Returns a record's value without its schema ID, or `None` if it has no ID.
 pub(crate) fn payload(record: &Record) -> Option<Vec<u8>> {
     let value = record.value.as_deref()?;
-    let (_, payload) = split_schema_id(value, header(record, schema_id_header(false)))?;
-    Some(payload)
+    let split = split_schema_id(value, header(record, schema_id_header(false)))?;
+    Some(split.payload)
 }
 
 /// Returns the start of a Protobuf payload, which selects one of its schema's message types. In
@@ -323,8 +323,11 @@ fn widen(known: &mut ValueType, other: ValueType) {
 
 /// The resources spent on inferring a type from JSON.
 struct JsonInference {
+    /// The work so far, which [`STEPS_MAX`] limits.
     steps: usize,
+    /// The number of fields so far at all depths, which [`TRACKED_FIELDS_MAX`] limits.
     fields: usize,
+    /// The most top-level members that one value has had.
     members_max: usize,
     /// Whether a column must hold every value exactly, as for a query. A sink instead keeps a
     /// numeric column, and puts a number that does not fit in its `_overflow` column.

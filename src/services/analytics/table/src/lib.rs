@@ -44,7 +44,7 @@ mod tests;
 pub use builder::BatchBuilder;
 pub use change::{Change, ChangeDecoder, RowFields, RowReader, check_unchanged};
 pub use copier::FieldCopier;
-pub use error::{AppendError, UnsupportedColumn};
+pub use error::{AppendError, RuleError, UnsupportedColumn};
 pub use inference::TopicTypes;
 pub use metadata::{JSON, KEY, OFFSET, OVERFLOW, PARTITION, TIMESTAMP, TOMBSTONE, VALUE};
 pub use rules::SinkRules;

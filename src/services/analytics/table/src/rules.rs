@@ -14,6 +14,7 @@ use serde_json::value::RawValue;
 use tailwater_schema::ValueType;
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
+use crate::RuleError;
 use crate::change::RowExtractor;
 
 /// The nesting depth up to which excluded fields are searched, which is the parser's own limit.
@@ -65,15 +66,9 @@ impl SinkRules {
     /// Adds a hint of the form `PATH=TYPE`.
     ///
     /// # Errors
-    /// The hint is malformed. The error is a message for the user.
-    pub fn add_hint(&mut self, text: &str) -> Result<(), String> {
-        let invalid = || {
-            format!(
-                "invalid type hint {text:?}: expected FIELD=TYPE with boolean, int, long, float, \
-                 double, decimal(P,S), string, json, binary, date, timestamp or \
-                 timestamp(s|ms|us|ns)"
-            )
-        };
+    /// The hint is malformed.
+    pub fn add_hint(&mut self, text: &str) -> Result<(), RuleError> {
+        let invalid = || RuleError::InvalidHint(text.to_owned());
         let (path, type_name) = text.rsplit_once('=').ok_or_else(invalid)?;
         let path = path.trim();
         if path.is_empty() {
@@ -100,15 +95,12 @@ impl SinkRules {
     /// Checks that no path is a JSON Pointer or a JSONPath, which would match nothing.
     ///
     /// # Errors
-    /// The error is a message for the user.
-    pub fn check_paths(&self) -> Result<(), String> {
+    /// The first such path.
+    pub fn check_paths(&self) -> Result<(), RuleError> {
         match self.paths().find(|path| {
             path.starts_with(['/', '.']) || path.starts_with("$.") || path.contains(['[', '*'])
         }) {
-            Some(path) => Err(format!(
-                "invalid field {path:?}: expected names with dots and without list indexes, such \
-                 as items.price"
-            )),
+            Some(path) => Err(RuleError::InvalidPath(path.to_owned())),
             None => Ok(()),
         }
     }

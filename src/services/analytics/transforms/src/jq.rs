@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tailwater_client::{Header, Record};
 use tailwater_jobs::InputPartition;
-use tailwater_jq::{Val, member, to_bytes};
+use tailwater_jq::{Val, member};
 use tailwater_schema::schema_id_header;
 use tailwater_source::{DecodedValue, RegistryClient, SourceError, ValueDecoder};
 
@@ -34,7 +34,8 @@ impl JqProgram {
         registry: Option<RegistryClient>,
     ) -> Result<Self, String> {
         Ok(Self {
-            expression: tailwater_jq::Program::new(code, Some(variables))?,
+            expression: tailwater_jq::Program::new(code, Some(variables))
+                .map_err(|error| error.to_string())?,
             outputs,
             keys: ValueDecoder::new(registry.clone()),
             values: ValueDecoder::new(registry),
@@ -59,6 +60,11 @@ impl JqProgram {
             ..record.clone()
         })
     }
+}
+
+/// Returns the bytes of a key, value or header, or the reason to reject the record.
+fn to_bytes(value: &Val) -> Result<Option<Bytes>, String> {
+    tailwater_jq::to_bytes(value).map_err(|error| error.to_string())
 }
 
 fn to_headers(headers: &Val) -> Result<Vec<Header>, String> {
@@ -139,7 +145,7 @@ fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, Str
 impl Program for JqProgram {
     fn apply(
         &mut self,
-        (topic, partition): &InputPartition,
+        InputPartition { topic, partition }: &InputPartition,
         record: &Record,
     ) -> Result<Results, Fault> {
         let decoded = self.decode(record).map_err(|error| match error {
@@ -149,7 +155,7 @@ impl Program for JqProgram {
         let input = tailwater_jq::from_record(topic, *partition, &decoded);
         let mut results = Results::default();
         for result in self.expression.run(input.clone()) {
-            let result = result?;
+            let result = result.map_err(|error| error.to_string())?;
             let output = member(&result, "topic")
                 .map(to_bytes)
                 .transpose()?

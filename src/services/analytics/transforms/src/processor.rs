@@ -130,7 +130,8 @@ impl Transform {
         }
         records
             .iter()
-            .try_for_each(|(index, record)| outputs.check(&self.topics[*index], record))?;
+            .try_for_each(|(index, record)| outputs.check(&self.topics[*index], record))
+            .map_err(|error| error.to_string())?;
         Ok(records)
     }
 
@@ -244,9 +245,9 @@ impl Processor for Transform {
         let results = self.apply(input, &records[0], outputs);
         self.write_logs(outputs);
         match results {
-            Ok(results) => results
-                .into_iter()
-                .for_each(|(index, record)| outputs.push(&self.topics[index], input.1, record)),
+            Ok(results) => results.into_iter().for_each(|(index, record)| {
+                outputs.push(&self.topics[index], input.partition, record)
+            }),
             Err(Fault::Record(reason)) => return Ok(Processed::Rejected(reason)),
             Err(Fault::Job(error)) => return Err(error),
         }

@@ -127,7 +127,10 @@ pub fn load_locally(
     log: fn(String),
 ) -> Result<RecordFunction, String> {
     let mut program = load(spec, "input", module, registry)?;
-    let input = ("input".into(), 0);
+    let input = InputPartition {
+        topic: "input".into(),
+        partition: 0,
+    };
     let started = program.start();
     program.take_log().into_iter().for_each(log);
     started.map_err(|error| error.to_string())?;

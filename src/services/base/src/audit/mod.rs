@@ -237,7 +237,7 @@ impl AuditLog {
         });
     }
 
-    pub(crate) fn denial(&self, actor: &Actor<'_>, operation: &str, (kind, name): (&str, &str)) {
+    pub(crate) fn denial(&self, actor: &Actor<'_>, operation: &str, kind: &str, name: &str) {
         self.event("denial", actor, || {
             api_activity(actor, operation, kind, truncate(name, NAME_BYTES_MAX))
         });
@@ -247,7 +247,8 @@ impl AuditLog {
         &self,
         actor: &Actor<'_>,
         operation: &str,
-        (kind, name): (&str, &str),
+        kind: &str,
+        name: &str,
         details: Value,
     ) {
         let Some(writer) = &self.0 else { return };
@@ -299,7 +300,8 @@ mod tests {
             log.change(
                 &ACTOR,
                 "DeleteSubject",
-                ("Subject", "a\n\u{2028}"),
+                "Subject",
+                "a\n\u{2028}",
                 json!({"version": version}),
             );
         }

@@ -3,8 +3,8 @@
 //!
 //! A service takes a [`WorkerProcess`] from a [`ProcessPool`], exchanges messages with it while
 //! polling [`WorkerProcess::watch`], and releases it for reuse. A worker that fails or is dropped
-//! is killed. A *background* worker has the lowest CPU priority. A worker gets that priority for
-//! good once a task has run for long.
+//! is killed. A *background* worker has the lowest CPU priority. A worker gets that priority
+//! permanently once one of its tasks has used 200 ms of CPU time.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,7 +24,9 @@ use tokio::time::sleep;
 
 use super::{buffer, decode, encode};
 use crate::lock;
-use crate::memory::{MEASUREMENT_INTERVAL, MemoryReservation, WorkerMemory, reserve_memory};
+use crate::memory::{
+    MEASUREMENT_INTERVAL, MemoryReservation, WorkerMeasurement, WorkerMemory, reserve_memory,
+};
 
 /// How much of a worker's standard error is kept.
 const STDERR_BYTES_MAX: u64 = 8 << 10;
@@ -88,8 +90,12 @@ impl ProcessPool {
     /// Keeps a worker that has finished its task for the principal's next one, unless it has grown
     /// large.
     pub fn release(self: &Arc<Self>, worker: WorkerProcess) {
-        // Returning drops the worker, which kills it.
-        if WorkerMemory::measure(worker.id).is_none_or(|bytes| bytes > IDLE_BYTES_MAX) {
+        let may_keep = match WorkerMemory::measure(worker.id) {
+            WorkerMeasurement::Bytes(bytes) => bytes <= IDLE_BYTES_MAX,
+            WorkerMeasurement::MustStop => false,
+        };
+        if !may_keep {
+            // Returning drops the worker, which kills it.
             return;
         }
 
@@ -248,7 +254,9 @@ impl WorkerProcess {
     pub fn usage(&self) -> impl Fn() -> Option<Duration> + use<> {
         let id = self.id;
         move || {
-            WorkerMemory::measure(id)?;
+            if WorkerMemory::measure(id) == WorkerMeasurement::MustStop {
+                return None;
+            }
             Some(Duration::from_millis(10 * cpu_ticks(id).unwrap_or(0)))
         }
     }
@@ -269,7 +277,7 @@ impl WorkerProcess {
                         lower_priority(id);
                     }
                 }
-                if WorkerMemory::measure(id).is_none() {
+                if WorkerMemory::measure(id) == WorkerMeasurement::MustStop {
                     break;
                 }
             }

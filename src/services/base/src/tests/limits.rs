@@ -219,7 +219,7 @@ async fn abandoned_readiness_requests_share_one_probe() {
     let probes = Arc::new(AtomicUsize::new(0));
     context.set_readiness_check(move || {
         let earlier = probes.fetch_add(1, Ordering::Relaxed);
-        Box::pin(async move { Err(format!("{earlier} earlier probes")) })
+        Box::pin(async move { Err(std::io::Error::other(format!("{earlier} earlier probes"))) })
     });
     for _ in 0..100 {
         assert!(context.unready().now_or_never().is_none());

@@ -102,7 +102,8 @@ fn config(fields: &Location) -> Result<ConnectorConfig> {
     let json = serde_json::from_str(fields.required("config")?).map_err(|error| {
         ConsoleError::Invalid(format!("The properties are not valid JSON: {error}."))
     })?;
-    let mut config = connector_config(&json).map_err(ConsoleError::Invalid)?;
+    let mut config =
+        connector_config(&json).map_err(|error| ConsoleError::Invalid(error.to_string()))?;
     if let Some(class) = fields.get("class") {
         config
             .entry(CONNECTOR_CLASS.to_owned())

@@ -255,12 +255,11 @@ impl Change {
             Self::ResetOffsets { before, after, .. } => {
                 let mut lines = Vec::new();
                 for (position, offset) in after {
-                    let (topic, partition) = position;
                     let old = before
                         .get(position)
                         .map_or_else(|| "none".to_owned(), |offset| format::integer(*offset));
                     let new = format::integer(*offset);
-                    lines.push((format!("{topic}-{partition}"), format!("{old} → {new}")));
+                    lines.push((position.to_string(), format!("{old} → {new}")));
                 }
                 lines
             }

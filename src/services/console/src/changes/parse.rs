@@ -6,7 +6,7 @@
 //! calls of [`change`].
 
 use bytes::Bytes;
-use tailwater_client::{Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record};
+use tailwater_client::{Header, NewTopic, OffsetQuery, QuotaEntity, Record, TopicPartition};
 use tailwater_schema::EncodeOptions;
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
@@ -202,18 +202,18 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
 
     // Select the partitions: those of the chosen topic, or else all that have committed offsets.
     let index = fields.number::<i32>("partition")?;
-    let mut partitions: Vec<Position> = match fields.get("topic") {
+    let mut partitions: Vec<TopicPartition> = match fields.get("topic") {
         Some(name) => {
             let topic = kafka::topic(client, name).await?;
             topic
                 .partitions
                 .iter()
-                .map(|partition| (topic.name.clone(), partition.index))
+                .map(|partition| TopicPartition::new(topic.name.clone(), partition.index))
                 .collect()
         }
         None => before.keys().cloned().collect(),
     };
-    partitions.retain(|(_, partition)| index.is_none_or(|index| *partition == index));
+    partitions.retain(|name| index.is_none_or(|index| name.partition == index));
     if partitions.is_empty() {
         return Err(ConsoleError::Invalid(
             "No partition matches this selection.".to_owned(),

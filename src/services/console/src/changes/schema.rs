@@ -7,7 +7,7 @@
 use super::Description;
 use maud::Markup;
 use tailwater_schema::{
-    CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource,
+    CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource, SchemaType,
 };
 
 use super::parse::pairs;
@@ -45,8 +45,8 @@ impl SchemaChange {
             "set-compatibility" => Operation::SetCompatibility(
                 fields
                     .required("level")?
-                    .parse()
-                    .map_err(ConsoleError::Invalid)?,
+                    .parse::<CompatibilityLevel>()
+                    .map_err(|error| ConsoleError::Invalid(error.to_string()))?,
             ),
             _ => Operation::Delete(fields.number("version")?),
         };
@@ -131,8 +131,8 @@ fn source(fields: &Location) -> Result<SchemaSource> {
     Ok(SchemaSource {
         schema_type: fields
             .required("format")?
-            .parse()
-            .map_err(ConsoleError::Invalid)?,
+            .parse::<SchemaType>()
+            .map_err(|error| ConsoleError::Invalid(error.to_string()))?,
         schema: fields.required("schema")?.replace("\r\n", "\n"),
         references: references.ok_or_else(|| {
             ConsoleError::Invalid("Write each reference as `name=subject:version`.".to_owned())

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use maud::{Markup, html};
-use tailwater_client::{Broker, Cluster};
+use tailwater_client::{Broker, Cluster, TopicPartition};
 
 use super::configs;
 use crate::admin_api::Shards;
@@ -184,15 +184,17 @@ async fn shards(cx: &Context) -> Result<Markup> {
 
 async fn reassignments(cx: &mut Context) -> Result<Markup> {
     let all = cx.client.reassignments().await?;
-    let rows = all.iter().map(|((topic, partition), moving)| {
-        vec![
-            Cell::link(topic, &Location::topic(topic)),
-            Cell::id((*partition).into(), None),
-            Cell::text(&format::list(&moving.replicas)),
-            Cell::text(&format::list(&moving.adding)),
-            Cell::text(&format::list(&moving.removing)),
-        ]
-    });
+    let rows = all
+        .iter()
+        .map(|(TopicPartition { topic, partition }, moving)| {
+            vec![
+                Cell::link(topic, &Location::topic(topic)),
+                Cell::id((*partition).into(), None),
+                Cell::text(&format::list(&moving.replicas)),
+                Cell::text(&format::list(&moving.adding)),
+                Cell::text(&format::list(&moving.removing)),
+            ]
+        });
 
     let columns = &["Topic", "Partition", "Replicas", "Adding", "Removing"];
     Ok(Table {

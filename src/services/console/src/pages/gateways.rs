@@ -10,7 +10,7 @@ use axum::http::Method;
 use futures_util::future::join_all;
 use maud::html;
 use tailwater_schema::rest::{RestClient, RestError, authorization, escape};
-use tailwater_service::{ClientDescription, ClientList, WorkerPool};
+use tailwater_service::{ClientDescription, ClientList, ServiceError, WorkerPool};
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -22,12 +22,21 @@ use crate::view::{card, format};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Lists a gateway's clients as the session's user. The error is a message for that user.
+/// The reason why a gateway's clients cannot be listed. It is shown to the user.
+#[derive(Debug, thiserror::Error)]
+enum ListError {
+    #[error(transparent)]
+    Service(#[from] ServiceError),
+    #[error(transparent)]
+    Rest(#[from] RestError),
+}
+
+/// Lists a gateway's clients as the session's user.
 async fn clients_of(
     gateway: &RestClient,
     session: &Session,
     search: &str,
-) -> std::result::Result<ClientList, String> {
+) -> std::result::Result<ClientList, ListError> {
     let mut gateway = gateway.clone();
     let path = format!("/clients?search={}", escape(search));
     gateway.authorization = session.credentials.as_ref().and_then(authorization);
@@ -37,15 +46,7 @@ async fn clients_of(
     let called = WorkerPool::Calls.run(user, move |_| {
         gateway.call(Method::GET, &path, String::new())
     });
-    called
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| match error {
-            RestError::Rejected(status, _) => format!("HTTP status {status}"),
-            RestError::InvalidUrl(reason)
-            | RestError::Unreachable(reason)
-            | RestError::InvalidResponse(reason) => reason,
-        })
+    Ok(called.await??)
 }
 
 fn client_row(service: &str, client: &ClientDescription) -> Vec<Cell> {
@@ -127,6 +128,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
             "Records in",
             "Records out",
         ],
+        // The `-` sorts in descending order, so the newest clients come first.
         order: "-Connected",
         if_empty: "There are no clients to show.",
     };

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, Committed, Group, Listed, OffsetQuery, Position, ShareOffsets};
+use tailwater_client::{
+    Cluster, Committed, Group, Listed, OffsetQuery, ShareOffsets, TopicPartition,
+};
 
 use crate::context::Context;
 use crate::error::Result;
@@ -38,7 +40,7 @@ fn state_cell(state: &str) -> Cell {
 async fn end_offsets(
     client: &mut Kafka,
     cluster: &Cluster,
-    partitions: BTreeSet<Position>,
+    partitions: BTreeSet<TopicPartition>,
 ) -> ByPartition {
     let mut online = kafka::all_online(cluster);
     online.retain(|partition| partitions.contains(partition));
@@ -48,7 +50,7 @@ async fn end_offsets(
 }
 
 /// Returns a partition's lag in records, or `None` if its committed or end offset is unknown.
-fn lag(committed: &Committed, ends: &ByPartition, partition: &Position) -> Option<i64> {
+fn lag(committed: &Committed, ends: &ByPartition, partition: &TopicPartition) -> Option<i64> {
     let end = ends.get(partition)?;
     let committed = committed.get(partition)?;
     Some(end.saturating_sub(*committed).max(0))
@@ -58,15 +60,17 @@ fn lag(committed: &Committed, ends: &ByPartition, partition: &Position) -> Optio
 fn total_lag<'a>(
     committed: &Committed,
     ends: &ByPartition,
-    mut partitions: impl Iterator<Item = &'a Position>,
+    mut partitions: impl Iterator<Item = &'a TopicPartition>,
 ) -> Option<i64> {
     partitions.try_fold(0_i64, |sum, partition| {
         Some(sum.saturating_add(lag(committed, ends, partition)?))
     })
 }
 
-fn topics_of<'a>(partitions: impl Iterator<Item = &'a Position>) -> BTreeSet<Arc<str>> {
-    partitions.map(|(topic, _)| Arc::clone(topic)).collect()
+fn topics_of<'a>(partitions: impl Iterator<Item = &'a TopicPartition>) -> BTreeSet<Arc<str>> {
+    partitions
+        .map(|partition| Arc::clone(&partition.topic))
+        .collect()
 }
 
 /// All groups that the user may describe, with their offsets.
@@ -135,7 +139,11 @@ impl GroupLags {
     pub(super) fn of_topic(&self, topic: &str, location: &Location) -> Markup {
         let rows = self.groups.iter().filter_map(|listed| {
             let committed = self.committed.get(&listed.group)?;
-            let partitions = || committed.keys().filter(|(name, _)| &**name == topic);
+            let partitions = || {
+                committed
+                    .keys()
+                    .filter(|partition| &*partition.topic == topic)
+            };
 
             // Skip the group if it has no offsets in this topic.
             partitions().next()?;
@@ -213,7 +221,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 
     // Show the partitions that have a committed offset or are assigned to a member.
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
-    let partitions: BTreeSet<Position> = committed.keys().chain(assigned).cloned().collect();
+    let partitions: BTreeSet<TopicPartition> = committed.keys().chain(assigned).cloned().collect();
     let cluster = cx.client.describe(None).await?;
     let ends = end_offsets(&mut cx.client, &cluster, partitions.clone()).await;
 
@@ -247,7 +255,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 /// Renders the table of a consumer group's partitions, with their consumers, offsets and lag.
 fn committed_offsets(
     group: &Group,
-    partitions: &BTreeSet<Position>,
+    partitions: &BTreeSet<TopicPartition>,
     committed: &Committed,
     ends: &ByPartition,
     location: &Location,
@@ -260,7 +268,10 @@ fn committed_offsets(
     }
 
     let rows = partitions.iter().map(|partition| {
-        let (topic, index) = partition;
+        let TopicPartition {
+            topic,
+            partition: index,
+        } = partition;
         let offset = committed.get(partition).copied();
         let unread = Location::messages(topic)
             .with("partition", index)
@@ -312,7 +323,7 @@ fn lag_charts(
         .filter_map(|partition| Some((partition, lag(committed, ends, partition)?)))
         .collect();
     lags.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
-    let key = |(topic, index): &Position| (group.to_owned(), topic.to_string(), *index);
+    let key = |name: &TopicPartition| (group.to_owned(), name.topic.to_string(), name.partition);
     let recorded = lags.iter().take(RECORDED_PARTITIONS_MAX);
     history.partition_lag.record(
         period.end_ms,
@@ -328,9 +339,8 @@ fn lag_charts(
     let topics = topics_of(charted.iter().copied());
     charted.sort();
     let lines = charted.into_iter().map(|partition| {
-        let (topic, index) = partition;
         let points = history.partition_lag.points(&key(partition));
-        (format!("{topic}-{index}"), points)
+        (partition.to_string(), points)
     });
 
     // The lag by topic comes from the brokers' metrics, so that chart needs an admin API.
@@ -408,7 +418,11 @@ fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Marku
 /// Renders the table of a share group's partitions.
 fn share_offsets(offsets: ShareOffsets, location: &Location) -> Markup {
     let known = |number: i64| Cell::integer((number >= 0).then_some(number));
-    let rows = offsets.into_iter().map(|((topic, index), share)| {
+    let rows = offsets.into_iter().map(|(name, share)| {
+        let TopicPartition {
+            topic,
+            partition: index,
+        } = name;
         let status = share.status.as_ref();
         vec![
             Cell::link(&topic, &Location::topic(&topic)),

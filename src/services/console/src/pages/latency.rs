@@ -20,6 +20,7 @@ use crate::admin_api::{
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
+use crate::sampler::{LabelledValue, labels_and_value};
 use crate::view::chart::Period;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
@@ -93,14 +94,14 @@ const STAGES: [(&str, &str); 15] = [
 ];
 
 pub(super) async fn page(cx: &Context) -> Result<Page> {
-    let apis = cx.admin_apis()?;
+    let admin_apis = cx.admin_apis()?;
     match broker_page(cx).await {
         // If this broker's admin API fails, offer links to the other brokers.
-        Err(error) if apis.len() > 1 => {
+        Err(error) if admin_apis.len() > 1 => {
             let links = html! {
-                @for api in apis {
-                    @let link = cx.location.clone().with("broker", api.address());
-                    a.button href=(link) { (api.address()) }
+                @for admin in admin_apis {
+                    @let link = cx.location.clone().with("broker", admin.address());
+                    a.button href=(link) { (admin.address()) }
                 }
             };
             Ok(Page::of_error(&error).with_actions(links))
@@ -111,22 +112,23 @@ pub(super) async fn page(cx: &Context) -> Result<Page> {
 
 /// Renders the latency of the broker that the URL selects, or else of the first broker.
 async fn broker_page(cx: &Context) -> Result<Page> {
-    let apis = cx.admin_apis()?;
+    let admin_apis = cx.admin_apis()?;
     let location = &cx.location;
     let admin = match location.get("broker") {
-        None => &apis[0],
+        None => &admin_apis[0],
         Some(address) => {
             let unknown =
                 || ConsoleError::NotFound(format!("The console has no admin address `{address}`."));
-            apis.iter()
-                .find(|api| api.address() == address)
+            admin_apis
+                .iter()
+                .find(|admin| admin.address() == address)
                 .ok_or_else(unknown)?
         }
     };
 
     let period = Period::of(location);
     let api = location.get("api").unwrap_or("Produce");
-    let percentile = PERCENTILES
+    let percentile_index = PERCENTILES
         .iter()
         .position(|(value, _)| location.get("percentile") == Some(*value))
         .unwrap_or(DEFAULT_PERCENTILE);
@@ -146,12 +148,12 @@ async fn broker_page(cx: &Context) -> Result<Page> {
     let shards: Shards = admin.json("/v1/shards").await?;
     let query = Location::new("/v1/diagnosis")
         .with("api", api)
-        .with("percentile", PERCENTILES[percentile].0)
+        .with("percentile", PERCENTILES[percentile_index].0)
         .with("last", period.seconds);
     // An older broker has no diagnosis.
     let diagnosis: Option<Diagnosis> = admin.json(&query.to_string()).await.ok();
 
-    let clients = client_latencies(&apis, location).await;
+    let clients = client_latencies(&admin_apis, location).await;
     let chosen = latencies.apis.iter().find(|latency| latency.api == api);
     let at = |index: usize| chosen?.percentiles.get(index);
 
@@ -171,8 +173,8 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         @if !latencies.optimized { p.banner.warning { "This broker is an " (prose(UNOPTIMIZED)) "." } }
         (stats(&summary))
         section.card {
-            header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
-            (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
+            header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile_index].0)) }
+            (at(percentile_index).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
         }
         @if let Some(diagnosis) = diagnosis.filter(|diagnosis| !diagnosis.findings.is_empty()) {
             (card("Diagnosis", "", &findings(&diagnosis)))
@@ -191,14 +193,14 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         .chain([api, "Produce", "Fetch"])
         .map(|name| (name, name))
         .collect();
-    let brokers: Vec<_> = apis
+    let brokers: Vec<_> = admin_apis
         .iter()
-        .map(|api| (api.address(), api.address()))
+        .map(|admin| (admin.address(), admin.address()))
         .collect();
     Ok(Page::new("Latency", body).with_actions(html! {
         form.inline action="/latency" data-submit-on-change {
             (form::hidden("last", &period.seconds.to_string()))
-            (form::hidden("percentile", PERCENTILES[percentile].0))
+            (form::hidden("percentile", PERCENTILES[percentile_index].0))
             @if brokers.len() > 1 { (form::select("Broker", "broker", &brokers, location.get("broker"))) }
             (form::select("API", "api", &Vec::from_iter(names), Some(api)))
         }
@@ -440,7 +442,7 @@ async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location
 /// time.
 fn client_latency_row(line: &str) -> Option<Vec<Cell>> {
     let rest = line.strip_prefix("tailwater_client_metric{")?;
-    let (labels, ms) = crate::sampler::labels_and_value(rest)?;
+    let LabelledValue { labels, value: ms } = labels_and_value(rest)?;
     let label = |key| labels.get(key).map_or("", String::as_str);
 
     let name = label("name").trim_start_matches("org.apache.kafka.");

@@ -6,7 +6,7 @@
 //! brokers report a link's status as JSON.
 
 use maud::html;
-use tailwater_metadata::link::{LinkStatus, TopicState, TopicStatus};
+use tailwater_metadata::link::{LinkStatus, LinkSummary, TopicState, TopicStatus};
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -38,15 +38,15 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     for name in cx.client.links().await?.unwrap_or_default() {
         let status = status(cx, &name).await?;
         let tone = match status.summary() {
-            "mirroring" => Tone::Good,
-            "failing" => Tone::Bad,
-            "idle" => Tone::Neutral,
-            _ => Tone::Warning,
+            LinkSummary::Mirroring => Tone::Good,
+            LinkSummary::Failing => Tone::Bad,
+            LinkSummary::Idle => Tone::Neutral,
+            LinkSummary::Switching | LinkSummary::Paused => Tone::Warning,
         };
         rows.push(vec![
             Cell::link(&name, &Location::new("/link").with("name", &name)),
             Cell::code(&status.source),
-            Cell::badge(status.summary(), tone),
+            Cell::badge(status.summary().name(), tone),
             Cell::count(status.mirrors().count()),
             Cell::integer(status.lag_records()),
             message(status.first_message().as_ref()),
@@ -122,7 +122,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         .map(|(key, value)| vec![Cell::code(key), Cell::code(value)]);
 
     let totals = [
-        ("State", status.summary().to_owned()),
+        ("State", status.summary().name().to_owned()),
         ("Mirrors", format::count(status.mirrors().count())),
         (
             "Lag",

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, OffsetQuery, Position, RemoteStatus, Topic};
+use tailwater_client::{Cluster, OffsetQuery, RemoteStatus, Topic, TopicPartition};
 
 use super::groups::GroupLags;
 use super::overview::throughput_charts;
@@ -63,7 +63,7 @@ struct Logs {
     starts: ByPartition,
     ends: ByPartition,
     sizes: ByPartition,
-    remote: BTreeMap<Position, RemoteStatus>,
+    remote: BTreeMap<TopicPartition, RemoteStatus>,
 }
 
 /// The sizes of a topic with tiered storage, summed over its partitions: the bytes in remote
@@ -74,7 +74,7 @@ struct RemoteBytes {
 }
 
 impl Logs {
-    async fn load(client: &mut Kafka, cluster: &Cluster, partitions: &[Position]) -> Self {
+    async fn load(client: &mut Kafka, cluster: &Cluster, partitions: &[TopicPartition]) -> Self {
         let starts = kafka::offsets(client, partitions, OffsetQuery::Earliest)
             .await
             .unwrap_or_default();
@@ -118,7 +118,10 @@ impl Logs {
     /// Returns a topic's remote size and upload lag in bytes, or `None` if it is not tiered.
     fn remote_bytes(&self, topic: &Topic) -> Option<RemoteBytes> {
         self.remote
-            .range((topic.name.clone(), 0)..=(topic.name.clone(), i32::MAX))
+            .range(
+                TopicPartition::new(topic.name.clone(), 0)
+                    ..=TopicPartition::new(topic.name.clone(), i32::MAX),
+            )
             .map(|(_, status)| RemoteBytes {
                 size: status.size_bytes as f64,
                 upload_lag: status.upload_lag_bytes as f64,
@@ -279,7 +282,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
     let is_tiered = logs.remote_bytes(topic).is_some();
     let rows = topic.partitions.iter().map(|partition| {
-        let position = (topic.name.clone(), partition.index);
+        let position = TopicPartition::new(topic.name.clone(), partition.index);
         let start = logs.starts.get(&position).copied();
         let end = logs.ends.get(&position).copied();
         let size = logs.sizes.get(&position).copied();

@@ -14,7 +14,7 @@ pub(crate) mod tail;
 
 use std::collections::BTreeMap;
 
-use tailwater_client::{Position, Topic};
+use tailwater_client::{Topic, TopicPartition};
 
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -57,10 +57,10 @@ fn decode_positions<T: FromIterator<(i32, i64)>>(text: &str) -> Result<T> {
 }
 
 /// Returns the online partitions that the URL selects.
-fn selected_partitions(topic: &Topic, location: &Location) -> Result<Vec<Position>> {
+fn selected_partitions(topic: &Topic, location: &Location) -> Result<Vec<TopicPartition>> {
     let mut partitions = crate::kafka::online(topic);
     if let Some(index) = location.number::<i32>("partition")? {
-        partitions.retain(|(_, partition)| *partition == index);
+        partitions.retain(|name| name.partition == index);
     }
     match partitions.len() {
         0 => Err(ConsoleError::NotFound(

@@ -189,7 +189,7 @@ async fn starting_positions(
     let cursor = cursor_of(&cx.location)?;
     let mut scans = BTreeMap::new();
     for partition in &selected {
-        let (_, index) = partition;
+        let index = &partition.partition;
         let position = match &cursor {
             Some(cursor) => cursor.get(index),
             None => Some(&first_page_positions[partition]),
@@ -241,10 +241,10 @@ impl Scanner {
     /// time is up.
     async fn read_forward(&mut self, indexes: &[i32]) -> Result<()> {
         let ranges = self.unexamined(indexes);
-        for (index, range) in self.read(&ranges).await? {
+        for (index, read) in self.read(&ranges).await? {
             if let Some(scan) = self.partitions.get_mut(&index) {
-                scan.position = range.next;
-                scan.matches = range.found.into();
+                scan.position = read.next;
+                scan.matches = read.found.into();
             }
         }
         Ok(())
@@ -263,14 +263,14 @@ impl Scanner {
             for range in &mut ranges {
                 range.start = range.start.max(range.end - window);
             }
-            for (index, range) in self.read(&ranges).await? {
+            for (index, read) in self.read(&ranges).await? {
                 // Discard an incomplete range, which lacks its newest records. The next scan reads
                 // it again.
-                if range.next == range.end
+                if read.next == read.end
                     && let Some(scan) = self.partitions.get_mut(&index)
                 {
-                    scan.position = range.start;
-                    scan.matches.extend(range.found.into_iter().rev());
+                    scan.position = read.start;
+                    scan.matches.extend(read.found.into_iter().rev());
                 }
             }
             window = (window * 4).min(WINDOW_MAX);
@@ -309,7 +309,8 @@ impl Scanner {
                 .collect();
 
             // Visit the partitions without records too, because their positions may have advanced.
-            for ((_, index), fetched_to) in self.consumer.positions().clone() {
+            for (name, fetched_to) in self.consumer.positions().clone() {
+                let index = name.partition;
                 let Some(read) = reads.get_mut(&index) else {
                     continue;
                 };

@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio};
+use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio, TopicPartition};
 use tailwater_schema::RecordDecoder;
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
@@ -68,7 +68,7 @@ pub(crate) async fn start(
     let selected = selected_partitions(&topic, location)?;
     let ends = kafka::offsets(consumer.client(), &selected, OffsetQuery::Latest).await?;
     consumer.reset = Some(OffsetQuery::Latest);
-    for ((topic, partition), end) in ends {
+    for (TopicPartition { topic, partition }, end) in ends {
         consumer.assign(
             &topic,
             partition,
@@ -160,7 +160,7 @@ impl Tail {
             .consumer
             .positions()
             .iter()
-            .map(|((_, partition), offset)| (*partition, *offset));
+            .map(|(name, offset)| (name.partition, *offset));
         let data = serde_json::json!({"html": rows.concat(), "skipped": records.len()});
         Event::default()
             .id(encode_cursor(&cursor.collect()))

@@ -90,7 +90,7 @@ impl Chart {
         let range = period.range_ms();
         self.lines.truncate(LINES_MAX);
         for (_, points) in &mut self.lines {
-            points.retain(|(at_ms, _)| *at_ms >= range.start);
+            points.retain(|point| point.at_ms >= range.start);
         }
         self.lines.retain(|(_, points)| !points.is_empty());
 
@@ -111,7 +111,7 @@ impl Chart {
                 div.plot { (PreEscaped(svg)) div.crosshair hidden {} }
                 figcaption {
                     @for (index, (label, points)) in self.lines.iter().enumerate() {
-                        @let values: Vec<_> = points.iter().map(|(at, value)| (*at, (self.format)(*value))).collect();
+                        @let values: Vec<_> = points.iter().map(|point| (point.at_ms, (self.format)(point.value))).collect();
                         span.{ "line-" (index) } data-points=(serde_json::json!(values)) {
                             (label) " " strong { @if let Some((_, last)) = values.last() { (last) } }
                         }
@@ -130,7 +130,7 @@ impl Chart {
             .lines
             .iter()
             .flat_map(|(_, points)| points)
-            .map(|(_, value)| *value);
+            .map(|point| point.value);
         let top = values.clone().fold(4.0, f64::max).min(1e18) * HEADROOM;
         let bottom = values.fold(0.0, f64::min).max(-1e18) * HEADROOM;
         let pattern = match period.seconds {
@@ -165,17 +165,17 @@ impl Chart {
         // below is filled only if there are at most two lines.
         for (index, (_, points)) in (0..).zip(&self.lines) {
             let colour = RGBColor(1, 0, index);
-            for run in points
-                .chunk_by(|(earlier_ms, _), (later_ms, _)| later_ms - earlier_ms <= period.gap_ms)
+            for run in
+                points.chunk_by(|earlier, later| later.at_ms - earlier.at_ms <= period.gap_ms)
             {
+                let coordinates = run.iter().map(|point| (point.at_ms, point.value));
                 let fill = colour.mix(if self.lines.len() <= 2 { 0.1 } else { 0.0 });
                 chart.draw_series(
-                    AreaSeries::new(run.iter().copied(), 0.0, fill)
-                        .border_style(colour.stroke_width(2)),
+                    AreaSeries::new(coordinates, 0.0, fill).border_style(colour.stroke_width(2)),
                 )?;
                 chart.draw_series(
                     run.last()
-                        .map(|last| Circle::new(*last, 2, colour.filled())),
+                        .map(|last| Circle::new((last.at_ms, last.value), 2, colour.filled())),
                 )?;
             }
         }

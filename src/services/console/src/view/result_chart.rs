@@ -57,7 +57,10 @@ impl ResultChart {
             };
             let name = visible(&format!("{labels}{}", column.name)).to_string();
             if self.lines.len() < LINES_MAX || self.lines.contains_key(&name) {
-                self.lines.entry(name).or_default().push((at, value))
+                self.lines
+                    .entry(name)
+                    .or_default()
+                    .push(Point { at_ms: at, value })
             } else {
                 self.omits_lines = true;
             }
@@ -70,11 +73,11 @@ impl ResultChart {
             return None;
         }
         for points in self.lines.values_mut() {
-            points.sort_by_key(|(at_ms, _)| *at_ms);
+            points.sort_by_key(|point| point.at_ms);
         }
 
         // Cover all points, and connect them however far apart they are.
-        let times = || self.lines.values().flatten().map(|(at_ms, _)| *at_ms);
+        let times = || self.lines.values().flatten().map(|point| point.at_ms);
         let start_ms = times().min()?;
         let end_ms = times().max()?;
         let period = Period {

@@ -8,7 +8,7 @@ use tailwater_client::{Header, Record};
 use crate::codec::frame::{Frame, FrameType};
 use crate::codec::performative::Performative;
 use crate::handshake::plain_credentials;
-use crate::message::{Origin, from_record, to_record};
+use crate::message::{Converted, Origin, from_record, to_record};
 use crate::terminus::{address_of, parse_source, parse_target};
 
 const MESSAGE: &[u8] = b"\0\x53\x72\xc1\x0a\x02\xa3\x01x\xe0\x04\x02\x54\x01\x02\0\x53\x73\xc0\x08\x04\x53\x07\x40\x40\xa1\x01k\
@@ -66,7 +66,7 @@ fn check_body(mut body: &[u8]) {
 }
 
 fn check_message(message: &[u8]) {
-    if let Ok((record, _)) = to_record(message) {
+    if let Ok(Converted { record, .. }) = to_record(message) {
         let again = round_trip(&record);
         assert_eq!((record.key, record.value), (again.key, again.value));
     }
@@ -74,8 +74,9 @@ fn check_message(message: &[u8]) {
 
 fn round_trip(record: &Record) -> Record {
     let message = from_record(record, &Origin::default());
-    let (record, _) = to_record(&message).expect("every record becomes a valid message");
-    record
+    to_record(&message)
+        .expect("every record becomes a valid message")
+        .record
 }
 
 #[cfg(test)]
@@ -99,7 +100,7 @@ mod tests {
 
     #[test]
     fn seeds_are_valid() {
-        let record = to_record(MESSAGE).expect("a valid message").0;
+        let record = to_record(MESSAGE).expect("a valid message").record;
         assert_eq!(round_trip(&record), record);
         let attach = Performative::read(&mut { ATTACH });
         assert!(matches!(attach, Ok(Performative::Attach(it)) if parse_source(it.source).is_ok()));

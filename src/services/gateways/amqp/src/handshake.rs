@@ -56,15 +56,23 @@ fn sasl_fields(mut body: &[u8], descriptor: Descriptor) -> io::Result<[Value<'_>
     list.and_then(Value::fields).map_err(io::Error::other)
 }
 
+/// A client's credentials. They are empty for an anonymous client. The type does not implement
+/// `Debug`, so that the password is never logged.
+#[derive(Default)]
+pub(crate) struct Login<'a> {
+    user: &'a str,
+    password: &'a str,
+}
+
 /// Returns the user and the password of a PLAIN response (RFC 4616), unless it asks to act as
 /// another user.
-pub(crate) fn plain_credentials(response: &[u8]) -> Option<(&str, &str)> {
+pub(crate) fn plain_credentials(response: &[u8]) -> Option<Login<'_>> {
     let (acts_as, rest) = str::from_utf8(response).ok()?.split_once('\0')?;
     let (user, password) = rest.split_once('\0')?;
     if !acts_as.is_empty() && acts_as != user {
         return None;
     }
-    Some((user, password))
+    Some(Login { user, password })
 }
 
 /// Logs that a client uses an old protocol version. The gateway can only respond with a protocol
@@ -215,11 +223,13 @@ impl Transport {
                 plain_credentials(response.data)
             }
             b"PLAIN" => plain_credentials(initial_response.data),
-            b"ANONYMOUS" if !context.requires_credentials() => Some(("", "")),
+            b"ANONYMOUS" if !context.requires_credentials() => Some(Login::default()),
             _ => None,
         };
         let result = match credentials {
-            Some((user, password)) => Box::pin(context.authenticate(user, password, address)).await,
+            Some(Login { user, password }) => {
+                Box::pin(context.authenticate(user, password, address)).await
+            }
             None => Err(ServiceError::Unauthenticated(
                 "the mechanism or its response is invalid",
             )),

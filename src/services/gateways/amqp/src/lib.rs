@@ -25,7 +25,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tailwater_service::{ServerOptions, ServiceContext};
-use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_service_host::{
+    BoxFuture, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
+};
 use tailwater_settings::{Key, duration};
 
 #[doc(hidden)]
@@ -52,17 +54,18 @@ impl Service for AmqpService {
         keys::KEYS
     }
 
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
-        Some(("amqp", "amqps"))
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
+        Some(UrlSchemes {
+            plain: "amqp",
+            tls: "amqps",
+        })
     }
 
     /// Returns the idle timeout as JSON, which is all that `run` needs.
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let parse = |text: &str| duration(text, Duration::from_secs(1), Duration::from_hours(24));
-        let idle_timeout = context.settings.parse("amqp-idle-timeout", parse);
-        Ok(Some(json!(
-            idle_timeout.map_err(|error| error.to_string())?
-        )))
+        let idle_timeout = context.settings.parse("amqp-idle-timeout", parse)?;
+        Ok(Some(json!(idle_timeout)))
     }
 
     fn run(&self, run: RunContext) -> BoxFuture<io::Result<()>> {

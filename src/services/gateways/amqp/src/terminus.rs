@@ -14,7 +14,7 @@ use tailwater_client::OffsetQuery;
 use tailwater_feed::Position;
 use tailwater_service::{is_legal_topic_name, now_ms};
 
-use crate::codec::value::{ARRAY, Descriptor, TIMESTAMP, Value};
+use crate::codec::value::{ARRAY, DescribedValue, Descriptor, TIMESTAMP, Value};
 use crate::error::{Failure, Result};
 
 const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
@@ -238,7 +238,14 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
     for entry in filters.entries()? {
         // Clients name the filter either in the map's key or in the value's descriptor.
         let (name, filter) = entry?;
-        let (descriptor, value) = filter.described().unwrap_or((name, filter));
+        let undescribed = DescribedValue {
+            descriptor: name,
+            content: filter,
+        };
+        let DescribedValue {
+            descriptor,
+            content: value,
+        } = filter.described().unwrap_or(undescribed);
         if found.is_some() || ![name.data, descriptor.data].contains(&OFFSET_FILTER.as_bytes()) {
             return Err(Failure::unsupported(&format!(
                 "filters other than one {OFFSET_FILTER}"
@@ -292,7 +299,7 @@ pub(crate) fn parse_target(target: Value<'_>) -> Result<Option<Address>> {
 
 /// Returns the address of a source or target, which the response repeats.
 pub(crate) fn address_of(terminus: Value<'_>) -> Option<String> {
-    let (_, list) = terminus.described().ok()?;
+    let list = terminus.described().ok()?.content;
     let [address] = list.fields().ok()?;
     address.text().ok().map(str::to_owned)
 }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio, Topic};
+use tailwater_client::{Consumer, Fetched, OffsetLookup, OffsetQuery, Tokio, Topic};
 use tailwater_service::{Budget, Caller, LoginId, lock, with_permit};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -182,7 +182,8 @@ impl Feed {
 
         // Continue each partition at the end of the ring. A new partition starts at the end of the
         // log.
-        let latest = |index: &i32| (Arc::clone(topic), *index, OffsetQuery::Latest);
+        let latest =
+            |index: &i32| OffsetLookup::new(Arc::clone(topic), *index, OffsetQuery::Latest);
         let query: Vec<_> = partitions.iter().map(latest).collect();
         let ends = consumer.client().offsets_or_end(&query).await?;
         for (partition, latest) in partitions.iter().zip(ends) {

@@ -3,7 +3,8 @@
 //!
 //! A *gap* is a range of such offsets. It is *partial* if only some of its records are gone, as
 //! after compaction. Each member of the group has a [`GapDetector`], which collects gaps into a
-//! [`GapNotice`]. The gateway *confirms* the notice once a client is sure to be told.
+//! [`GapNotice`]. The gateway *confirms* the notice once a client is sure to be told. A member
+//! *passes* a gap when it lets the group continue after the gap.
 //!
 //! **Invariant:** on Tailwater, a member passes a gap only after the gateway has confirmed a notice
 //! that covers it. A failure can therefore repeat a notice, but not lose it.
@@ -21,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tailwater_client::{Client, ShareConsumer, ShareGap, Tokio, Topic};
+use tailwater_client::{Client, ShareConsumer, ShareGap, Tokio, Topic, TopicPartition};
 use tailwater_service::{Caller, lock};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::timeout;
@@ -208,13 +209,13 @@ impl DetectorState {
         self.next_offsets.insert(partition, next);
 
         // The backlog is what the group had yet to receive at the first check. Examine the part
-        // that the group has passed since, as far as it is still in the log.
+        // that the group has consumed since, as far as it is still in the log.
         let backlog = self
             .backlogs
             .entry(partition)
             .or_insert(group_start..log.end);
-        let passed = backlog.start.max(log.start)..backlog.end.min(next);
-        self.may_skip_gaps.then_some(passed)
+        let consumed = backlog.start.max(log.start)..backlog.end.min(next);
+        self.may_skip_gaps.then_some(consumed)
     }
 }
 
@@ -340,7 +341,14 @@ impl GapDetector {
         let bounds = connected.bounds(&topic).await?;
 
         let mut unexamined = Vec::new();
-        for ((name, partition), progress) in offsets {
+        for (
+            TopicPartition {
+                topic: name,
+                partition,
+            },
+            progress,
+        ) in offsets
+        {
             if name != self.topic || progress.start_offset < 0 {
                 continue;
             }
@@ -351,11 +359,12 @@ impl GapDetector {
             let observed = Observation {
                 group_start: progress.start_offset,
                 reached: progress.start_offset + delivered,
-                log: bounds.get(&partition).map(|&(start, end)| start..end),
+                log: bounds.get(&partition).cloned(),
             };
-            if let Some(passed) = lock(&self.state).handle_observation(&topic, partition, observed)
+            if let Some(consumed) =
+                lock(&self.state).handle_observation(&topic, partition, observed)
             {
-                unexamined.push((partition, passed));
+                unexamined.push((partition, consumed));
             }
         }
 
@@ -367,8 +376,8 @@ impl GapDetector {
         Ok(())
     }
 
-    /// Examines the first `offsets` of a backlog for compaction. If a fetch fails, the next check
-    /// continues there.
+    /// Examines `offsets`, the leading part of a backlog, for compaction. If a fetch fails, the
+    /// next check continues there.
     async fn scan_backlog(
         &self,
         client: &mut Client<Tokio>,

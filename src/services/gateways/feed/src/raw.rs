@@ -26,6 +26,15 @@ const UNDECODABLE: u8 = 1;
 #[derive(Debug, Clone, Copy)]
 pub struct RawFormat;
 
+/// A record, and the partition that it is from.
+#[derive(Debug, PartialEq)]
+pub struct PartitionRecord {
+    /// The partition's index in the feed's topic.
+    pub partition: i32,
+    /// The record.
+    pub record: Record,
+}
+
 impl RawFormat {
     /// Returns the partition and the record of an [`Event`](crate::Event). The record shares
     /// `bytes`, which count against the feeds' memory for as long as any part of it is kept.
@@ -36,7 +45,7 @@ impl RawFormat {
     ///
     /// # Panics
     /// If `bytes` were rendered in another format.
-    pub fn decode(mut bytes: Bytes) -> Result<(i32, Record), Undecodable> {
+    pub fn decode(mut bytes: Bytes) -> Result<PartitionRecord, Undecodable> {
         let kind = bytes.get_u8();
         let partition = bytes.get_i32();
         let offset = bytes.get_i64();
@@ -65,7 +74,7 @@ impl RawFormat {
                 value: get_field(&mut bytes),
             });
         }
-        Ok((partition, record))
+        Ok(PartitionRecord { partition, record })
     }
 }
 
@@ -145,6 +154,12 @@ mod tests {
         };
         let mut bytes = Vec::new();
         encode(&mut bytes, 3, &record);
-        assert_eq!(RawFormat::decode(bytes.into()), Ok((3, record)));
+        assert_eq!(
+            RawFormat::decode(bytes.into()),
+            Ok(PartitionRecord {
+                partition: 3,
+                record
+            })
+        );
     }
 }

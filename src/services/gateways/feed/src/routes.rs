@@ -84,32 +84,50 @@ struct Route {
 #[derive(Debug, Clone)]
 pub struct Routes(Vec<Route>);
 
+/// The reason why routes are invalid. The text in a variant is the route at fault.
+#[derive(Debug, thiserror::Error)]
+pub enum RouteError {
+    /// The route lacks `=`, or its filter or topic is invalid.
+    #[error("`{0}` is not FILTER=TOPIC, such as sensors/#=sensors")]
+    Malformed(String),
+    /// The filter has a `*`.
+    #[error(
+        "`*` in `{0}` is not a wildcard: use + for one level between slashes, or # for all \
+         further levels, such as news/#=news"
+    )]
+    Asterisk(String),
+    /// The topic's name starts with `_`.
+    #[error("`{0}` names an internal topic")]
+    InternalTopic(String),
+    /// There are more routes than the limit.
+    #[error("expected at most {ROUTES_MAX} routes")]
+    TooMany,
+    /// Earlier routes match the names that the route would match.
+    #[error("an earlier route hides `{0}`: put the more specific route first")]
+    Hidden(String),
+}
+
 impl Routes {
     /// Parses `FILTER=TOPIC,...`, such as `sensors/#=sensors,#=rest`.
     ///
     /// # Errors
-    /// A route is invalid, or hidden by an earlier route. The error is a message for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// A route is invalid, or hidden by an earlier route.
+    pub fn parse(text: &str) -> Result<Self, RouteError> {
         let mut routes = Self(Vec::new());
         for route in text.split(',').map(str::trim) {
             let parts = route.rsplit_once('=');
             let (filter, topic) = parts
                 .filter(|(filter, topic)| is_valid_filter(filter) && is_legal_topic_name(topic))
-                .ok_or_else(|| {
-                    format!("`{route}` is not FILTER=TOPIC, such as sensors/#=sensors")
-                })?;
+                .ok_or_else(|| RouteError::Malformed(route.to_owned()))?;
 
             if filter.contains('*') {
-                return Err(format!(
-                    "`*` in `{route}` is not a wildcard: use + for one level between slashes, or \
-                     # for all further levels, such as news/#=news"
-                ));
+                return Err(RouteError::Asterisk(route.to_owned()));
             }
             if topic.starts_with('_') {
-                return Err(format!("`{route}` names an internal topic"));
+                return Err(RouteError::InternalTopic(route.to_owned()));
             }
             if routes.0.len() == ROUTES_MAX {
-                return Err(format!("expected at most {ROUTES_MAX} routes"));
+                return Err(RouteError::TooMany);
             }
 
             // Derive a default name by filling in the wildcards: `a/+/#=t` has the candidates `a/t`
@@ -121,9 +139,7 @@ impl Routes {
             let default_name = names
                 .into_iter()
                 .find(|name| !name.is_empty() && routes.topic_of(name).is_none())
-                .ok_or_else(|| {
-                    format!("an earlier route hides `{route}`: put the more specific route first")
-                })?;
+                .ok_or_else(|| RouteError::Hidden(route.to_owned()))?;
 
             routes.0.push(Route {
                 filter: filter.to_owned(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tailwater_client::{Client, OffsetQuery, Tokio, Topic};
+use tailwater_client::{Client, OffsetLookup, OffsetQuery, Tokio, Topic};
 use tailwater_security::Operation;
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep};
@@ -138,7 +138,10 @@ impl Subscription {
             (0..count).partition(|index| topic.partitions[*index].leader.is_some());
         let query = |at| {
             let partitions = available.iter();
-            Vec::from_iter(partitions.map(|index| (Arc::clone(&self.topic), *index as i32, at)))
+            Vec::from_iter(
+                partitions
+                    .map(|index| OffsetLookup::new(Arc::clone(&self.topic), *index as i32, at)),
+            )
         };
 
         // Look up the ends first. A partition without a record at or after the requested time

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::get;
 use tailwater_service::{ServerOptions, ServiceContext};
-use tailwater_service_host::{BoxFuture, RunContext, Service};
+use tailwater_service_host::{BoxFuture, RunContext, Service, UrlSchemes};
 use tailwater_settings::Key;
 
 use crate::gateway::Gateway;
@@ -55,8 +55,8 @@ impl Service for GraphqlService {
         keys::KEYS
     }
 
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
-        Some(("http", "https"))
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
+        Some(UrlSchemes::HTTP)
     }
 
     fn url_path(&self) -> &'static str {

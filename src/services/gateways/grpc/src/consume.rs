@@ -157,7 +157,7 @@ fn to_response(Event { position, record }: Event) -> Result<SubscribeResponse, S
     match record.map(RawFormat::decode).transpose() {
         Ok(record) => Ok(SubscribeResponse {
             position,
-            record: record.map(|(partition, record)| to_message(partition, record)),
+            record: record.map(|decoded| to_message(decoded.partition, decoded.record)),
         }),
         Err(record) => Err(Status::data_loss(resume_message(
             &record,

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::get;
 use tailwater_service::{ServerOptions, ServiceContext};
-use tailwater_service_host::{BoxFuture, RunContext, Service};
+use tailwater_service_host::{BoxFuture, RunContext, Service, UrlSchemes};
 use tailwater_settings::Key;
 
 #[doc(hidden)]
@@ -58,8 +58,8 @@ impl Service for GrpcService {
         keys::KEYS
     }
 
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
-        Some(("http", "https"))
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
+        Some(UrlSchemes::HTTP)
     }
 
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {

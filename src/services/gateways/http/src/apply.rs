@@ -79,13 +79,13 @@ impl WorkerTarget {
     }
 
     /// Creates the clients with which the worker acts as the caller.
-    fn load(self) -> Result<ApplyTarget, String> {
+    fn load(self) -> Result<ApplyTarget, Box<dyn std::error::Error + Send + Sync>> {
         let kafka = Config {
             bootstrap: self
                 .brokers
                 .iter()
                 .map(|broker| broker.parse())
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, _>>()?,
             sasl: self.credentials.map(Into::into),
             forwarded_for: self.forwarded_for,
             ..client_config("http", self.kafka.load()?)

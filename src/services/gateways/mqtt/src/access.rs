@@ -104,7 +104,7 @@ impl AccessTable {
             .detach();
 
         // Wait for the first check of these credentials.
-        let access = self.join(&caller);
+        let access = self.access_for(&caller);
         let mut grants = access.grants.subscribe();
         if let Ok(Some(Err(error))) = grants.wait_for(Option::is_some).await.as_deref() {
             return Err(error.clone());
@@ -123,10 +123,10 @@ impl AccessTable {
     }
 
     /// Returns the permissions of a caller's login. Starts to check them if the login is new.
-    fn join(self: &Arc<Self>, caller: &Caller) -> Arc<Access> {
+    fn access_for(self: &Arc<Self>, caller: &Caller) -> Arc<Access> {
         let start = || {
-            let mut users = lock(&self.limits_by_principal);
-            let limits = users.entry(caller.principal()).or_default();
+            let mut limits_by_principal = lock(&self.limits_by_principal);
+            let limits = limits_by_principal.entry(caller.principal()).or_default();
             let access = Arc::new(Access {
                 grants: watch::Sender::new(None),
                 groups: Mutex::default(),
@@ -184,19 +184,19 @@ impl AccessTable {
 
         // Forget the user's limits, unless another login still refers to them.
         drop(access);
-        let mut users = lock(&self.limits_by_principal);
+        let mut limits_by_principal = lock(&self.limits_by_principal);
         let principal = caller.principal();
-        if users
+        if limits_by_principal
             .get(&principal)
             .is_some_and(|limits| Arc::strong_count(limits) == 1)
         {
-            users.remove(&principal);
+            limits_by_principal.remove(&principal);
         }
     }
 
     /// Reads a login's permissions for the topics of all routes, and revokes its forbidden groups.
     async fn read_grants(&self, access: &Access, caller: &Caller) -> Result<Grants, ServiceError> {
-        let _turn = self.checks.acquire(&caller.principal(), 1).await;
+        let _permit = self.checks.acquire(&caller.principal(), 1).await;
         let mut client = caller.connect().await?;
 
         let topics = self.environment.routes.topics();
@@ -381,11 +381,13 @@ impl Device {
         }
 
         // Ask the broker, with the device's own credentials.
-        let _turn = self.table.checks.acquire(&self.caller.principal(), 1).await;
+        let _permit = self.table.checks.acquire(&self.caller.principal(), 1).await;
         if !self.caller.connect().await?.may_read_group(&group).await? {
             return Err(self.deny_group(&group));
         }
 
+        // Return the set's own `Arc`, whose reference count keeps the group in the set. A
+        // concurrent call may have inserted it first.
         let mut groups = lock(&self.access.groups);
         groups.insert(Arc::clone(&group));
         Ok(groups.get(&group).cloned().unwrap_or(group))

@@ -18,7 +18,7 @@ use tailwater_service::{Caller, error_response};
 
 use crate::error::MqttError;
 use crate::gateway::Gateway;
-use crate::store::{SessionSummary, session_name, split_session_name};
+use crate::store::{SessionOwner, SessionSummary, session_name, split_session_name};
 
 const LISTED_MAX: usize = 1000;
 /// The `error_code` in the response's body for a session that is not stored. Its first three digits
@@ -81,7 +81,7 @@ pub(crate) async fn list_sessions(
              bytes,
              is_connected,
          }| {
-            let (client_id, user) = split_session_name(name);
+            let SessionOwner { client_id, user } = split_session_name(name);
             json!({"client_id": client_id, "user": user, "connected": is_connected, "bytes": bytes})
         },
     );

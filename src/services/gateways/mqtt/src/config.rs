@@ -7,7 +7,7 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 use tailwater_feed::{Routes, is_valid_name};
-use tailwater_settings::{Settings, size};
+use tailwater_settings::{Settings, SettingsError, size};
 
 use crate::error::{MqttError, Result};
 
@@ -22,13 +22,24 @@ pub(crate) struct MqttConfig {
     pub(crate) state_bytes_max: u64,
 }
 
+/// The reason why the value of one of the gateway's keys is invalid.
+#[derive(Debug, thiserror::Error)]
+enum InvalidValue {
+    #[error("expected a positive number")]
+    NotPositive,
+    #[error("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")]
+    MalformedRule { rule: String },
+    #[error("`{user}` has two rules")]
+    DuplicateUser { user: String },
+}
+
 impl MqttConfig {
-    /// Reads the keys. The error is a message for the user.
-    pub(crate) fn parse(settings: &Settings) -> Result<Self, String> {
+    /// Reads the keys.
+    pub(crate) fn parse(settings: &Settings) -> Result<Self, SettingsError> {
         const HAS_DEFAULT: &str = "the key has a default";
         let positive = |text: &str| {
             let number = text.parse::<NonZeroU32>();
-            number.map_err(|_| "expected a positive number".to_owned())
+            number.map_err(|_| InvalidValue::NotPositive)
         };
         let routes = |text: &str| Routes::parse(text).map(|_| text.to_owned());
         let expiry = settings.parse("mqtt-session-expiry", positive)?;
@@ -59,7 +70,7 @@ impl MqttConfig {
 pub(crate) struct Prefixes(BTreeMap<String, String>);
 
 impl Prefixes {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, InvalidValue> {
         // A prefix consists of whole levels, and `%u` is its only placeholder.
         let is_valid = |prefix: &str| {
             let literal = prefix.replace("%u", "u");
@@ -70,12 +81,14 @@ impl Prefixes {
         let mut rules = BTreeMap::new();
         for rule in text.split(',').map(str::trim) {
             let parts = rule.split_once('=').filter(|(_, prefix)| is_valid(prefix));
-            let (user, prefix) = parts.ok_or_else(|| {
-                format!("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")
+            let (user, prefix) = parts.ok_or_else(|| InvalidValue::MalformedRule {
+                rule: rule.to_owned(),
             })?;
             let previous = rules.insert(user.trim().to_owned(), prefix.to_owned());
             if previous.is_some() {
-                return Err(format!("`{user}` has two rules"));
+                return Err(InvalidValue::DuplicateUser {
+                    user: user.to_owned(),
+                });
             }
         }
         Ok(Self(rules))

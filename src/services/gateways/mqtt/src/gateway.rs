@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{Client, Config, Tokio};
-use tailwater_feed::{Feeds, Routes};
+use tailwater_feed::{Feeds, RouteError, Routes};
 use tailwater_service::{Caller, ServiceContext};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -88,7 +88,7 @@ impl Gateway {
         context: &Arc<ServiceContext>,
         config: MqttConfig,
         identity: &Config,
-    ) -> Result<Arc<Self>, String> {
+    ) -> Result<Arc<Self>, RouteError> {
         let metrics = Metrics::new(context);
         let environment = Arc::new(Environment {
             context: Arc::clone(context),

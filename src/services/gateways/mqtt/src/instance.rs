@@ -14,7 +14,7 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::janitor;
 use crate::session::{Session, Settled};
-use crate::store::{Claim, Store, session_record, split_session_name};
+use crate::store::{Claim, SessionOwner, Store, session_record, split_session_name};
 use crate::write::{Appender, AtomicWrite, Topics, Transactions};
 
 /// The state that all connections share. An instance has a random ID, and ends together with its
@@ -72,7 +72,7 @@ impl Instance {
         match self.transactions.submit(write(Vec::from_iter(will))).await {
             // Drop a will that the broker rejects, so that the session can still be settled.
             Err(error @ MqttError::Rejected(_)) if has_will => {
-                let (client_id, user) = split_session_name(claim.name());
+                let SessionOwner { client_id, user } = split_session_name(claim.name());
                 tracing::warn!(client_id, user, %error, "cannot publish an MQTT will");
                 self.environment.metrics.rejected_messages.inc();
                 self.transactions.submit(write(Vec::new())).await?;

@@ -36,8 +36,7 @@ const CONCURRENT_MAX: usize = 512;
 /// Runs until the instance stops.
 pub(crate) async fn run(instance: Arc<Instance>) {
     tokio::select! {
-        // The condition is never met, so this wait ends only when the instance stops.
-        _ = instance.store.wait_for(|_| None::<()>) => {}
+        () = instance.store.until_stopped() => {}
         () = send_heartbeats(&instance) => {}
         () = fence_silent_instances(&instance) => {}
         () = process_due(&instance) => {}
@@ -56,8 +55,7 @@ async fn send_heartbeats(instance: &Instance) {
                 .await
                 .is_ok()
         {
-            // The topic is writable, so retry the tombstones of dropped claims whose writes have
-            // failed.
+            // The topic is writable, so retry the claim releases that have failed.
             store.repeat_releases();
         }
         sleep(HEARTBEAT_INTERVAL).await;
@@ -83,8 +81,11 @@ async fn fence_silent_instances(instance: &Instance) {
 /// number.
 async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
     let store = &instance.store;
-    // Once the fence has been read, the other instance commits nothing more: see `write::producer`.
-    store.apply(StateKey::Fence.with(&id)).await?;
+    // Write the fence, and wait until this instance has read it back. This instance has then read
+    // everything that the fenced instance will ever commit: see `write::producer`.
+    store
+        .append_and_read_back(StateKey::Fence.with(&id))
+        .await?;
 
     let claims = store.table().claims_of(id, |_| true);
     let releases = Vec::from_iter(claims.iter().map(|key| store.append(key.tombstone())));
@@ -96,21 +97,21 @@ async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
 /// Processes the unclaimed sessions and shares as they become due.
 async fn process_due(instance: &Instance) {
     let mut running = FuturesUnordered::new();
-    let mut names = HashSet::new();
+    let mut running_names = HashSet::new();
     loop {
         // Start the work that is due and not running yet.
         for name in instance.store.table().due(now_ms()) {
-            if names.len() == CONCURRENT_MAX {
+            if running_names.len() == CONCURRENT_MAX {
                 break;
             }
-            if names.insert(Arc::clone(name)) {
+            if running_names.insert(Arc::clone(name)) {
                 running.push(attempt(instance, Arc::clone(name)));
             }
         }
 
         tokio::select! {
             Some(name) = running.next() => {
-                names.remove(&name);
+                running_names.remove(&name);
             }
             () = sleep(CHECK_INTERVAL) => {}
         }
@@ -126,8 +127,8 @@ async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
     name
 }
 
-/// Processes the session or the share that is stored under `name`. A session gets its will
-/// published, or is deleted if it has expired. A share is deleted.
+/// Processes the session or the share that is stored under `name`. A session is *settled*: its will
+/// is published if that is due, and the session is deleted if it has expired. A share is deleted.
 async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
     // Postpone a will whose partition is unavailable. Such wills could otherwise fill all
     // `CONCURRENT_MAX` places.
@@ -144,9 +145,7 @@ async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
         return Ok(());
     }
 
-    // Without a connection's mailbox (`None`), the claim fails rather than disconnect a client that
-    // has come back.
-    let claim = instance.store.claim(name, None).await?;
+    let claim = instance.store.claim_unless_connected(name).await?;
 
     // Read the entry again under the claim, because another instance may have processed it.
     let session = instance.store.table().session(name)?;

@@ -18,16 +18,25 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::store::{RESOURCE_PREFIX, STATE_TOPIC};
 
+/// The reason why the gateway is not ready. It has no details, because anyone can read it.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error("the gateway has stopped")]
+    Stopped,
+    #[error("cannot store MQTT sessions or messages; see the log")]
+    CannotStore,
+}
+
 /// Makes [`check`] part of the service's readiness.
 pub(crate) fn register(gateway: &Arc<Gateway>) {
     let weak = Arc::downgrade(gateway);
     gateway.environment.context.set_readiness_check(move || {
         let gateway = weak.upgrade();
         Box::pin(async move {
-            let checked = Box::pin(check(gateway.ok_or("the gateway has stopped")?)).await;
+            let checked = Box::pin(check(gateway.ok_or(NotReady::Stopped)?)).await;
             checked.map_err(|error| {
                 tracing::warn!(%error, "the MQTT gateway is not ready");
-                "cannot store MQTT sessions or messages; see the log".to_owned()
+                NotReady::CannotStore
             })
         })
     });

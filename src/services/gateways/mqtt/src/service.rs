@@ -15,7 +15,9 @@ use serde_json::Value;
 use tailwater_service::{
     ConnectionPermit, Peer, ServerOptions, ServiceContext, ServiceError, Socket, is_memory_short,
 };
-use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_service_host::{
+    BoxFuture, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
+};
 use tailwater_settings::Key;
 
 use crate::admin::{delete_session, list_sessions};
@@ -38,6 +40,18 @@ const OPTIONS: ServerOptions = ServerOptions {
 #[derive(Debug)]
 pub struct MqttService;
 
+/// The reason why the gateway's settings do not suit the Kafka listener that it uses.
+#[derive(Debug, thiserror::Error)]
+enum SetupError {
+    #[error("--mqtt-prefixes needs users, and the services' listener does not use SASL")]
+    PrefixesWithoutSasl,
+    #[error(
+        "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \
+         --mqtt-client-config, or use --secure"
+    )]
+    NoCredentials,
+}
+
 impl Service for MqttService {
     fn name(&self) -> &'static str {
         "mqtt"
@@ -47,32 +61,29 @@ impl Service for MqttService {
         crate::keys::KEYS
     }
 
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
-        Some(("mqtt", "mqtts"))
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
+        Some(UrlSchemes {
+            plain: "mqtt",
+            tls: "mqtts",
+        })
     }
 
     /// Returns the settings for `run` as JSON, or `Ok(None)` if the gateway is not to be started.
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         let config = MqttConfig::parse(settings)?;
         if !context.uses_sasl && settings.is_set("mqtt-prefixes") {
-            return Err(
-                "--mqtt-prefixes needs users, and the services' listener does not use SASL"
-                    .to_owned(),
-            );
+            return Err(SetupError::PrefixesWithoutSasl.into());
         }
 
         if !context.uses_sasl || settings.is_set("mqtt-client-config") {
-            return serde_json::to_value(config)
-                .map(Some)
-                .map_err(|error| error.to_string());
+            return Ok(Some(serde_json::to_value(config)?));
         }
 
         // The listener uses SASL, and the gateway has no credentials.
-        let reason = "the MQTT gateway needs Kafka credentials of its own: name a client \
-                      properties file with --mqtt-client-config, or use --secure";
+        let reason = SetupError::NoCredentials;
         if settings.is_set("services") {
-            return Err(reason.to_owned());
+            return Err(reason.into());
         }
         // The service is enabled only by default, so the broker can start without it.
         settings.warn(self.name(), &format!("not started, because {reason}"));

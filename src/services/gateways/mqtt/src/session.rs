@@ -52,12 +52,21 @@ const LAYOUTS_MAX: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Filter(Arc<str>);
 
+/// The parts of a shared subscription's filter, `$share/NAME/PATTERN`.
+#[derive(Default)]
+struct SharedFilter<'a> {
+    name: &'a str,
+    pattern: &'a str,
+}
+
 impl Filter {
     /// Validates the filter of a SUBSCRIBE or UNSUBSCRIBE (sections 4.7.1 and 4.8.2).
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let filter = Self(text.into());
-        let has_valid_share =
-            !filter.is_shared() || filter.split().is_some_and(|(name, _)| is_valid_name(name));
+        let has_valid_share = !filter.is_shared()
+            || filter
+                .split()
+                .is_some_and(|shared| is_valid_name(shared.name));
         if has_valid_share && is_valid_filter(filter.pattern()) {
             Ok(filter)
         } else {
@@ -66,8 +75,9 @@ impl Filter {
     }
 
     /// Splits `$share/NAME/PATTERN` into the share name and the pattern.
-    fn split(&self) -> Option<(&str, &str)> {
-        self.0.strip_prefix(SHARE_PREFIX)?.split_once('/')
+    fn split(&self) -> Option<SharedFilter<'_>> {
+        let (name, pattern) = self.0.strip_prefix(SHARE_PREFIX)?.split_once('/')?;
+        Some(SharedFilter { name, pattern })
     }
 
     pub(crate) fn is_shared(&self) -> bool {
@@ -76,14 +86,14 @@ impl Filter {
 
     /// Returns the part that names are matched against.
     pub(crate) fn pattern(&self) -> &str {
-        self.split().map_or(&*self.0, |(_, pattern)| pattern)
+        self.split().map_or(&*self.0, |shared| shared.pattern)
     }
 
     /// Returns the ID of a shared subscription's share group, such as `tailwater-mqtt.workers.HASH`
     /// for `$share/workers/jobs/#`. The hash covers only the pattern, so a prefixed ACL can allow
     /// all groups of one share name.
     pub(crate) fn group_id(&self) -> Arc<str> {
-        let (name, pattern) = self.split().unwrap_or_default();
+        let SharedFilter { name, pattern } = self.split().unwrap_or_default();
         let hash = digest(&SHA256, pattern.as_bytes());
         let hash = u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
         format!("{RESOURCE_PREFIX}{name}.{hash:032x}").into()
@@ -456,7 +466,7 @@ impl Session {
 
         let has_long_share_name = filter
             .split()
-            .is_some_and(|(name, _)| name.len() > SHARE_NAME_BYTES_MAX);
+            .is_some_and(|shared| shared.name.len() > SHARE_NAME_BYTES_MAX);
         if filter.0.split('/').count() > LEVELS_MAX || has_long_share_name {
             return Err(MqttError::Quota(
                 "levels of a filter or bytes of a share name",

@@ -37,7 +37,7 @@ pub(crate) struct Transport {
     /// Whether bytes have been written to the socket and not flushed yet.
     needs_flush: bool,
     /// The size of the largest WebSocket message so far. The WebSocket never frees its buffer.
-    kept_bytes: usize,
+    websocket_buffer_bytes: usize,
 }
 
 impl Transport {
@@ -54,13 +54,13 @@ impl Transport {
             socket,
             input: BytesMut::new(),
             needs_flush: false,
-            kept_bytes: 0,
+            websocket_buffer_bytes: 0,
         }
     }
 
     /// Returns the approximate memory of the buffers.
-    pub(crate) fn bytes(&self) -> usize {
-        self.input.capacity() + self.kept_bytes
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.input.capacity() + self.websocket_buffer_bytes
     }
 
     /// Waits until all of `output` is sent, or something is received. Nothing is lost if it is
@@ -94,6 +94,9 @@ impl Transport {
             if may_read && let read @ Poll::Ready(_) = self.poll_read(cx) {
                 return read;
             }
+
+            // A write error that gets here is a reset. Ignore it, so that the caller goes on to
+            // read the last packets.
             written.map(|_| Ok(()))
         })
         .await
@@ -119,7 +122,7 @@ impl Transport {
             }
             Socket::WebSocket(socket) => match ready!(socket.poll_next_unpin(cx)) {
                 Some(Ok(Message::Binary(bytes))) => {
-                    self.kept_bytes = self.kept_bytes.max(bytes.len());
+                    self.websocket_buffer_bytes = self.websocket_buffer_bytes.max(bytes.len());
                     self.input.extend_from_slice(&bytes);
                 }
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}

@@ -75,7 +75,7 @@ impl Command {
 
         Ok(match (name.as_str(), arguments) {
             ("publish", [channel, message]) => {
-                Self::Write(Write::message(channel_name(channel)?, message.clone()))
+                Self::Write(Write::message(bounded_name(channel)?, message.clone()))
             }
             ("xadd", [stream, rest @ ..]) if rest.len() >= 3 => {
                 Self::Write(parse_add(stream, rest)?)
@@ -164,7 +164,8 @@ fn text(bytes: &[u8]) -> Result<String> {
         .map_err(|_| RedisError::Invalid("names and passwords must be UTF-8"))
 }
 
-fn channel_name(bytes: &[u8]) -> Result<String> {
+/// Parses the name of a channel or a client, which has at most [`NAME_BYTES_MAX`] bytes.
+fn bounded_name(bytes: &[u8]) -> Result<String> {
     if bytes.len() > NAME_BYTES_MAX {
         return Err(RedisError::Limit(
             NAME_BYTES_MAX,
@@ -175,7 +176,7 @@ fn channel_name(bytes: &[u8]) -> Result<String> {
 }
 
 fn channel_names(arguments: &[Bytes]) -> Result<Vec<String>> {
-    arguments.iter().map(|name| channel_name(name)).collect()
+    arguments.iter().map(|name| bounded_name(name)).collect()
 }
 
 fn client_name(bytes: &[u8]) -> Result<String> {
@@ -184,7 +185,7 @@ fn client_name(bytes: &[u8]) -> Result<String> {
             "Client names cannot contain spaces, newlines or special characters.",
         ));
     }
-    channel_name(bytes)
+    bounded_name(bytes)
 }
 
 fn credentials(user: &[u8], password: &[u8]) -> Result<Credentials> {

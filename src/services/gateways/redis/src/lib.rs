@@ -34,7 +34,9 @@ use axum::Router;
 use serde_json::Value;
 use tailwater_feed::Routes;
 use tailwater_service::{ServerOptions, ServiceContext};
-use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_service_host::{
+    BoxFuture, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
+};
 use tailwater_settings::Key;
 
 use crate::gateway::Gateway;
@@ -59,17 +61,20 @@ impl Service for RedisService {
         keys::KEYS
     }
 
-    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
-        Some(("redis", "rediss"))
+    fn gateway_scheme(&self) -> Option<UrlSchemes> {
+        Some(UrlSchemes {
+            plain: "redis",
+            tls: "rediss",
+        })
     }
 
-    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         // Check the routes, which map channel names to topics. Their text comes back to `run` as
         // `run.settings`.
         let routes = context.settings.parse("services-routes", |text| {
             Routes::parse(text).map(|_| Value::from(text))
         });
-        routes.map_err(|error| error.to_string())
+        Ok(routes?)
     }
 
     fn run(&self, run: RunContext) -> BoxFuture<io::Result<()>> {

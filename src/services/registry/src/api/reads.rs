@@ -68,10 +68,10 @@ impl Call {
         for count in [1, usize::MAX] {
             let uses = |state: &State| state.versions_with_id(id).take(count).cloned().collect();
             let mut uses: Vec<VersionKey> = self.peek(uses);
-            uses.dedup_by(|(next, _), (previous, _)| next == previous);
+            uses.dedup_by(|next, previous| next.subject == previous.subject);
             for chunk in uses.chunks(SUBJECTS_PER_CHECK) {
                 if !self
-                    .readable(chunk.to_vec(), |(subject, _)| subject)
+                    .readable(chunk.to_vec(), |key| &key.subject)
                     .await?
                     .is_empty()
                 {
@@ -131,9 +131,9 @@ impl Call {
         self.schema_by_id(id).await?;
 
         let mut uses: Vec<VersionKey> = self.peek(|state| {
-            let is_listed = |(subject, number): &&VersionKey| {
+            let is_listed = |key: &&VersionKey| {
                 state
-                    .version(subject, (*number).into(), with_deleted)
+                    .version(&key.subject, key.number.into(), with_deleted)
                     .is_ok()
             };
             state
@@ -144,15 +144,12 @@ impl Call {
         });
 
         if !with_versions {
-            uses.dedup_by(|(next, _), (previous, _)| next == previous);
+            uses.dedup_by(|next, previous| next.subject == previous.subject);
         }
-        let uses = self
-            .readable(uses, |(subject, _)| subject)
-            .await?
-            .into_iter();
-        page.of(uses.map(|(subject, version)| {
+        let uses = self.readable(uses, |key| &key.subject).await?.into_iter();
+        page.of(uses.map(|VersionKey { subject, number }| {
             if with_versions {
-                json!({"subject": subject, "version": version})
+                json!({"subject": subject, "version": number})
             } else {
                 json!(subject)
             }

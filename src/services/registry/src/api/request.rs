@@ -226,11 +226,15 @@ struct ConfigBody {
     extra: Extra,
 }
 
-/// Parses a configuration change into its compatibility level and `normalize`.
-pub(super) fn parse_config(
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Result<(Option<CompatibilityLevel>, Option<bool>), ApiError> {
+/// The settings that a request changes. A setting that is `None` stays as it is.
+#[derive(Debug)]
+pub(super) struct ConfigUpdate {
+    pub(super) level: Option<CompatibilityLevel>,
+    pub(super) normalize: Option<bool>,
+}
+
+/// Parses a configuration change.
+pub(super) fn parse_config(headers: &HeaderMap, body: &[u8]) -> Result<ConfigUpdate, ApiError> {
     let body: ConfigBody = parse_body(headers, body, ApiError::InvalidConfig)?;
     if let Some(problem) = unsupported(&body.extra, |_| true) {
         return Err(ApiError::InvalidConfig(problem));
@@ -242,7 +246,10 @@ pub(super) fn parse_config(
             .map_err(invalid)
             .map_err(ApiError::InvalidConfig)
     });
-    Ok((level.transpose()?, body.normalize))
+    Ok(ConfigUpdate {
+        level: level.transpose()?,
+        normalize: body.normalize,
+    })
 }
 
 pub(super) fn parse_mode(headers: &HeaderMap, body: &[u8]) -> Result<Mode, ApiError> {

@@ -23,7 +23,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
 use super::Call;
-use super::request::{Submitted, parse_config, parse_mode, parse_schema};
+use super::request::{ConfigUpdate, Submitted, parse_config, parse_mode, parse_schema};
 use super::response::{Reply, reply};
 use crate::catalog::{Analyzer, Candidate, Conflict, Placement, Prepared};
 use crate::error::ApiError;
@@ -39,6 +39,15 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which a request that can be served from memory waits for the end of the topic.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason for which a request submits a schema.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    /// To find an existing version. The schema may reference soft-deleted versions.
+    Lookup,
+    /// To register a new version, or to check the compatibility of one.
+    NewVersion,
+}
 
 /// A lock for each subject with contended registrations. Without the lock, each commit would make
 /// all other pending registrations of the subject stale.
@@ -80,13 +89,11 @@ impl Call {
 
     /// Returns the submitted schema with its references resolved and a copy of the subject's state.
     /// The caller must be allowed to read every referenced subject.
-    ///
-    /// `is_new` is false for a lookup, whose schema may reference soft-deleted versions.
     async fn candidate(
         &self,
         subject: &str,
         schema: &Submitted,
-        is_new: bool,
+        purpose: Purpose,
     ) -> Result<Candidate, ApiError> {
         // Authorize the direct references first, so that an error does not reveal whether they
         // exist.
@@ -96,6 +103,7 @@ impl Call {
         }
 
         let normalize = self.params.flag("normalize");
+        let is_new = purpose == Purpose::NewVersion;
         let create = |state: &State| {
             let deadline = Instant::now() + COMPARISON_TIMEOUT;
             Candidate::new(
@@ -172,7 +180,7 @@ impl Call {
         // written.
         let mut is_fresh = false;
         loop {
-            let candidate = self.candidate(subject, &schema, false).await?;
+            let candidate = self.candidate(subject, &schema, Purpose::Lookup).await?;
             match self
                 .analyze(move |analyzer| analyzer.look_up(&candidate, with_deleted))
                 .await
@@ -193,20 +201,21 @@ impl Call {
         self.registry.store.catch_up().await?;
 
         // Find the version to compare with. `None` leaves the choice to the compatibility level.
-        let only = self.peek(|state| match selector {
+        let with_deleted = false;
+        let only_version = self.peek(|state| match selector {
             None => Ok(None),
             // Any schema may become the first version.
-            Some(VersionSelector::Latest) if state.require_subject(subject, false).is_err() => {
-                Ok(None)
-            }
+            Some(VersionSelector::Latest) if !state.has_live_version(subject) => Ok(None),
             Some(selector) => state
-                .version(subject, selector, false)
+                .version(subject, selector, with_deleted)
                 .map(|version| Some(version.number)),
         })?;
 
-        let candidate = self.candidate(subject, &schema, true).await?;
+        let candidate = self
+            .candidate(subject, &schema, Purpose::NewVersion)
+            .await?;
         let conflicts = self
-            .analyze(move |analyzer| analyzer.check(&candidate, only))
+            .analyze(move |analyzer| analyzer.check(&candidate, only_version))
             .await?;
         let mut body = json!({"is_compatible": conflicts.is_empty()});
         if self.params.flag("verbose") {
@@ -235,7 +244,7 @@ impl Call {
         let mut is_fresh = self.refresh().await;
         let mut subject_guard = None;
         loop {
-            let candidate = self.candidate(subject, schema, true).await?;
+            let candidate = self.candidate(subject, schema, Purpose::NewVersion).await?;
             let prepared = self
                 .analyze(move |analyzer| analyzer.prepare(&candidate, placement))
                 .await?;
@@ -344,7 +353,7 @@ impl Call {
 
     pub(super) async fn set_config(&self, scope: &str) -> Reply {
         self.require(Operation::AlterConfigs, scope).await?;
-        let (level, normalize) = parse_config(&self.headers, &self.body)?;
+        let ConfigUpdate { level, normalize } = parse_config(&self.headers, &self.body)?;
         let command = Command::SetConfig {
             scope: scope.to_owned(),
             level,

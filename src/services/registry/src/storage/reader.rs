@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tailwater_client::{Client, Consumer, Error, ErrorCode, Fetched, OffsetQuery, Tokio};
+use tailwater_client::{
+    Client, Consumer, Error, ErrorCode, Fetched, OffsetLookup, OffsetQuery, Tokio,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -201,7 +203,7 @@ async fn offset(
     query: OffsetQuery,
 ) -> Result<i64, StorageError> {
     let offsets = client
-        .offsets(&[(Arc::clone(&store.topic), 0, query)])
+        .offsets(&[OffsetLookup::new(Arc::clone(&store.topic), 0, query)])
         .await?;
     let missing = || StorageError::Transient(format!("topic {} has no offsets", store.topic));
     offsets.first().copied().flatten().ok_or_else(missing)

@@ -126,7 +126,7 @@ pub(crate) struct Writer {
     expected_end: TopicEnd,
     /// The number of upcoming transactions that take only one write each. It is set after a broker
     /// has rejected a batch as too large, in order to find the write that caused the rejection.
-    isolated: usize,
+    single_write_transactions: usize,
 }
 
 impl Writer {
@@ -140,7 +140,7 @@ impl Writer {
             in_doubt: None,
             producer: None,
             expected_end: TopicEnd::default(),
-            isolated: 0,
+            single_write_transactions: 0,
         };
         (writer, WriteQueue(sender))
     }
@@ -197,8 +197,8 @@ impl Writer {
             generation: self.store.progress.borrow().generation,
             position: batch.position,
         };
-        let is_writer = self.producer.is_some() && self.expected_end == current_end;
-        if !batch.records.is_empty() && !is_writer {
+        let is_sole_writer = self.producer.is_some() && self.expected_end == current_end;
+        if !batch.records.is_empty() && !is_sole_writer {
             self.take_over().await?;
             self.requeue();
             batch = self.plan();
@@ -223,13 +223,12 @@ impl Writer {
         let state = self.store.catalog.read();
         let mut batch = Batch::default();
 
-        let is_ready = self.store.check_ready();
+        let readiness = self.store.check_ready();
         for write in take_wanted(&mut self.waiting) {
-            // While writes are isolated, a transaction takes only one.
-            let decision = if self.isolated > 0 && !self.in_flight.is_empty() {
+            let decision = if self.single_write_transactions > 0 && !self.in_flight.is_empty() {
                 Ok(Decision::Deferred)
             } else {
-                is_ready
+                readiness
                     .clone()
                     .and_then(|()| batch.plan(&state, &write.command))
             };
@@ -299,7 +298,7 @@ impl Writer {
             .expect("this instance has taken over");
         let topic = &self.store.topic;
         let last_offset = position + records.len() as i64 - 1;
-        self.isolated = self.isolated.saturating_sub(1);
+        self.single_write_transactions = self.single_write_transactions.saturating_sub(1);
 
         // Send the records. If the last one gets another offset than planned, the state was out of
         // date.
@@ -397,7 +396,7 @@ impl Writer {
             ))),
             // Retry the writes one at a time, to find the write that is too large.
             Some(ErrorCode::MessageTooLarge) if self.in_flight.len() > 1 => {
-                self.isolated = self.in_flight.len();
+                self.single_write_transactions = self.in_flight.len();
                 None
             }
             Some(ErrorCode::MessageTooLarge) => Some(ApiError::Storage(message)),

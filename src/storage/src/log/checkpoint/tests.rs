@@ -35,7 +35,7 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
             timeline: Timeline::FIRST,
             stable_end: 0,
         }],
-        epochs: vec![(1, 0), (4, 9)],
+        epochs: vec![EpochStart::new(1, 0), EpochStart::new(4, 9)],
         producers: RecoveredProducers {
             snapshot: Some((11, Bytes::from_static(b"state"))),
             batches: vec![summary],

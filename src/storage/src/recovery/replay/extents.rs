@@ -13,16 +13,27 @@ use tailwater_record::{EndTxnMarker, batches};
 use super::{LostExtent, Partition};
 use crate::config::BLOCK;
 use crate::error::Corrupt;
-use crate::log::{BatchSummary, RecoveredExtent, RecoveredExternal};
+use crate::log::{BatchSummary, EpochStart, RecoveredExtent, RecoveredExternal};
 use crate::wal::external::{self, BatchDescription, ExternalBody};
 use crate::wal::format::{EntryHeader, EntryKind};
 use crate::wal::write_queue::LogSpan;
+
+/// The findings about a valid extent.
+struct ExtentContents {
+    /// The size of the extent's record batches, in bytes.
+    len: u32,
+    /// For an external extent, how much of the segment file is durable.
+    external: Option<RecoveredExternal>,
+}
 
 /// Iterates over the leading valid batches of an ordinary extent.
 fn describe(body: &[u8]) -> impl Iterator<Item = BatchDescription> {
     batches(body).map_while(Result::ok).map(|found| {
         let bytes = body.get(found.range).unwrap_or_default();
-        (found.header, EndTxnMarker::of_batch(&found.header, bytes))
+        BatchDescription {
+            header: found.header,
+            marker: EndTxnMarker::of_batch(&found.header, bytes),
+        }
     })
 }
 
@@ -38,14 +49,17 @@ impl Partition {
         // Find the size of the extent's record batches and, for an external extent, how much of the
         // segment file is durable.
         let found = match header.kind {
-            EntryKind::External => self.take_external(header, body),
+            EntryKind::External => self.collect_external(header, body),
             _ => self
-                .take_batches(header, describe(body))
-                .map(|_| (header.body_len, None)),
+                .collect_batches(header, describe(body))
+                .map(|_| ExtentContents {
+                    len: header.body_len,
+                    external: None,
+                }),
         };
         // The checksum matches, so an extent without the declared batches cannot have been written
         // by the broker.
-        let Some((len, external)) = found else {
+        let Some(ExtentContents { len, external }) = found else {
             let what = "WAL extent does not contain the record batches that its header declares";
             let corruption = Corrupt {
                 file: format!("WAL file {file}").into(),
@@ -68,24 +82,21 @@ impl Partition {
         });
     }
 
-    /// Takes the batches of an external entry up to the header's end offset, which a truncation may
-    /// have lowered. Returns their size, or `None` if the entry is invalid.
-    fn take_external(
-        &mut self,
-        header: &EntryHeader,
-        body: &[u8],
-    ) -> Option<(u32, Option<RecoveredExternal>)> {
+    /// Collects the batches of an external entry up to the header's end offset, which a truncation
+    /// may have lowered, and the entry's last block. Returns `None` if the entry is invalid.
+    fn collect_external(&mut self, header: &EntryHeader, body: &[u8]) -> Option<ExtentContents> {
         let decoded = ExternalBody::decode(body, header.position)?;
-        let len = self.take_batches(header, decoded.batches_below(header.end))?;
+        let len = self.collect_batches(header, decoded.batches_below(header.end))?;
 
         // The segment file may lack the block in which the batches end, so keep the entry's copy of
-        // that block. Only the segment's latest such block matters.
+        // that block, unless none of the batches reaches into it. Only the segment's latest such
+        // block matters.
         let last_block_position = decoded.last_block_position;
         let end_position = header.position + len as u64;
         let known = self.last_blocks.get(&header.segment_base);
-        if last_block_position < end_position
-            && known.is_none_or(|(known, _)| *known < last_block_position)
-        {
+        let is_block_used = last_block_position < end_position;
+        let is_latest = known.is_none_or(|(position, _)| *position < last_block_position);
+        if is_block_used && is_latest {
             let bytes = Bytes::copy_from_slice(decoded.last_block);
             self.last_blocks
                 .insert(header.segment_base, (last_block_position, bytes));
@@ -97,12 +108,15 @@ impl Partition {
             // the whole blocks of the remaining ones count.
             durable_len: last_block_position.min(end_position / BLOCK * BLOCK),
         };
-        Some((u32::try_from(len).ok()?, Some(external)))
+        Some(ExtentContents {
+            len: u32::try_from(len).ok()?,
+            external: Some(external),
+        })
     }
 
     /// Collects the gaps, epochs and producer state of an extent's batches. Returns their size, or
     /// `None` if they are not the batches that the header declares.
-    fn take_batches(
+    fn collect_batches(
         &mut self,
         header: &EntryHeader,
         batches: impl Iterator<Item = BatchDescription>,
@@ -110,7 +124,11 @@ impl Partition {
         let mut last_epoch = None;
         let mut next_offset = header.base;
         let mut len = 0;
-        for (batch, marker) in batches {
+        for BatchDescription {
+            header: batch,
+            marker,
+        } in batches
+        {
             if batch.base_offset < next_offset || batch.last_offset_delta < 0 {
                 break;
             }
@@ -124,8 +142,10 @@ impl Partition {
             len += batch.total_bytes();
             if last_epoch != Some(batch.partition_leader_epoch) {
                 last_epoch = Some(batch.partition_leader_epoch);
-                self.epochs
-                    .push((batch.partition_leader_epoch, batch.base_offset));
+                self.extent_epochs.push(EpochStart::new(
+                    batch.partition_leader_epoch,
+                    batch.base_offset,
+                ));
             }
             self.summaries
                 .extend(BatchSummary::with_marker(&batch, marker));

@@ -1,15 +1,8 @@
 //! Decides, during recovery, which entries of the write-ahead log (WAL) belong to a partition's
 //! current log. A truncation removes nothing from the WAL, and the log then reuses offsets. To tell
-//! the old records from the new ones, every entry carries a counter.
-//!
-//! - A log's *timeline* is that counter, which increases with every truncation. A log that replaces
-//!   a dropped log also starts in a higher timeline.
-//! - A *checkpoint* is the stored state of a shard's logs. A log's entry in it gives the current
-//!   timeline.
-//! - A *tombstone* is the checkpoint entry of a dropped log.
-//! - An *extent* is a WAL entry with record batches.
-//! - An *external* extent is a large append that was written directly to the segment file. The WAL
-//!   holds only its batch headers and its last block.
+//! the old records from the new ones, every entry carries the log's *timeline*, a counter that
+//! increases with every truncation. The log's entry in the last *checkpoint* (the stored state of a
+//! shard's logs) gives its current timeline.
 //!
 //! Suppose that a log was truncated to offset 15, and is now in timeline 1:
 //!
@@ -17,17 +10,23 @@
 //! |---|---|
 //! | timeline 0, offsets 10..20 | only 10..15 count ([`Replay::truncated_at`]) |
 //! | timeline 0, offsets 20..30 | ignored |
-//! | timeline 1, offsets 15..25 | counts ([`Replay::counts`]) |
+//! | timeline 1, offsets 15..25 | counts ([`Replay::accept_timeline`]) |
 //! | timeline 2 | the checkpoint of a second truncation is lost, so the log is corrupt |
+//!
+//! The checkpoint entry of a dropped log is a *tombstone*. A log that replaces a dropped one also
+//! starts in a higher timeline.
+//!
+//! An *extent* is a WAL entry with record batches. An *external* extent is a large append that was
+//! written directly to the segment file. The WAL holds only its batch headers and its last block.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use super::{Partition, Replay};
+use super::{Partition, Replay, Truncated};
 use crate::dir_meta::Mode;
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::{LogCheckpoint, whole_batches_below};
+use crate::log::{LogCheckpoint, WholeBatches, whole_batches_below};
 use crate::wal::format::{EntryHeader, EntryKind};
 
 impl Partition {
@@ -46,7 +45,7 @@ impl Partition {
         }
 
         // An ordinary extent has its batches in its body, so shorten the body too.
-        let Some((end, len)) = whole_batches_below(body, end) else {
+        let Some(WholeBatches { end, len }) = whole_batches_below(body, end) else {
             return;
         };
         let header = EntryHeader {
@@ -81,7 +80,8 @@ impl Replay {
         }
     }
 
-    /// Removes and returns the partitions that match `is_deleted`.
+    /// Removes and returns the partitions that match `is_deleted`. Their entries stay in the WAL,
+    /// so new logs are made to start above their timelines.
     pub(crate) fn discard(
         &mut self,
         is_deleted: impl Fn(TopicPartition) -> bool,
@@ -96,7 +96,7 @@ impl Replay {
 
     /// Returns the log and the offset at which it was truncated, if the entry is an extent of an
     /// earlier timeline that starts below that offset and is still needed.
-    pub(super) fn truncated_at(&mut self, header: &EntryHeader) -> Option<(&mut Partition, i64)> {
+    pub(super) fn truncated_at(&mut self, header: &EntryHeader) -> Option<Truncated<'_>> {
         // Only a cluster node leaves such records in the WAL. A standalone broker writes all
         // records to segment files before it truncates.
         if !self.is_cluster_node || !header.kind.is_extent() {
@@ -105,13 +105,13 @@ impl Replay {
         let partition = self.partitions.get_mut(&header.tp)?;
         let mut earlier = partition.record.as_ref()?.earlier_timelines.iter();
         let (_, end) = *earlier.find(|(timeline, _)| *timeline == header.timeline)?;
-        (header.base < end).then_some((partition, end))
+        (header.base < end).then_some(Truncated { partition, end })
     }
 
     /// Returns whether a WAL entry with this timeline belongs to the partition's log. If the
     /// entry's timeline is newer than the log's, records that the checkpoint of a truncation or a
-    /// drop is missing.
-    pub(super) fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
+    /// drop is missing. On a cluster node, the first entry of an unknown log sets its timeline.
+    pub(super) fn accept_timeline(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
         // A tombstone rules out all entries, except those of a new log that a cluster node has
         // created since. The tombstone has the first timeline of such a log, or `Timeline::FIRST`
         // if the partition never returns.

@@ -32,9 +32,17 @@ static RESPONSE_SCHEMAS: LazyLock<SchemaTable> = LazyLock::new(|| {
         .expect("built-in schemas are valid (checked by a test)")
 });
 
-/// Decodes a response frame (without its length) to a request `Q` of this version. Returns the
-/// correlation id and the body. Record bytes are slices of `frame` unless the body had to be
-/// normalized, as when it has unknown tagged fields.
+/// A decoded response frame.
+#[derive(Debug)]
+pub struct DecodedResponse<R> {
+    /// The correlation ID of the request.
+    pub correlation_id: i32,
+    /// The response.
+    pub body: R,
+}
+
+/// Decodes a response frame (without its length) to a request `Q` of this version. Record bytes are
+/// slices of `frame` unless the body had to be normalized, as when it has unknown tagged fields.
 ///
 /// Allocates at most [`decoded_bytes_max`] of the frame's length, and never more than
 /// [`DECODED_RESPONSE_BYTES_MAX`].
@@ -42,7 +50,10 @@ static RESPONSE_SCHEMAS: LazyLock<SchemaTable> = LazyLock::new(|| {
 /// # Errors
 /// The frame is malformed or would exceed those limits, or there is no schema for the API and
 /// version. The connection must be closed.
-pub fn decode<Q: Request>(version: i16, frame: &Bytes) -> Result<(i32, Q::Response), WireError> {
+pub fn decode<Q: Request>(
+    version: i16,
+    frame: &Bytes,
+) -> Result<DecodedResponse<Q::Response>, WireError> {
     let api = ApiKey::try_from(Q::KEY)?;
     let mut header = Reader::with_limit(frame, DECODED_BYTES_FLOOR);
     let correlation_id = header.i32()?;
@@ -54,7 +65,10 @@ pub fn decode<Q: Request>(version: i16, frame: &Bytes) -> Result<(i32, Q::Respon
         version,
         reason: error.to_string(),
     })?;
-    Ok((correlation_id, response))
+    Ok(DecodedResponse {
+        correlation_id,
+        body: response,
+    })
 }
 
 /// Checks a response body against its schema, and returns the body in canonical form.

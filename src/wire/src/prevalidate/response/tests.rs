@@ -78,7 +78,10 @@ fn forged_count_is_rejected() {
 #[test]
 fn header_tags_are_skipped() {
     let frame = Bytes::from_static(b"\0\0\0\x07\x01\x09\x02ab\0\0\0\0\0\x1b\0");
-    let (correlation_id, response) = decode::<messages::HeartbeatRequest>(4, &frame).unwrap();
+    let DecodedResponse {
+        correlation_id,
+        body: response,
+    } = decode::<messages::HeartbeatRequest>(4, &frame).unwrap();
     assert_eq!((correlation_id, response.error_code), (7, 27));
 }
 
@@ -126,7 +129,9 @@ fn remote_status_survives_prevalidation() {
         upload_lag_ms: 5,
     };
     let frame = log_dirs_frame(status.add_to(DescribeLogDirsPartition::default()));
-    let (_, response) = decode::<messages::DescribeLogDirsRequest>(4, &frame.into()).unwrap();
+    let response = decode::<messages::DescribeLogDirsRequest>(4, &frame.into())
+        .unwrap()
+        .body;
     let partition = &response.results[0].topics[0].partitions[0];
     assert_eq!(RemoteStatus::of(partition), Some(status));
 }

@@ -1,7 +1,7 @@
 //! The balancer's rounds against a controller, and leader racks.
 
 use super::*;
-use crate::balancer::{Balancer, BalancerState, BalancerStatus, Change, LoadReport};
+use crate::balancer::{Balancer, BalancerState, BalancerStatus, Change, LoadReport, TrafficRates};
 
 const GIB: u64 = 1 << 30;
 /// The defaults of `balancer.dead.broker.timeout.ms` and `balancer.cooldown.ms`, in seconds.
@@ -75,8 +75,14 @@ impl Balanced {
             .into(),
             traffic: [(
                 topic.id,
-                led.map(|(index, _)| (index, (self.in_bytes_per_s[index as usize], 0)))
-                    .collect(),
+                led.map(|(index, _)| {
+                    let rates = TrafficRates {
+                        written_bytes_per_s: self.in_bytes_per_s[index as usize],
+                        read_bytes_per_s: 0,
+                    };
+                    (index, rates)
+                })
+                .collect(),
             )]
             .into(),
         }
@@ -329,7 +335,18 @@ fn extreme_reports_do_not_overflow() {
         total_bytes: 0,
         free_bytes: u64::MAX,
         replicas: [(id, [(0, (u64::MAX, offset))].into())].into(),
-        traffic: [(id, [(0, (u64::MAX, u64::MAX))].into())].into(),
+        traffic: [(
+            id,
+            [(
+                0,
+                TrafficRates {
+                    written_bytes_per_s: u64::MAX,
+                    read_bytes_per_s: u64::MAX,
+                },
+            )]
+            .into(),
+        )]
+        .into(),
     };
     let reports = [(1, report(i64::MAX)), (4, report(i64::MIN))];
     let (_, status) = it

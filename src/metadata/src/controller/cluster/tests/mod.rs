@@ -15,7 +15,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::cluster_request::*;
-use crate::config::{Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{
+    Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
+};
 use crate::request::{AlterConfigsRequest, CreateTopicsRequest};
 use crate::*;
 
@@ -251,7 +253,13 @@ impl Cluster {
                 partition: 0,
                 leader_epoch: state.leader_epoch,
                 partition_epoch: state.partition_epoch,
-                new_isr: isr.iter().map(|id| (*id, self.broker(*id).epoch)).collect(),
+                new_isr: isr
+                    .iter()
+                    .map(|&id| IsrMember {
+                        id,
+                        broker_epoch: self.broker(id).epoch,
+                    })
+                    .collect(),
             }],
         }
     }
@@ -317,11 +325,11 @@ fn config_request(resource: &str, key: &str, value: Option<&str>) -> AlterConfig
             kind,
             name: resource.to_owned(),
         },
-        alteration: Alteration::Operations(vec![(
-            key.to_owned(),
+        alteration: Alteration::Operations(vec![ConfigOperation {
+            name: key.to_owned(),
             operation,
-            value.map(str::to_owned),
-        )]),
+            value: value.map(str::to_owned),
+        }]),
     };
     AlterConfigsRequest {
         changes: vec![change],

@@ -35,7 +35,12 @@ fn alter_partition_rejects_stale_and_future_epochs() {
             error_code::UNKNOWN_TOPIC_OR_PARTITION,
         ),
         (
-            |request| request.changes[0].new_isr.push((4, -1)),
+            |request| {
+                request.changes[0].new_isr.push(IsrMember {
+                    id: 4,
+                    broker_epoch: -1,
+                })
+            },
             error_code::INVALID_REQUEST,
         ),
         (
@@ -85,7 +90,7 @@ fn kip_903_delayed_proposal_cannot_add_restarted_broker() {
         Err(MetadataError::IneligibleReplica)
     );
     let mut without_epoch = cluster.proposal(&[1, 2, 3]);
-    without_epoch.changes[0].new_isr[2].1 = -1;
+    without_epoch.changes[0].new_isr[2].broker_epoch = -1;
     assert_eq!(
         cluster.propose(without_epoch),
         Err(MetadataError::IneligibleReplica)

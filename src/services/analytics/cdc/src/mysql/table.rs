@@ -218,12 +218,14 @@ impl TableWriter {
             Change::Delete(row) => Change::Delete(self.row(row)?),
             Change::Truncate => outputs
                 .check_truncate(&self.topic, !self.key.is_empty())
-                .map(|()| Change::Truncate)?,
+                .map(|()| Change::Truncate)
+                .map_err(|error| error.to_string())?,
         };
         let records = self.encoder.records(converted, source, only_removals);
         records
             .iter()
-            .try_for_each(|record| outputs.check(&self.topic, record))?;
+            .try_for_each(|record| outputs.check(&self.topic, record))
+            .map_err(|error| error.to_string())?;
         for record in records {
             outputs.push(&self.topic, 0, record);
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mysql_common::binlog::events::TableMapEvent;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, SourceStatus};
-use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+use tailwater_jobs::{JobError, Outputs, ProcessorContext, TruncateError};
 
 use super::catalog::{self, Collations, TableInfo};
 use super::checksums::Checksums;
@@ -215,7 +215,7 @@ impl Tables {
     }
 
     /// Checks that a table's topic can hold a TRUNCATE. The error has the reason and the remedy.
-    fn check_truncate(&self, name: &str, outputs: &Outputs) -> Result<(), String> {
+    fn check_truncate(&self, name: &str, outputs: &Outputs) -> Result<(), TruncateError> {
         let has_key = self.states[name].key.iter().any(|key| !key.is_empty());
         outputs.check_truncate(&CdcSpec::topic(&self.spec.name, name), has_key)
     }

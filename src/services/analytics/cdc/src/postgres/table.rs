@@ -378,7 +378,9 @@ impl TableWriters {
         let source = origin.datum(&self.spec.name, &self.database, &writer.table);
         let written = writer.convert(&change).and_then(|converted| {
             if matches!(change, Change::Truncate) {
-                outputs.check_truncate(&writer.topic, !writer.key.is_empty())?;
+                outputs
+                    .check_truncate(&writer.topic, !writer.key.is_empty())
+                    .map_err(|error| error.to_string())?;
             }
             let mut records = encoder.records(converted, &source, only_removals);
             if let Some(last) = records.last_mut() {
@@ -390,7 +392,8 @@ impl TableWriters {
             }
             records
                 .iter()
-                .try_for_each(|record| outputs.check(&writer.topic, record))?;
+                .try_for_each(|record| outputs.check(&writer.topic, record))
+                .map_err(|error| error.to_string())?;
             for record in records {
                 outputs.push(&writer.topic, 0, record);
             }

@@ -65,64 +65,75 @@ enum Format {
     OneOf(&'static [&'static str]),
 }
 
+/// The reason why a property's value is invalid. It never has the value, which may be a secret.
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("it is empty; in a shell, write '${{secret:NAME}}' in single quotes")]
+    EmptySecret,
+    #[error(
+        "expected ${{secret:NAME}}, where NAME is a file in --analytics-secrets-dir, because the \
+         properties are stored in a topic"
+    )]
+    InlineSecret,
+    #[error("it must not be empty")]
+    Empty,
+    #[error("config providers and variables are not supported here")]
+    Variable,
+    #[error("it contains a credential; use one of the class's properties for secrets")]
+    Credential,
+    #[error("expected a positive integer")]
+    NotPositive,
+    #[error("expected a positive integer or 0")]
+    NotPositiveOrZero,
+    #[error("expected true or false")]
+    NotBoolean,
+    #[error("regular expressions are not supported; list each name")]
+    Pattern,
+    #[error("this class supports only {}", .0.join(", "))]
+    NotOneOf(&'static [&'static str]),
+}
+
 impl Format {
-    /// Converts a value to a setting. The error does not quote the value, since it may be a secret.
-    fn parse(self, text: &str) -> std::result::Result<Value, String> {
+    /// Converts a value to a setting.
+    fn parse(self, text: &str) -> std::result::Result<Value, ValueError> {
         let trimmed = text.trim();
         let list = |text: &str| text.split(',').map(str::trim).collect();
         Ok(match self {
             Self::Code => text.into(),
-            Self::Secret if trimmed.is_empty() => {
-                return Err(
-                    "it is empty; in a shell, write '${secret:NAME}' in single quotes".to_owned(),
-                );
-            }
+            Self::Secret if trimmed.is_empty() => return Err(ValueError::EmptySecret),
             Self::Secret => {
                 let name = trimmed
                     .strip_prefix("${secret:")
                     .and_then(|rest| rest.strip_suffix('}'));
-                name.ok_or(
-                    "expected ${secret:NAME}, where NAME is a file in --analytics-secrets-dir, \
-                     because the properties are stored in a topic",
-                )?
-                .into()
+                name.ok_or(ValueError::InlineSecret)?.into()
             }
             // These three checks apply to all the formats below.
-            _ if trimmed.is_empty() => return Err("it must not be empty".to_owned()),
-            _ if text.contains("${") => {
-                return Err("config providers and variables are not supported here".to_owned());
-            }
-            _ if is_url_with_credential(text) => {
-                return Err(
-                    "it contains a credential; use one of the class's properties for secrets"
-                        .to_owned(),
-                );
-            }
+            _ if trimmed.is_empty() => return Err(ValueError::Empty),
+            _ if text.contains("${") => return Err(ValueError::Variable),
+            _ if is_url_with_credential(text) => return Err(ValueError::Credential),
             Self::Text => trimmed.into(),
             Self::Number => trimmed
                 .parse::<std::num::NonZeroU64>()
-                .map_err(|_| "expected a positive integer")?
+                .map_err(|_| ValueError::NotPositive)?
                 .get()
                 .into(),
             Self::NumberOrZero => trimmed
                 .parse::<u64>()
-                .map_err(|_| "expected a positive integer or 0")?
+                .map_err(|_| ValueError::NotPositiveOrZero)?
                 .into(),
             Self::Boolean => trimmed
                 .parse::<bool>()
-                .map_err(|_| "expected true or false")?
+                .map_err(|_| ValueError::NotBoolean)?
                 .into(),
             Self::List => list(text),
             Self::Names => match text.replace("\\.", ".") {
                 names if names.contains(|c| "\\*+?|^$()[]{}".contains(c)) => {
-                    return Err("regular expressions are not supported; list each name".to_owned());
+                    return Err(ValueError::Pattern);
                 }
                 names => list(&names),
             },
             Self::OneOf(values) if values.contains(&text) => text.into(),
-            Self::OneOf(values) => {
-                return Err(format!("this class supports only {}", values.join(", ")));
-            }
+            Self::OneOf(values) => return Err(ValueError::NotOneOf(values)),
         })
     }
 
@@ -279,7 +290,7 @@ impl Class {
                     *setting = value;
                 }
                 Err(error) => {
-                    errors.insert(property.name, error);
+                    errors.insert(property.name, error.to_string());
                 }
             }
         }

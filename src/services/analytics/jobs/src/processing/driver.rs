@@ -30,22 +30,24 @@ use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
 use super::protocol::{FromWorker, InputSetup, ToWorker};
 use super::{
-    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, ProcessorSetup,
-    RequestHandler,
+    InputPartition, Inputs, Outputs, PolledChunk, Processed, Processor, ProcessorContext,
+    ProcessorSetup, RequestHandler,
 };
 use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
 use crate::loss::{dismiss_missing, prune_missing, report_loss, report_missing};
-use crate::tombstones::TombstoneWatch;
-use crate::{JobError, SettingsLoader, shorten};
+use crate::tombstones::{TombstoneConfig, TombstoneWatch};
+use crate::{ClientSettings, JobError, SettingsLoader, shorten};
 
 const MEMORY_BYTES_MAX: usize = 1 << 30;
 const STACK_BYTES: usize = 16 << 20;
-/// The least time between commits, and the time between them while there is a backlog.
+/// The time between commits while the job keeps up with its inputs.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between commits while there is a backlog.
 const BACKLOG_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between commits. An idle job commits too, to record until when it ran.
 const CHECKPOINT_AGE_MAX_MS: i64 = 600_000;
+/// The time between checks whether a pipeline's full buffer has room again.
 const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
 /// A job with a short `delete.retention.ms` commits more often, but not more often than this.
 const CHECKPOINT_AGE_MIN_MS: i64 = 1000;
@@ -113,7 +115,7 @@ pub fn run_processor(
 
     let setup: ProcessorSetup = channel.receive()?;
     let settings = load(&setup.login.settings).map_err(io::Error::other)?;
-    let (kafka, registry) = setup.login.apply(&settings)?;
+    let ClientSettings { kafka, registry } = setup.login.apply(&settings)?;
     let context = ProcessorContext {
         setup,
         kafka,
@@ -145,9 +147,6 @@ pub fn run_processor(
     control.serve(&channel)
 }
 
-/// The records that a poll has returned for one partition, and the offset after them.
-type PolledChunk = (InputPartition, Vec<Record>, i64);
-
 /// A processor with its inputs, its outputs and the producer of its transactions.
 struct Driver<'a> {
     context: &'a ProcessorContext,
@@ -161,9 +160,9 @@ struct Driver<'a> {
     checkpoint_age_max_ms: i64,
     tombstones: TombstoneWatch,
     /// When [`Driver::commit`] last finished, whether or not it had anything to commit.
-    flushed: Instant,
+    last_commit_attempt: Instant,
     /// When the status was last sent to the service.
-    reported: Instant,
+    last_report: Instant,
 }
 
 /// Requests the metadata of the output topics. Fails if one of the job's own topics was replaced.
@@ -211,8 +210,8 @@ impl<'a> Driver<'a> {
             checkpoint: Checkpoint::default(),
             checkpoint_age_max_ms: CHECKPOINT_AGE_MAX_MS,
             tombstones: TombstoneWatch::default(),
-            flushed: Instant::now(),
-            reported: Instant::now(),
+            last_commit_attempt: Instant::now(),
+            last_report: Instant::now(),
         };
         Box::pin(driver.restore()).await?;
 
@@ -249,8 +248,9 @@ impl<'a> Driver<'a> {
             ))
         };
 
-        // The topic is compacted, so it starts at 0. A processor that has cached its state needs
-        // only the end of the topic, which must at least have a checkpoint.
+        // Check that the topic has lost nothing. Compaction never moves the log start, so that must
+        // be 0. A processor that has cached its state reads only the records from `start` on, and
+        // at least a checkpoint must be among them.
         let available = topic.partitions[&0].clone();
         let start = self.processor.restore_offset();
         let has_cached_state = start > 0;
@@ -339,7 +339,8 @@ impl<'a> Driver<'a> {
         cursor: &InputCursor,
     ) -> Result<(), JobError> {
         let name = &topic.name;
-        let Some(retention_ms) = self.tombstone_retention_ms(name).await? else {
+        let config = TombstoneConfig::read(&mut self.inputs.client, name).await?;
+        let Some(retention_ms) = config.known_retention_ms() else {
             return Ok(());
         };
         // The checkpoint's age counts as downtime, so an idle job must commit well within the
@@ -356,7 +357,7 @@ impl<'a> Driver<'a> {
             "the job was stopped for longer than delete.retention.ms of {name}, so it may have \
              missed deletions"
         );
-        // This loss concerns all partitions alike.
+        // The verdict on this loss is the same in every partition, so ask for partition 0.
         let loss = Loss::StoppedPastTombstones {
             stopped_ms: self.checkpoint.status.last_commit_ms.unwrap_or(0),
         };
@@ -369,27 +370,13 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Returns a topic's `delete.retention.ms`, if the topic is known to be compacted.
-    async fn tombstone_retention_ms(&mut self, topic: &str) -> Result<Option<i64>, JobError> {
-        let client = &mut self.inputs.client;
-        let policies = client
-            .topic_config_values(&[topic], "cleanup.policy")
-            .await?;
-        if !policies
-            .get(topic)
-            .is_some_and(|policy| policy.contains("compact"))
-        {
-            return Ok(None);
-        }
-        let values = client
-            .topic_config_values(&[topic], "delete.retention.ms")
-            .await?;
-        Ok(values.get(topic).and_then(|value| value.parse().ok()))
-    }
-
     /// Fails or warns if compaction may have removed unread tombstones while the job lagged. The
     /// `chunks` are from a poll that began at `polled_ms`.
-    async fn check_gaps(&mut self, polled_ms: i64, chunks: &[PolledChunk]) -> Result<(), JobError> {
+    async fn check_tombstones(
+        &mut self,
+        polled_ms: i64,
+        chunks: &[PolledChunk],
+    ) -> Result<(), JobError> {
         let mut topics = self.context.setup.inputs.keys();
         if !topics.any(|topic| self.processor.needs_tombstones(topic)) {
             return Ok(());
@@ -401,17 +388,18 @@ impl<'a> Driver<'a> {
         self.checkpoint.status.caught_up_ms = self.tombstones.caught_up_ms;
 
         // The chunks of one partition are adjacent, and are checked together.
-        for fetched in chunks.chunk_by(|(left, ..), (right, ..)| left == right) {
-            let ((topic, partition), _, next_offset) = &fetched[fetched.len() - 1];
+        for fetched in chunks.chunk_by(|left, right| left.input == right.input) {
+            let last = &fetched[fetched.len() - 1];
+            let InputPartition { topic, partition } = &last.input;
             if !self.processor.needs_tombstones(topic) {
                 continue;
             }
-            let record_count = fetched.iter().map(|(_, records, _)| records.len()).sum();
+            let record_count = fetched.iter().map(|chunk| chunk.records.len()).sum();
             let client = &mut self.inputs.client;
             let cursor = &self.inputs.topics[topic].cursor;
             let loss = self
                 .tombstones
-                .check(client, cursor, *partition, *next_offset, record_count)
+                .check(client, cursor, *partition, last.next_offset, record_count)
                 .await?;
             if let Some(loss) = loss {
                 report_loss(&mut self.checkpoint.status, &loss);
@@ -488,10 +476,15 @@ impl<'a> Driver<'a> {
             }
             Err(error) => return Err(error.into()),
         };
-        self.check_gaps(polled_ms, &chunks).await?;
+        self.check_tombstones(polled_ms, &chunks).await?;
 
         let is_idle = chunks.is_empty();
-        for (input, records, next_offset) in chunks {
+        for PolledChunk {
+            input,
+            records,
+            next_offset,
+        } in chunks
+        {
             let mut rest = &records[..];
             while !rest.is_empty() {
                 if control.is_stopping() {
@@ -505,7 +498,7 @@ impl<'a> Driver<'a> {
                 self.inputs.advance_past(&input, done, position);
 
                 let is_full = self.outputs.is_full() || self.processor.is_full();
-                if is_full || self.flushed.elapsed() >= BACKLOG_COMMIT_INTERVAL {
+                if is_full || self.last_commit_attempt.elapsed() >= BACKLOG_COMMIT_INTERVAL {
                     self.commit().await?;
                     if self.is_buffer_full() {
                         return Ok(());
@@ -522,14 +515,13 @@ impl<'a> Driver<'a> {
         } else {
             COMMIT_INTERVAL
         };
-        if self.flushed.elapsed() >= interval {
+        if self.last_commit_attempt.elapsed() >= interval {
             self.commit().await?;
         }
         Ok(())
     }
 
-    /// Processes some of the first `records`, applies the error policy, and returns how many are
-    /// done.
+    /// Processes a prefix of `records`, applies the error policy, and returns the prefix's length.
     async fn process(
         &mut self,
         input: &InputPartition,
@@ -581,7 +573,7 @@ impl<'a> Driver<'a> {
         };
 
         let setup = &self.context.setup;
-        let (topic, partition) = input;
+        let InputPartition { topic, partition } = input;
         let origin = DeadLetterOrigin {
             job: &setup.spec.name,
             job_id: setup.id,
@@ -591,9 +583,9 @@ impl<'a> Driver<'a> {
         };
         let letter = origin.dead_letter(record, reason);
 
-        // `true` keeps the record's content if it fits the topic.
+        let has_content = true;
         self.outputs
-            .push_dead_letter(dead_letter_topic, *partition, letter, true);
+            .push_dead_letter(dead_letter_topic, *partition, letter, has_content);
     }
 
     /// Commits the outputs and a new checkpoint in one transaction, unless nothing has changed.
@@ -617,9 +609,9 @@ impl<'a> Driver<'a> {
             // The transaction is committed, so the status is reported even if this fails.
             outcome = self.processor.committed(checkpoint_offset);
         }
-        self.flushed = Instant::now();
+        self.last_commit_attempt = Instant::now();
 
-        if has_changed || self.reported.elapsed() >= BACKLOG_COMMIT_INTERVAL {
+        if has_changed || self.last_report.elapsed() >= BACKLOG_COMMIT_INTERVAL {
             self.report_progress()?;
         }
         outcome
@@ -702,13 +694,14 @@ impl<'a> Driver<'a> {
             status.warning = Some(FULL_WARNING.to_owned());
         }
         self.send(&FromWorker::Progress(Box::new(status)))?;
-        self.reported = self.flushed;
+        self.last_report = self.last_commit_attempt;
         Ok(())
     }
 }
 
 /// Says which record cannot be processed, and why.
-fn describe((topic, partition): &InputPartition, record: &Record, reason: &str) -> String {
+fn describe(input: &InputPartition, record: &Record, reason: &str) -> String {
+    let InputPartition { topic, partition } = input;
     let offset = record.offset;
     shorten(&format!(
         "cannot process {topic}-{partition} at offset {offset}: {reason}"

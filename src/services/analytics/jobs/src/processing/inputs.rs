@@ -22,8 +22,33 @@ use crate::job_type::connect;
 const POLL_WAIT: Duration = Duration::from_millis(100);
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A topic and a partition.
-pub type InputPartition = (Arc<str>, i32);
+/// A partition of an input topic.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InputPartition {
+    /// The topic's name.
+    pub topic: Arc<str>,
+    /// The partition's index in the topic.
+    pub partition: i32,
+}
+
+impl InputPartition {
+    fn new(topic: &Arc<str>, partition: i32) -> Self {
+        Self {
+            topic: Arc::clone(topic),
+            partition,
+        }
+    }
+}
+
+/// Consecutive records that a poll has returned for one partition.
+pub struct PolledChunk {
+    /// The partition that the records are from.
+    pub input: InputPartition,
+    /// The records. There are none if the offsets hold only transaction markers or aborted records.
+    pub records: Vec<Record>,
+    /// The offset after the chunk.
+    pub next_offset: i64,
+}
 
 /// The reader of one topic, and its position.
 pub(super) struct InputTopic {
@@ -90,7 +115,7 @@ impl Inputs {
         let reader = TopicReader::new(connect(&self.kafka).await?, topic);
         for &partition in cursor.positions().keys() {
             self.partitions.insert(
-                (Arc::clone(&topic.name), partition),
+                InputPartition::new(&topic.name, partition),
                 PartitionState::default(),
             );
         }
@@ -114,7 +139,7 @@ impl Inputs {
                 topic.cursor.add_partition(partition, 0);
                 let state = self
                     .partitions
-                    .entry((Arc::clone(name), partition))
+                    .entry(InputPartition::new(name, partition))
                     .or_default();
                 state.last_stable_offset = stable.end;
                 state.high_watermark = high_watermark;
@@ -124,22 +149,24 @@ impl Inputs {
         Ok(())
     }
 
-    /// Returns the next records of some partitions, each with the offset after them. It waits for
-    /// records only if the last call had none.
+    /// Returns the next records of some partitions. It waits for records only if the last call had
+    /// none.
     ///
     /// The caller must [`advance`](Self::advance) past the records that it does not want again.
-    pub async fn poll(&mut self) -> Result<Vec<(InputPartition, Vec<Record>, i64)>, SourceError> {
+    pub async fn poll(&mut self) -> Result<Vec<PolledChunk>, SourceError> {
         if Instant::now() >= self.refresh_due {
             self.refresh().await?;
         }
 
         // Fetch from the cursors. An empty range unassigns a paused partition.
-        for ((name, partition), state) in &self.partitions {
-            let topic = self.topics.get_mut(name).expect("each topic has a reader");
+        for (input, state) in &self.partitions {
+            let topic = self
+                .topics
+                .get_mut(&input.topic)
+                .expect("each topic has a reader");
             let end = if state.is_paused { 0 } else { i64::MAX };
-            topic
-                .reader
-                .assign(*partition, topic.cursor.position(*partition)..end);
+            let start = topic.cursor.position(input.partition);
+            topic.reader.assign(input.partition, start..end);
         }
         let wait = if self.was_idle {
             POLL_WAIT
@@ -155,8 +182,11 @@ impl Inputs {
         let mut polled = Vec::new();
         for (name, chunks) in self.topics.keys().zip(chunks_by_topic) {
             for chunk in chunks {
-                let input = (Arc::clone(name), chunk.partition);
-                polled.push((input, chunk.records, chunk.next_offset));
+                polled.push(PolledChunk {
+                    input: InputPartition::new(name, chunk.partition),
+                    records: chunk.records,
+                    next_offset: chunk.next_offset,
+                });
             }
         }
         self.was_idle = polled.is_empty();
@@ -164,20 +194,22 @@ impl Inputs {
     }
 
     /// Notes that all records before `offset` have been processed.
-    pub fn advance(&mut self, (topic, partition): &InputPartition, offset: i64) {
-        self.topic_mut(topic).cursor.seek(*partition, offset);
+    pub fn advance(&mut self, input: &InputPartition, offset: i64) {
+        self.topic_mut(&input.topic)
+            .cursor
+            .seek(input.partition, offset);
     }
 
     /// Does the same as [`Self::advance`], and adds the processed `records` to the cursor's
     /// fingerprint, which lets a restarted job check that the log still has the same records.
     pub(super) fn advance_past(
         &mut self,
-        (topic, partition): &InputPartition,
+        input: &InputPartition,
         records: &[Record],
         next_offset: i64,
     ) {
-        let InputTopic { reader, cursor } = self.topic_mut(topic);
-        reader.advance(cursor, *partition, records, next_offset);
+        let InputTopic { reader, cursor } = self.topic_mut(&input.topic);
+        reader.advance(cursor, input.partition, records, next_offset);
     }
 
     /// Returns each partition, and whether it has been processed up to its high watermark. If so,
@@ -207,8 +239,8 @@ impl Inputs {
         self.topics.get_mut(topic).expect("the topic was added")
     }
 
-    fn position(&self, (topic, partition): &InputPartition) -> i64 {
-        self.topics[topic].cursor.position(*partition)
+    fn position(&self, input: &InputPartition) -> i64 {
+        self.topics[&input.topic].cursor.position(input.partition)
     }
 
     /// Returns each partition's offsets from its position to its last stable offset.
@@ -231,7 +263,7 @@ impl Inputs {
     /// `names_topics`.
     pub(super) fn progress(&self, names_topics: bool) -> Vec<PartitionProgress> {
         let mut progress = Vec::new();
-        for ((topic, partition), state) in &self.partitions {
+        for (InputPartition { topic, partition }, state) in &self.partitions {
             let cursor = &self.topics[topic].cursor;
             let position = cursor.position(*partition);
             progress.push(PartitionProgress {

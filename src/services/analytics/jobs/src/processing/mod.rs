@@ -29,8 +29,8 @@ use tailwater_source::RegistryClient;
 use uuid::Uuid;
 
 pub use self::driver::run_processor;
-pub use self::inputs::{InputPartition, Inputs};
-pub use self::outputs::Outputs;
+pub use self::inputs::{InputPartition, Inputs, PolledChunk};
+pub use self::outputs::{OutputError, Outputs, TruncateError};
 pub use self::protocol::{ProcessorLimits, ProcessorSetup};
 use crate::JobError;
 

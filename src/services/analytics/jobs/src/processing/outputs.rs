@@ -41,7 +41,7 @@ struct OutputTopic {
     cleanup_policy: String,
     /// Whether retention is disabled, as it must be for the topic that buffers a pipeline's
     /// results.
-    keeps_records: bool,
+    has_unlimited_retention: bool,
     /// How far a timestamp may be before the present.
     timestamp_before_max_ms: i64,
     /// How far a timestamp may be after the present.
@@ -55,22 +55,66 @@ struct PendingRecord {
     record: Record,
 }
 
+/// The reason why an output topic would not accept a job's result.
+#[derive(Debug, thiserror::Error)]
+pub enum OutputError {
+    /// The timestamp is too far from the current time.
+    #[error(
+        "topic {topic} does not accept the timestamp {timestamp_ms} \
+         (message.timestamp.before.max.ms and .after.max.ms)"
+    )]
+    Timestamp {
+        /// The output topic.
+        topic: String,
+        /// The result's timestamp, in Unix time.
+        timestamp_ms: i64,
+    },
+    /// The result is larger than the topic's limit.
+    #[error(
+        "its result has {bytes} bytes, and the limit for topic {topic} is {bytes_max} \
+         (max.message.bytes)"
+    )]
+    TooLarge {
+        /// The output topic.
+        topic: String,
+        /// The size of the result.
+        bytes: usize,
+        /// The topic's limit.
+        bytes_max: usize,
+    },
+    /// The result has no key, and the topic is compacted.
+    #[error("its result has no key, which the compacted topic {topic} requires")]
+    NoKey {
+        /// The output topic.
+        topic: String,
+    },
+}
+
+/// The reason why a topic cannot hold a TRUNCATE. The message includes the remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum TruncateError {
+    /// The table's rows are in several partitions of this topic.
+    #[error(
+        "topic {0} has several partitions, among which a TRUNCATE has no order (delete the topic \
+         and its lake tables, and then take a new snapshot)"
+    )]
+    SeveralPartitions(String),
+    /// This topic is compacted.
+    #[error("topic {0} is compacted, and a TRUNCATE has no key (set cleanup.policy=delete)")]
+    Compacted(String),
+}
+
 /// Checks that a topic can hold the change event for a SQL TRUNCATE. That record has no key, and is
 /// written to one partition. `is_spread` says that the table's rows are in several partitions.
 pub(super) fn check_truncate(
     name: &str,
     is_spread: bool,
     cleanup_policy: &str,
-) -> Result<(), String> {
+) -> Result<(), TruncateError> {
     if is_spread {
-        Err(format!(
-            "topic {name} has several partitions, among which a TRUNCATE has no order (delete the \
-             topic and its lake tables, and then take a new snapshot)"
-        ))
+        Err(TruncateError::SeveralPartitions(name.to_owned()))
     } else if cleanup_policy.contains("compact") {
-        Err(format!(
-            "topic {name} is compacted, and a TRUNCATE has no key (set cleanup.policy=delete)"
-        ))
+        Err(TruncateError::Compacted(name.to_owned()))
     } else {
         Ok(())
     }
@@ -209,7 +253,7 @@ impl Outputs {
                 partitions: topic.partitions.len() as i32,
                 is_unused: is_unused(&topic),
                 bytes_max: message_bytes_max.min(BUFFER_BYTES),
-                keeps_records: RETENTION.iter().all(|(key, value)| text(key) == *value),
+                has_unlimited_retention: RETENTION.iter().all(|(key, value)| text(key) == *value),
                 cleanup_policy: text("cleanup.policy").to_owned(),
                 timestamp_before_max_ms: timestamp_limit_ms("message.timestamp.before.max.ms"),
                 timestamp_after_max_ms: timestamp_limit_ms("message.timestamp.after.max.ms"),
@@ -242,7 +286,7 @@ impl Outputs {
             Err(JobError::Fatal(format!(
                 "topic {name} would lose the job's state: set cleanup.policy=compact"
             )))
-        } else if is_buffer && !topic.keeps_records {
+        } else if is_buffer && !topic.has_unlimited_retention {
             Err(JobError::Fatal(format!(
                 "topic {name} would lose undelivered records: set cleanup.policy=delete, \
                  retention.ms=-1 and retention.bytes=-1"
@@ -265,27 +309,26 @@ impl Outputs {
     ///
     /// # Errors
     /// The reason for rejecting the input from which the record came.
-    pub fn check(&self, name: &str, record: &Record) -> Result<(), String> {
+    pub fn check(&self, name: &str, record: &Record) -> Result<(), OutputError> {
         let topic = &self.topics[name];
         let bytes = Self::size_bytes(record);
         let allowed_skew_ms = -topic.timestamp_before_max_ms..=topic.timestamp_after_max_ms;
 
         if record.timestamp > 0 && !allowed_skew_ms.contains(&(record.timestamp - now_ms())) {
-            Err(format!(
-                "topic {name} does not accept the timestamp {} (message.timestamp.before.max.ms \
-                 and .after.max.ms)",
-                record.timestamp
-            ))
+            Err(OutputError::Timestamp {
+                topic: name.to_owned(),
+                timestamp_ms: record.timestamp,
+            })
         } else if bytes > topic.bytes_max {
-            Err(format!(
-                "its result has {bytes} bytes, and the limit for topic {name} is {} \
-                 (max.message.bytes)",
-                topic.bytes_max
-            ))
+            Err(OutputError::TooLarge {
+                topic: name.to_owned(),
+                bytes,
+                bytes_max: topic.bytes_max,
+            })
         } else if record.key.is_none() && topic.cleanup_policy.contains("compact") {
-            Err(format!(
-                "its result has no key, which the compacted topic {name} requires"
-            ))
+            Err(OutputError::NoKey {
+                topic: name.to_owned(),
+            })
         } else {
             Ok(())
         }
@@ -296,7 +339,7 @@ impl Outputs {
     ///
     /// # Errors
     /// The reason why it would not, and the remedy.
-    pub fn check_truncate(&self, name: &str, has_keys: bool) -> Result<(), String> {
+    pub fn check_truncate(&self, name: &str, has_keys: bool) -> Result<(), TruncateError> {
         let topic = &self.topics[name];
         check_truncate(
             name,
@@ -318,7 +361,8 @@ impl Outputs {
         self.push_uncounted(name, input_partition, record);
     }
 
-    /// Adds a dead letter, which is marked as omitted unless it `has_content` that fits the topic.
+    /// Adds a dead letter. The original record's content is left out, and marked as omitted, if
+    /// `has_content` is false or the topic would reject the whole letter.
     pub fn push_dead_letter(
         &mut self,
         name: &str,

@@ -23,6 +23,7 @@ use super::checkpoint;
 use super::sink_state::{SinkState, is_restore};
 use crate::committer::{Rollback, STORED_FILES_MAX, StoredFile, TableOptions};
 use crate::error::{OrFatal, Result, blocking, conflict};
+use crate::files::Bounds;
 use crate::location::Location;
 
 /// The number of checkpoint files that a listing considers.
@@ -56,12 +57,22 @@ pub(super) fn actions(bytes: &[u8]) -> impl Iterator<Item = Result<Value>> {
     })
 }
 
+/// The parts of the name of a file in the log.
+struct LogName<'a> {
+    version: u64,
+    /// What follows the first dot, such as `checkpoint.parquet`.
+    suffix: &'a str,
+}
+
 /// Splits the name of a file in the log into its version and the rest.
-fn split_name(name: &str) -> Option<(u64, &str)> {
+fn split_name(name: &str) -> Option<LogName<'_>> {
     let (version, rest) = name.split_once('.').filter(|(version, rest)| {
         version.len() == VERSION_DIGITS && rest.len() < SUFFIX_BYTES_LIMIT
     })?;
-    Some((version.parse::<i64>().ok()?.try_into().ok()?, rest))
+    Some(LogName {
+        version: version.parse::<i64>().ok()?.try_into().ok()?,
+        suffix: rest,
+    })
 }
 
 /// The files that define the latest version of a table.
@@ -86,22 +97,22 @@ impl LogSegment {
             if file.last_modified.timestamp_millis() >= before_ms {
                 return;
             }
-            let Some((version, rest)) = split_name(name) else {
+            let Some(LogName { version, suffix }) = split_name(name) else {
                 return;
             };
-            let total = match rest.split('.').collect::<Vec<_>>()[..] {
+            let part_count = match suffix.split('.').collect::<Vec<_>>()[..] {
                 ["json"] => None,
                 ["checkpoint", "parquet"] => Some(1),
-                ["checkpoint", _, total, "parquet"] => total.parse::<usize>().ok(),
+                ["checkpoint", _, part_count, "parquet"] => part_count.parse::<usize>().ok(),
                 _ => return,
             };
             segment.commits.end = segment.commits.end.max(version + 1);
-            if let Some(total) = total
+            if let Some(part_count) = part_count
                 && count < CHECKPOINT_FILES_MAX
             {
                 count += 1;
                 parts
-                    .entry((version, total))
+                    .entry((version, part_count))
                     .or_default()
                     .push(format!("_delta_log/{name}"));
             }
@@ -111,7 +122,7 @@ impl LogSegment {
         // Use the newest checkpoint that has all its parts.
         if let Some(((version, _), names)) = parts
             .into_iter()
-            .rfind(|((_, total), names)| names.len() == *total)
+            .rfind(|((_, part_count), names)| names.len() == *part_count)
         {
             segment.checkpoint = names;
             segment.commits.start = version + 1;
@@ -131,7 +142,7 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
     // The listing has no order, so keep the oldest names seen so far.
     let mut expired = BTreeSet::new();
     let visit = |name: &str, _: &_| {
-        if split_name(name).is_some_and(|(version, _)| version < first_kept) {
+        if split_name(name).is_some_and(|parts| parts.version < first_kept) {
             expired.insert(format!("_delta_log/{name}"));
         }
         if expired.len() > DELETED_FILES_MAX {
@@ -176,7 +187,7 @@ fn stored_file(add: &Value) -> Option<StoredFile> {
         text(&stats["minValues"][KEY]),
         text(&stats["maxValues"][KEY]),
     ) {
-        (Some(min), Some(max)) if has_all_keys => Some((min, max)),
+        (Some(lower), Some(upper)) if has_all_keys => Some(Bounds { lower, upper }),
         _ => None,
     };
     Some(StoredFile {
@@ -247,8 +258,8 @@ impl LogState {
         Ok(state)
     }
 
-    /// Returns the rollback since this source's last commit, if the sink continues from stored
-    /// offsets. A rollback does not undo those.
+    /// Returns the rollback since this source's last commit. It matters only if the sink continues
+    /// from stored offsets, because a rollback removes rows but leaves the offsets.
     pub(super) fn rollback(&self) -> Option<Rollback> {
         let continues = !self.offsets.is_empty() && self.missing_marker.is_none();
         if continues {
@@ -271,7 +282,8 @@ impl LogState {
                 break;
             };
             let prefix = self.app_prefix.clone();
-            let last = blocking(move || {
+            // The result is `None` if the commit is neither a `RESTORE` nor a sink's.
+            let inspection = blocking(move || {
                 let is_from_sink = |action: &Value| {
                     if is_counting {
                         SinkState::has_counts(action)
@@ -286,7 +298,7 @@ impl LogState {
                     .find(|action| is_restore(action) || is_from_sink(action));
                 Ok(found.as_ref().map(is_restore))
             });
-            if let Some(is_restored) = last.await? {
+            if let Some(is_restored) = inspection.await? {
                 return Ok(is_restored.then_some(Rollback::Certain));
             }
         }
@@ -301,8 +313,9 @@ impl LogState {
         location: &Location,
         options: &TableOptions,
     ) -> Result<Self> {
-        // Unless the previous commit exists, the next version may be free only because the log was
-        // cleaned up.
+        // Load the table again if the last known commit is gone. A cleanup may have deleted the
+        // following commits too, so a missing next version would not prove that this state is
+        // current.
         if self.next_version == 0 || !location.exists(&commit_name(self.next_version - 1)).await? {
             return Self::load(location, options).await;
         }

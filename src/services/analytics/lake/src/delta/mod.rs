@@ -43,6 +43,9 @@ const DAY_MS: i64 = 86_400_000;
 /// Delta Lake's default retention periods.
 const TOMBSTONE_RETENTION_MS: i64 = 7 * DAY_MS;
 const LOG_RETENTION_MS: i64 = 30 * DAY_MS;
+/// The microseconds to add to a timestamp before it is cut to milliseconds.
+const ROUND_DOWN_US: i64 = 0;
+const ROUND_UP_US: i64 = 999;
 /// The ASCII characters of a sink's file names that must be encoded in a URI.
 const URI_ESCAPES: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -183,8 +186,8 @@ impl DeltaCommitter {
         actions
     }
 
-    /// Writes a checkpoint if one is due. A table with its own retention settings is left to its
-    /// owner to clean up.
+    /// Writes a checkpoint if one is due, and then deletes expired log files. A table with its own
+    /// retention settings is left to its owner to clean up.
     async fn maintain_log(&mut self) -> Result<()> {
         let setting = |key: &str| self.state.metadata["configuration"][key].as_str();
         let interval = setting("delta.checkpointInterval").and_then(|text| text.parse().ok());
@@ -334,9 +337,9 @@ impl Committer for DeltaCommitter {
 
             // Add the fingerprints of the last records and the counts of `RESTORE` commits. The
             // counts depend on the commits of other writers.
-            let changes = latest.sink.changes(&self.fingerprints).into_iter();
-            let state = to_lines(changes.map(|(id, version)| txn_action(&id, version)));
-            let bytes = Bytes::from([lines.as_str(), &state].concat());
+            let sink_state = latest.sink.changes(&self.fingerprints).into_iter();
+            let sink_lines = to_lines(sink_state.map(|(id, version)| txn_action(&id, version)));
+            let bytes = Bytes::from([lines.as_str(), &sink_lines].concat());
             if self
                 .location
                 .create(&commit_name(latest.next_version), bytes.clone())
@@ -385,10 +388,9 @@ fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Va
         let name = column.field.name();
         let data_type = column.field.data_type();
         stats["nullCount"][name] = column.nulls.into();
-        // Round the upper bound of a timestamp up to the next millisecond.
-        if let Some((min, max)) = &column.bounds
-            && let Some(min) = bound(data_type, min, 0)
-            && let Some(max) = bound(data_type, max, 999)
+        if let Some(bounds) = &column.bounds
+            && let Some(min) = bound(data_type, &bounds.lower, ROUND_DOWN_US)
+            && let Some(max) = bound(data_type, &bounds.upper, ROUND_UP_US)
         {
             stats["minValues"][name] = min;
             stats["maxValues"][name] = max;

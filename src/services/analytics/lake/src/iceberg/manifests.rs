@@ -15,6 +15,7 @@ use iceberg::spec::{
 
 use crate::committer::{STORED_FILES_MAX, StoredFile, too_many_files};
 use crate::error::{OrFatal, Result, blocking};
+use crate::files::Bounds;
 use crate::location::Location;
 
 pub(super) async fn read_list(
@@ -101,7 +102,7 @@ pub(super) async fn live_files(
 }
 
 /// Returns a file's bounds of the key column `id`, unless that has nulls.
-fn key_bounds(file: &DataFile, id: i32) -> Option<(String, String)> {
+fn key_bounds(file: &DataFile, id: i32) -> Option<Bounds<String>> {
     let text = |bound: &Datum| match bound.literal() {
         PrimitiveLiteral::String(text) => Some(text.clone()),
         _ => None,
@@ -111,7 +112,7 @@ fn key_bounds(file: &DataFile, id: i32) -> Option<(String, String)> {
     }
     let lower = text(file.lower_bounds().get(&id)?)?;
     let upper = text(file.upper_bounds().get(&id)?)?;
-    Some((lower, upper))
+    Some(Bounds { lower, upper })
 }
 
 /// Returns a sequence number that decides which of the files removed by the snapshot `removal` can

@@ -62,7 +62,7 @@ struct OpenTable {
     location: Location,
     /// The variables with which `location` was opened.
     variables: StorageVariables,
-    /// The table that the uncommitted files were written for.
+    /// The version of the table for which the uncommitted files were written.
     metadata: Arc<TableMetadata>,
     /// The schema with field IDs, including uncommitted columns.
     schema: SchemaRef,
@@ -109,7 +109,7 @@ impl IcebergCommitter {
     /// current one. Ancestors that have expired cannot be checked.
     fn note_rollback(&mut self, table: &TableMetadata) {
         let stored = table.properties().get(&self.sequence_property());
-        let Some(own) = stored.and_then(|text| text.parse::<i64>().ok()) else {
+        let Some(sink_sequence) = stored.and_then(|text| text.parse::<i64>().ok()) else {
             return;
         };
 
@@ -122,9 +122,9 @@ impl IcebergCommitter {
             .take(table.snapshots().len())
             .map(|snapshot| snapshot.sequence_number());
         if !self.must_overwrite
-            && let Some(reached) = numbers.find(|number| *number <= own)
+            && let Some(reached) = numbers.find(|number| *number <= sink_sequence)
         {
-            self.found_rollback |= reached < own;
+            self.found_rollback |= reached < sink_sequence;
         }
     }
 

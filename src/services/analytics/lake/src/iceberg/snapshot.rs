@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::manifests;
 use crate::committer::{self, FileChanges, StoredFile};
 use crate::error::{OrFatal, Result, blocking};
-use crate::files::{Bound, DataFile};
+use crate::files::{Bound, Bounds, DataFile};
 use crate::location::Location;
 use crate::partitioning::PartitionValue;
 
@@ -266,7 +266,7 @@ impl SnapshotWriter {
             };
             value_counts.insert(field.id, file.rows);
             null_counts.insert(field.id, column.nulls);
-            if let Some((lower, upper)) = &column.bounds {
+            if let Some(Bounds { lower, upper }) = &column.bounds {
                 lower_bounds.insert(field.id, datum(lower));
                 upper_bounds.insert(field.id, datum(upper));
             }
@@ -303,7 +303,8 @@ impl SnapshotWriter {
             .map(|file| file.size_bytes)
             .fold(0, u64::saturating_add);
 
-        // Each counter has a name, Iceberg's word for its decrease, an increase and a decrease.
+        // Each row has a counter's name, the prefix of the key for its decrease, the amount added
+        // and the amount removed.
         let counters = [
             (
                 "data-files",

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use tailwater_client::OffsetQuery;
+use tailwater_client::{OffsetLookup, OffsetQuery};
 use tailwater_jobs::{JobContext, JobError};
 use tailwater_service::lock;
 use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader};
@@ -111,7 +111,7 @@ impl DeleteHistory {
                 ..0 => OffsetQuery::Earliest,
                 time_ms => OffsetQuery::At(time_ms),
             };
-            Some((Arc::clone(&topic.name), partition, query))
+            Some(OffsetLookup::new(Arc::clone(&topic.name), partition, query))
         }));
         if queries.is_empty() {
             return Ok(None);
@@ -123,7 +123,12 @@ impl DeleteHistory {
         let starts = Box::pin(reader.client().offsets_or_end(&queries)).await?;
         let log_starts = reader.refresh().await?.start_offsets();
         let mut warning = None;
-        for ((name, partition, _), start) in queries.into_iter().zip(starts) {
+        for (lookup, start) in queries.into_iter().zip(starts) {
+            let OffsetLookup {
+                topic: name,
+                partition,
+                ..
+            } = lookup;
             let end = committed[&partition];
             if start >= end {
                 continue;

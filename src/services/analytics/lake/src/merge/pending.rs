@@ -7,6 +7,7 @@ use std::sync::Arc;
 use arrow::array::RecordBatch;
 
 use crate::committer::StoredFile;
+use crate::files::Bounds;
 
 /// A position in [`PendingChanges::batches`], as batch and row.
 pub(super) type RowPosition = (usize, usize);
@@ -223,12 +224,14 @@ impl PendingChanges {
     /// Returns whether a file's bounds admit a changed key. A Delta writer may cut the upper bound
     /// short.
     pub(super) fn overlaps(&self, file: &StoredFile) -> bool {
-        file.key_bounds.as_ref().is_none_or(|(lower, upper)| {
-            let mut keys = self
-                .versions
-                .range::<str, _>((Included(lower.as_str()), Unbounded));
-            keys.next()
-                .is_some_and(|(key, _)| **key <= **upper || key.starts_with(upper))
-        })
+        file.key_bounds
+            .as_ref()
+            .is_none_or(|Bounds { lower, upper }| {
+                let mut keys = self
+                    .versions
+                    .range::<str, _>((Included(lower.as_str()), Unbounded));
+                keys.next()
+                    .is_some_and(|(key, _)| **key <= **upper || key.starts_with(upper))
+            })
     }
 }

@@ -19,8 +19,8 @@ use tailwater_jobs::Secrets;
 use uuid::Uuid;
 
 use crate::mqtt::{
-    CONTENT_TYPE, CORRELATION_ID, Incoming, MqttConnection, MqttServer, MqttSettings, REPLY_TO,
-    RESPONSE_TIMEOUT, is_valid_string,
+    CONTENT_TYPE, CORRELATION_ID, Incoming, MqttConnection, MqttServer, MqttSettings, PacketError,
+    REPLY_TO, RESPONSE_TIMEOUT, is_valid_string,
 };
 use crate::{Output, Result, Written, invalid};
 
@@ -120,10 +120,8 @@ impl MqttPublisher {
         (is_valid_name(&name) && is_allowed).then_some(name)
     }
 
-    fn to_message(&self, record: &Record, id: u16) -> Result<Packet, String> {
-        let topic = self
-            .topic_of(record)
-            .ok_or("its key does not make a valid MQTT topic name; set the key in a step")?;
+    fn to_message(&self, record: &Record, id: u16) -> Result<Packet, PacketError> {
+        let topic = self.topic_of(record).ok_or(PacketError::InvalidTopic)?;
         Ok(Packet::from(Publish {
             dup: false,
             retain: self.retain,
@@ -155,10 +153,10 @@ impl MqttPublisher {
             let enqueued = self
                 .to_message(record, id)
                 .and_then(|message| connection.enqueue(message));
-            if let Err(reason) = enqueued {
+            if let Err(error) = enqueued {
                 self.attempts.push_back(Attempt {
                     offset,
-                    delivery: Delivery::Rejected(reason),
+                    delivery: Delivery::Rejected(error.to_string()),
                 });
                 break;
             }

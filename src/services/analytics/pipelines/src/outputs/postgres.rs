@@ -21,20 +21,56 @@ use tailwater_source::{RegistryClient, SourceError};
 use uuid::Uuid;
 
 use super::BATCH_RECORDS_MAX;
-use super::statements::StatementBuilder;
+use super::statements::{Batch, StatementBuilder};
 use crate::{Output, Result, Written, invalid};
 
-/// The settings of the connection. Triggers expect the usual search path. The timeouts release the
-/// locks of an instance that is gone.
-const SETTINGS: &str = r#"SET search_path = "$user", public; SET row_security = on; SET statement_timeout = '25s';
+/// The settings of the connection.
+///
+/// - The CDC client connects with only `pg_catalog` in the search path, but triggers expect the
+///   usual path.
+/// - It also turns `row_security` off, which fails every statement that a policy would apply to.
+/// - The timeouts release the locks of an instance that is gone.
+/// - With `synchronous_commit` off, a crash of the server could lose rows that the pipeline has
+///   reported as committed. Any other value waits at least for the server's disk, and is kept.
+const SETTINGS: &str = r#"
+    SET search_path = "$user", public;
+    SET row_security = on;
+    SET statement_timeout = '25s';
     SET idle_in_transaction_session_timeout = '60s';
-    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"#;
-/// The SQLSTATEs of failures of the server, the transaction or the role. A type or a trigger can
-/// reject a record with any other.
-const SERVER_ERRORS: &str = "^(08|2[58]|40|5[3578]|72|F0|HV|XX00[12]|42501)";
-/// The SQLSTATEs of missing or wrong definitions, which a record can cause only with a type such as
-/// `regclass`. 42601 is bad syntax.
-const DEFINITION_ERRORS: &str = "^(3F|42(?!601|501))";
+    SELECT set_config('synchronous_commit', 'on', false)
+    WHERE current_setting('synchronous_commit') = 'off'"#;
+
+/// A regular expression for the SQLSTATEs of failures of the server, the transaction or the role. A
+/// type or a trigger can reject a record with any other. Two characters match a whole class.
+const SERVER_ERRORS: &str = concat!(
+    "^(",     // The code starts with one of:
+    "08|",    // connection_exception
+    "25|",    // invalid_transaction_state
+    "28|",    // invalid_authorization_specification
+    "40|",    // transaction_rollback
+    "53|",    // insufficient_resources
+    "55|",    // object_not_in_prerequisite_state
+    "57|",    // operator_intervention
+    "58|",    // system_error
+    "72|",    // snapshot_too_old
+    "F0|",    // config_file_error
+    "HV|",    // fdw_error
+    "XX001|", // data_corrupted
+    "XX002|", // index_corrupted
+    "42501",  // insufficient_privilege
+    ")",
+);
+
+/// A regular expression for the SQLSTATEs of missing or wrong definitions, which a record can cause
+/// only with a type such as `regclass`.
+const DEFINITION_ERRORS: &str = concat!(
+    "^(",      // The code starts with one of:
+    "3F|",     // invalid_schema_name
+    "42",      // syntax_error_or_access_rule_violation, except for:
+    "(?!601)", // syntax_error, which a malformed value of a type such as `tsquery` causes
+    "(?!501)", // insufficient_privilege, which is in `SERVER_ERRORS`
+    ")",
+);
 
 pub(super) struct PostgresTable {
     connection: PostgresConnection,
@@ -117,21 +153,32 @@ impl PostgresTable {
             columns,
             ..
         } = &mut self.statements;
-        // A domain has the output function and the category of its base type.
+
+        // The query joins three types for each column. `own` is the declared type. `base` is the
+        // type that `own` is based on if it is a domain, and otherwise `own`. `item` is the element
+        // type of `base` if that is an array, and otherwise `base`. A domain has the output
+        // function and the category of its base type.
         *columns = self.connection.query(&format!(
-            "SELECT attname AS name, attgenerated <> '' AS is_generated, attidentity = 'a' AS \
-             is_identity, own.typcategory = 'A' AS is_array,
-                    item.typoutput::text AS output_function, item.typcategory IN ('D', 'T') AS \
-             is_time,
-                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' \
-             AND attnum = ANY (conkey)) AS is_key,
-                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' \
-             AND condeferrable) AS is_key_deferrable
-             FROM pg_attribute JOIN pg_type own ON own.oid = atttypid
-                  JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
-                  JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND \
-             base.typelem <> 0 THEN base.typelem ELSE base.oid END
-             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+            "SELECT attname AS name,
+                    attgenerated <> '' AS is_generated,
+                    attidentity = 'a' AS is_identity,
+                    own.typcategory = 'A' AS is_array,
+                    item.typoutput::text AS output_function,
+                    item.typcategory IN ('D', 'T') AS is_time,
+                    EXISTS (SELECT FROM pg_constraint
+                            WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey))
+                        AS is_key,
+                    EXISTS (SELECT FROM pg_constraint
+                            WHERE conrelid = attrelid AND contype = 'p' AND condeferrable)
+                        AS is_key_deferrable
+             FROM pg_attribute
+             JOIN pg_type own ON own.oid = atttypid
+             JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
+             JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND base.typelem <> 0
+                                                  THEN base.typelem
+                                                  ELSE base.oid END
+             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped
+             ORDER BY attnum",
             escape_literal(table)
         ))?;
 
@@ -182,8 +229,9 @@ impl PostgresTable {
     }
 }
 
-/// Checks that a table is empty, so that it can become the copy of another one. A first snapshot
-/// deletes no rows.
+/// Checks that a table is empty, so that change data capture (CDC) can make it the copy of a source
+/// table. The capture begins with a snapshot that writes the source's rows but deletes none, so any
+/// other row would stay in the copy.
 pub(crate) fn check_empty(spec: &PostgresOutput, secrets: &Secrets) -> Result<()> {
     let mut output = PostgresTable::new(spec, None, secrets, None)?;
     let table = &output.statements.table;
@@ -204,8 +252,8 @@ impl Output for PostgresTable {
         self.id = id;
         // End the connections of earlier instances, because a suspended one may hold the lock.
         self.connection.execute(&format!(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = \
-             'tailwater-{id}' AND usename = current_user;
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+             WHERE application_name = 'tailwater-{id}' AND usename = current_user;
              SET application_name = 'tailwater-{id}';
              INSERT INTO {} VALUES ('{id}', 0) ON CONFLICT DO NOTHING",
             self.offsets
@@ -228,28 +276,40 @@ impl Output for PostgresTable {
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
         self.begin()?;
-        let (statements, count) = match self.statements.build(records) {
+        let Batch { statements, count } = match self.statements.build(records) {
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
             other => other?,
         };
 
-        // A block cannot return a value, so its handler leaves the reason for a rejection in a
-        // setting. The handler raises again the errors that are not a record's fault. A missing
-        // object can be a record's fault only if a column has a type such as `regclass`, whose
-        // values name objects.
-        let names_objects = self
+        // A missing object can be a record's fault only if a column has a type such as `regclass`,
+        // whose values are the names of objects.
+        let has_object_name_column = self
             .statements
             .columns
             .iter()
             .any(|column| column.output_function.starts_with("reg"));
+
+        // The handler raises again the errors that are not a record's fault. For the others it
+        // leaves the reason in a setting, because a block cannot return a value.
+        //
+        // - `use_column` lets a column have the name of a PL/pgSQL variable, such as `found`.
+        // - `OTHERS` does not include `assert_failure`, with which a trigger may reject a record.
+        // - A row that violates a row-level security policy is the record's fault, but has the same
+        //   SQLSTATE as a missing privilege. Only the message tells the two apart.
         let block = format!(
-            "#variable_conflict use_column\nBEGIN {statements} PERFORM \
-             set_config('tailwater.rejection', '', true);
+            "#variable_conflict use_column
+             BEGIN
+                 {statements}
+                 PERFORM set_config('tailwater.rejection', '', true);
              EXCEPTION WHEN OTHERS OR assert_failure THEN
-                 IF SQLSTATE ~ '{SERVER_ERRORS}' AND SQLERRM !~ 'violates row-level security'
-                    OR SQLSTATE ~ '{DEFINITION_ERRORS}' AND NOT {names_objects} THEN RAISE; END IF;
-                 PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), \
-             true); END"
+                 IF (SQLSTATE ~ '{SERVER_ERRORS}' AND SQLERRM !~ 'violates row-level security')
+                    OR (SQLSTATE ~ '{DEFINITION_ERRORS}' AND NOT {has_object_name_column})
+                 THEN
+                     RAISE;
+                 END IF;
+                 PERFORM set_config('tailwater.rejection',
+                                    'PostgreSQL: ' || left(SQLERRM, 500), true);
+             END"
         );
         self.connection
             .execute(&format!("DO {}", escape_literal(&block)))?;

@@ -37,6 +37,13 @@ fn equation(cell: &Cell<'_>) -> String {
     format!("{} = {}", cell.name, cell.literal)
 }
 
+/// The SQL that writes some records.
+pub(super) struct Batch {
+    pub(super) statements: String,
+    /// The number of records that the statements cover.
+    pub(super) count: usize,
+}
+
 /// A statement in three parts, so that consecutive inserts with the same head can share one head
 /// and one tail.
 #[derive(Default)]
@@ -86,9 +93,8 @@ impl StatementBuilder {
         }
     }
 
-    /// Returns the statements for some of the first `records`, and the number of records that they
-    /// cover.
-    pub(super) fn build(&mut self, records: &[Record]) -> Result<(String, usize)> {
+    /// Returns the statements for some of the first `records`.
+    pub(super) fn build(&mut self, records: &[Record]) -> Result<Batch> {
         // Begin with PL/pgSQL's empty statement, so that each real one can first end its
         // predecessor.
         let mut sql = "NULL".to_owned();
@@ -113,7 +119,10 @@ impl StatementBuilder {
             last = next;
             count += 1;
         }
-        Ok((format!("{sql}{};", last.tail), count))
+        Ok(Batch {
+            statements: format!("{sql}{};", last.tail),
+            count,
+        })
     }
 
     /// Converts one record, by Debezium's code for its operation. A plain record has none.

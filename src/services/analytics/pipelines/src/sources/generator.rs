@@ -32,8 +32,8 @@ impl Generator {
                 .as_deref()
                 .map(ValueTemplate::parse)
                 .transpose()
-                .or_else(invalid)?,
-            value: ValueTemplate::parse(&spec.value).or_else(invalid)?,
+                .or_else(|error| invalid(error.to_string()))?,
+            value: ValueTemplate::parse(&spec.value).or_else(|error| invalid(error.to_string()))?,
             next,
             count: spec.count.unwrap_or(u64::MAX),
             interval,

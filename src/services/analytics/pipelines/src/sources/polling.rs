@@ -103,18 +103,24 @@ impl HttpPoller {
     }
 }
 
+/// The reason why a response has no usable cursor.
+#[derive(Debug, thiserror::Error)]
+enum CursorError {
+    #[error("the response is not JSON: {0}")]
+    NotJson(serde_json::Error),
+    #[error("its cursor exceeds {CURSOR_BYTES_MAX} bytes")]
+    TooLong,
+}
+
 /// Returns the next cursor, or `None` on the last page.
-fn find_cursor(body: &[u8], pointer: &str) -> Result<Option<String>, String> {
-    let json: Value = serde_json::from_slice(body)
-        .map_err(|error| format!("the response is not JSON: {error}"))?;
+fn find_cursor(body: &[u8], pointer: &str) -> Result<Option<String>, CursorError> {
+    let json: Value = serde_json::from_slice(body).map_err(CursorError::NotJson)?;
     match json
         .pointer(pointer)
         .filter(|cursor| !cursor.is_null() && **cursor != "")
         .map(setting_text)
     {
-        Some(cursor) if cursor.len() > CURSOR_BYTES_MAX => {
-            Err(format!("its cursor exceeds {CURSOR_BYTES_MAX} bytes"))
-        }
+        Some(cursor) if cursor.len() > CURSOR_BYTES_MAX => Err(CursorError::TooLong),
         cursor => Ok(cursor),
     }
 }

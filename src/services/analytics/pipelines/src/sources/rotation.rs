@@ -403,7 +403,8 @@ impl Directory {
         })
     }
 
-    /// Returns whether `entry` has lines that were written to a selected name after the last scan.
+    /// Returns whether `entry` is a rotation that the source has missed: its lines were written to
+    /// the changed file's name after the last scan.
     fn is_missed(&self, entry: &Entry, change: &Change) -> io::Result<bool> {
         let old = &change.position.entry;
         if entry.modified <= old.modified {
@@ -424,7 +425,8 @@ impl Directory {
         Ok(is_missed)
     }
 
-    /// Reports a file that is gone, and has no copy.
+    /// Reports a file that is gone and has no copy, as a loss or as a warning. `is_recent` says
+    /// whether the last scan was moments ago.
     fn report_gone(&self, position: &FilePosition, is_recent: bool, scan: &mut Scan) {
         let old = &position.entry;
         let gone = format!("{} was truncated or removed", old.name);
@@ -502,9 +504,9 @@ impl Directory {
         // created and removed. That cannot have been a selected file if the pattern has no `*` and
         // its one file is still there.
         let mut warning = None;
-        let has_free_name = entries.iter().all(|entry| entry.name != self.pattern);
+        let could_hide_selected_file = entries.iter().all(|entry| entry.name != self.pattern);
         if let Some(old) = unobserved_since
-            && has_free_name
+            && could_hide_selected_file
             && old.files == version.files
             && old.modified != version.modified
         {
@@ -519,8 +521,8 @@ impl Directory {
         })
     }
 
-    /// Finds the `known` files and new ones. `is_recent` says whether the last scan was moments
-    /// ago.
+    /// Finds the `known` files and new ones. `version` is the directory as of the last scan, and
+    /// `is_recent` says whether that scan was moments ago.
     pub(super) fn scan(
         &self,
         known: &[FilePosition],

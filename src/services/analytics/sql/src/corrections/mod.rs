@@ -271,7 +271,7 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
             let corrected = if is_filter {
                 correct_filter(expr)
             } else {
-                correct_expr(expr, false)
+                correct_expr(expr, NullResult::Distinct)
             };
             Ok(corrected?.update_data(|expr| name.restore(expr)))
         })
@@ -291,16 +291,24 @@ fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
         Expr::InSubquery(test)
             if test.subquery.outer_ref_columns.is_empty() && test.expr.any_column_refs() =>
         {
-            filter.map_children(|operand| correct_expr(operand, false))
+            filter.map_children(|operand| correct_expr(operand, NullResult::Distinct))
         }
-        _ => correct_expr(filter, true),
+        _ => correct_expr(filter, NullResult::SameAsFalse),
     }
 }
 
-/// Corrects the handling of nulls and of column names in `IN`, `ANY` and `ALL`. `null_is_false` is
-/// whether a null result has the same effect as false. That holds in a filter, under any number of
-/// `AND`s and `OR`s, but not under `NOT` or in a select list.
-fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
+/// The effect of a null result at the place where an expression stands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NullResult {
+    /// Null acts like false, as in a filter, under any number of `AND`s and `OR`s.
+    SameAsFalse,
+    /// Null differs from false, as under `NOT` or in a select list.
+    Distinct,
+}
+
+/// Corrects the handling of nulls and of column names in `IN`, `ANY` and `ALL`.
+fn correct_expr(expr: Expr, null_result: NullResult) -> Result<Transformed<Expr>> {
+    let null_is_false = null_result == NullResult::SameAsFalse;
     let is_and_or = matches!(
         expr,
         Expr::BinaryExpr(BinaryExpr {
@@ -308,7 +316,12 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
             ..
         })
     );
-    let expr = expr.map_children(|child| correct_expr(child, null_is_false && is_and_or))?;
+    let in_children = if is_and_or {
+        null_result
+    } else {
+        NullResult::Distinct
+    };
+    let expr = expr.map_children(|child| correct_expr(child, in_children))?;
     expr.transform_data(|expr| {
         Ok(Transformed::yes(match expr {
             // In `n < ANY (SELECT n FROM t)`, DataFusion moves the left `n` into the subquery,

@@ -169,7 +169,7 @@ fn target_type(types: &[DataType], has_text_from_data: bool) -> Option<DataType>
         // The text may have a time and a UTC offset.
         Type::Date | Type::Timestamp if has_text_from_data => Type::Timestamptz.data_type(),
         // If all operands are integers or decimals, the largest scale holds them exactly.
-        // `families` is sorted, and JSON and text come before `Int`.
+        // `families` is sorted, and JSON and text come before `Int`, so the guard rules those out.
         Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
         other => other.data_type(),
     })

@@ -354,11 +354,11 @@ impl ScalarUDFImpl for Function {
         let has_local_time = types
             .iter()
             .any(|data_type| matches!(Type::of(data_type), Type::Date | Type::Timestamp));
-        let has_offset =
+        let applies_utc_offset =
             |index: usize| types[index].is_string() && self.name != "date" && !has_local_time;
         let prepare =
             |index: usize, value| match *overload.parameters.get(index).unwrap_or(&Type::Any) {
-                to @ (Type::Date | Type::Timestamp) if has_offset(index) => {
+                to @ (Type::Date | Type::Timestamp) if applies_utc_offset(index) => {
                     convert(convert(value, Type::Timestamptz)?, to)
                 }
                 to => convert(value, to),

@@ -1,16 +1,16 @@
 //! `GROUP BY` and `DISTINCT` on intervals.
 //!
 //! In PostgreSQL, `1 day` equals `24 hours`. DataFusion compares an interval's months, days and
-//! nanoseconds separately, so it would put the two in different groups. `coercion` therefore calls
-//! [`group_by_length`] for each node of a plan, which makes this rewrite:
+//! nanoseconds separately, so it would put the two in different groups. The `coercion` module
+//! therefore calls [`group_by_length`] for each node of a plan, which makes this rewrite:
 //!
 //! ```text
 //!   SELECT i, count(*) ... GROUP BY i  =>  SELECT first_value(i), count(*) ... GROUP BY #span(i)
 //! ```
 //!
-//! `#span` is an internal SQL function (defined in `times`) that returns an interval's length in
-//! seconds. Generated functions and columns have a leading `#` to keep them apart from users'
-//! names.
+//! `#span` is an internal SQL function (defined in the `times` module) that returns an interval's
+//! length in seconds. Generated functions and columns have a leading `#` to keep them apart from
+//! users' names.
 
 use std::sync::Arc;
 

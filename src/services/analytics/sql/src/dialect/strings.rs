@@ -120,7 +120,7 @@ fn similar_to(pattern: &str, escape: &str) -> String {
             '_' if !is_in_class => regex.push('.'),
             '.' | '^' | '$' if !is_in_class => regex.extend(['\\', character]),
             _ => {
-                is_in_class = character == '[' || is_in_class && character != ']';
+                is_in_class = character == '[' || (is_in_class && character != ']');
                 regex.push(character);
             }
         }
@@ -258,17 +258,17 @@ fn substring(text: &str, start: i64, count: i64) -> Result<String> {
         .collect())
 }
 
-/// Converts a character to upper or lower case. A character whose upper case is several characters,
-/// such as `ß`, stays as it is.
-fn change_case(character: char, is_upper: bool) -> char {
-    let changed = if !is_upper {
-        character.to_lowercase().next()
-    } else if character.to_uppercase().len() == 1 {
-        character.to_uppercase().next()
-    } else {
-        None
-    };
-    changed.unwrap_or(character)
+/// Converts a character to upper case. A character whose upper case is several characters, such as
+/// `ß`, stays as it is.
+fn to_upper(character: char) -> char {
+    if character.to_uppercase().len() != 1 {
+        return character;
+    }
+    character.to_uppercase().next().unwrap_or(character)
+}
+
+fn to_lower(character: char) -> char {
+    character.to_lowercase().next().unwrap_or(character)
 }
 
 /// Joins the text of the values that are not null.
@@ -356,18 +356,22 @@ pub(super) fn define(functions: &mut Functions) {
     );
 
     functions.add("upper", |a: Text| {
-        String::from_iter(a.chars().map(|character| change_case(character, true)))
+        String::from_iter(a.chars().map(to_upper))
     });
     functions.add("lower", |a: Text| {
-        String::from_iter(a.chars().map(|character| change_case(character, false)))
+        String::from_iter(a.chars().map(to_lower))
     });
 
     // Capitalize each character that does not follow a letter or a digit.
     functions.add("initcap", |a: Text| {
         let pairs = [' '].into_iter().chain(a.chars()).zip(a.chars());
-        String::from_iter(
-            pairs.map(|(before, character)| change_case(character, !before.is_alphanumeric())),
-        )
+        String::from_iter(pairs.map(|(before, character)| {
+            if before.is_alphanumeric() {
+                to_lower(character)
+            } else {
+                to_upper(character)
+            }
+        }))
     });
 
     functions.add("replace", |a: Text, from: Text, to: Text| {

@@ -240,18 +240,18 @@ fn interval_field(name: &str, interval: Interval) -> Result<BigDecimal> {
 
 /// Implements `date_trunc`.
 fn truncate(name: &str, time: NaiveDateTime) -> Result<NaiveDateTime> {
-    let of_day = |unit| time - TimeDelta::microseconds(micros_of_day(time.time()) % unit);
+    let round_down_to = |unit| time - TimeDelta::microseconds(micros_of_day(time.time()) % unit);
 
-    // A unit of up to a week is subtracted. A longer unit gives the first month of the period.
+    // Units up to a week return at once. For a longer unit, find the first month of the period.
     let (year, month) = match unit(name).as_str() {
         "microsecond" => return Ok(time),
-        "millisecond" => return Ok(of_day(1000)),
-        "second" => return Ok(of_day(MICROS_PER_SECOND)),
-        "minute" => return Ok(of_day(MICROS_PER_MINUTE)),
-        "hour" => return Ok(of_day(MICROS_PER_HOUR)),
-        "day" => return Ok(of_day(MICROS_PER_DAY)),
+        "millisecond" => return Ok(round_down_to(1000)),
+        "second" => return Ok(round_down_to(MICROS_PER_SECOND)),
+        "minute" => return Ok(round_down_to(MICROS_PER_MINUTE)),
+        "hour" => return Ok(round_down_to(MICROS_PER_HOUR)),
+        "day" => return Ok(round_down_to(MICROS_PER_DAY)),
         "week" => {
-            return Ok(of_day(MICROS_PER_DAY)
+            return Ok(round_down_to(MICROS_PER_DAY)
                 - TimeDelta::days(time.weekday().num_days_from_monday().into()));
         }
         "month" => (time.year(), time.month()),
@@ -346,10 +346,12 @@ fn define_fields(functions: &mut Functions) {
             let zone = zone(&within)?;
             let truncated = truncate(&name, to_local(instant, zone))?;
             // A unit below a day keeps the instant's UTC offset, even in the hour that repeats when
-            // daylight saving time ends. `clock_field` succeeds for these units.
-            Ok(match clock_field(&unit(&name), 0) {
-                Ok(_) => instant - (to_local(instant, zone) - truncated),
-                Err(_) => from_local(truncated, zone),
+            // daylight saving time ends.
+            let is_below_day = clock_field(&unit(&name), 0).is_ok();
+            Ok(if is_below_day {
+                instant - (to_local(instant, zone) - truncated)
+            } else {
+                from_local(truncated, zone)
             })
         },
     );
@@ -357,6 +359,9 @@ fn define_fields(functions: &mut Functions) {
 
 /// Defines the conversions between zones, and from and to text.
 fn define_conversions(functions: &mut Functions) {
+    const WITH_ZONE: bool = true;
+    const WITHOUT_ZONE: bool = false;
+
     functions.add("timezone", |name: Text, instant: DateTime<Utc>| {
         zone(&name).map(|zone| to_local(instant, zone))
     });
@@ -382,15 +387,15 @@ fn define_conversions(functions: &mut Functions) {
         time_patterns::parse(&text, &pattern).map(|parsed| parsed.local.date())
     });
 
-    // The flag is whether the value has a zone. PostgreSQL formats a date as a `timestamptz`.
+    // PostgreSQL formats a date as a `timestamptz`.
     functions.add("to_char", |instant: DateTime<Utc>, pattern: Text| {
-        time_patterns::format(instant.naive_utc(), true, &pattern)
+        time_patterns::format(instant.naive_utc(), WITH_ZONE, &pattern)
     });
     functions.add("to_char", |date: NaiveDate, pattern: Text| {
-        time_patterns::format(date.into(), true, &pattern)
+        time_patterns::format(date.into(), WITH_ZONE, &pattern)
     });
     functions.add("to_char", |time: NaiveDateTime, pattern: Text| {
-        time_patterns::format(time, false, &pattern)
+        time_patterns::format(time, WITHOUT_ZONE, &pattern)
     });
 }
 

@@ -56,7 +56,7 @@ pub(super) struct Session<'a> {
     memory: Option<MemoryReservation>,
     transaction: TransactionStatus,
     /// The text to which the position of an error refers.
-    current: StatementText,
+    current_text: StatementText,
 }
 
 fn unknown(kind: &str, name: &str) -> QueryError {
@@ -87,7 +87,7 @@ impl<'a> Session<'a> {
             portals: HashMap::new(),
             memory: None,
             transaction: TransactionStatus::Idle,
-            current: StatementText::default(),
+            current_text: StatementText::default(),
         }
     }
 
@@ -126,7 +126,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Reserves memory for the current statements and portals, and for `added_bytes`.
+    /// Sets the session's memory reservation to the size of its statements and portals, plus
+    /// `added_bytes` for one that is about to be added.
     fn reserve(&mut self, added_bytes: usize) -> QueryResult<()> {
         let statements = self
             .statements
@@ -184,7 +185,7 @@ impl<'a> Session<'a> {
         self.transaction = self.transaction.to_error_state();
         let position = error
             .position
-            .map(|position| self.current.character_at(position));
+            .map(|position| self.current_text.character_at(position));
         self.socket.queue_error("ERROR", &error, position)?;
         self.socket.flush().await
     }
@@ -200,7 +201,7 @@ impl<'a> Session<'a> {
 
     /// Splits a message into statements. The position of an error then refers to the whole message.
     fn split(&mut self, sql: &str) -> QueryResult<Vec<StatementText>> {
-        self.current = StatementText {
+        self.current_text = StatementText {
             sql: sql.into(),
             ..StatementText::default()
         };
@@ -339,7 +340,7 @@ impl<'a> Session<'a> {
     /// fields.
     async fn describe_statement(&mut self, name: String) -> QueryResult<()> {
         let mut statement = self.statement(&name)?;
-        self.current = statement.text.clone();
+        self.current_text = statement.text.clone();
         let fields = match &statement.text.command {
             Command::Query => {
                 let work = self.engine.run(
@@ -414,7 +415,7 @@ impl<'a> Session<'a> {
     /// Creates a portal. A query starts at once, because its fields are known only after planning.
     async fn open(&mut self, statement: PreparedStatement, bind: Bind) -> QueryResult<Portal> {
         let text = statement.text.clone();
-        self.current = text.clone();
+        self.current_text = text.clone();
 
         if self.transaction == TransactionStatus::Error
             && !matches!(

@@ -201,7 +201,7 @@ impl MessageSocket {
     ) -> QueryResult<()> {
         let mut info = ErrorInfo::new(
             severity.to_owned(),
-            error.kind.codes().1.to_owned(),
+            error.kind.codes().sqlstate.to_owned(),
             error.message.replace('\0', "\\0"),
         );
 

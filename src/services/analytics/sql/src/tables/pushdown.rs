@@ -13,7 +13,7 @@ use datafusion::catalog::Session;
 use datafusion::common::tree_node::TreeNode;
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator, TableProviderFilterPushDown};
-use tailwater_client::OffsetQuery;
+use tailwater_client::{OffsetLookup, OffsetQuery};
 use tailwater_service::ServiceError;
 use tailwater_table::{OFFSET, PARTITION, TIMESTAMP};
 
@@ -68,7 +68,7 @@ pub(super) async fn offset_ranges(
         let lookups: Vec<_> = ranges
             .iter()
             .map(|(partition, _)| {
-                (
+                OffsetLookup::new(
                     Arc::clone(&table.topic.name),
                     *partition,
                     OffsetQuery::At(from_ms),

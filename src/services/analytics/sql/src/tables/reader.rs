@@ -96,11 +96,16 @@ async fn read_latest(
 ) -> QueryResult<()> {
     let mut fetcher = RangeFetcher::connect(table).await?;
     let memory = table.query.reservation("latest");
-    let mut bytes = 0;
+    let mut held_bytes = 0;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
 
     // The topic may hold change events from a database, in Debezium's format.
-    let mut changes = ChangeDecoder::new(&table.topic.name, table.query.registry.clone(), false);
+    let decodes_keys = false;
+    let mut changes = ChangeDecoder::new(
+        &table.topic.name,
+        table.query.registry.clone(),
+        decodes_keys,
+    );
     let mut truncated_partitions = Vec::new();
     for (partition, range) in ranges {
         // Within the partition, each record replaces the earlier record of its key.
@@ -111,20 +116,20 @@ async fn read_latest(
             // response.
             for record in records.into_iter().map(detach) {
                 if let Some(key) = record.key.clone() {
-                    bytes += entry_bytes(&record);
+                    held_bytes += entry_bytes(&record);
                     if let Some(replaced) = in_partition.insert(key, record) {
-                        bytes -= entry_bytes(&replaced);
+                        held_bytes -= entry_bytes(&replaced);
                     }
                 } else if changes.is_truncate(&record)? {
                     // The event of a TRUNCATE in the source database has no key, and deletes all
                     // keys so far.
                     let deleted = std::mem::take(&mut in_partition);
-                    bytes -= deleted.values().map(entry_bytes).sum::<usize>();
+                    held_bytes -= deleted.values().map(entry_bytes).sum::<usize>();
                     truncated_partitions.push(partition);
                     truncated_partitions.dedup();
                 }
             }
-            memory.try_resize(bytes)?;
+            memory.try_resize(held_bytes)?;
         }
 
         // Between partitions, the newer timestamp wins.

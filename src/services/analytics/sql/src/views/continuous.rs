@@ -68,7 +68,7 @@ pub(super) struct ContinuousQuery {
     pub(super) omitted_value: Option<String>,
     /// The partition and offset of the last TRUNCATE for which all keys have been removed. The next
     /// step can then consume its record like any other.
-    truncated: Option<(PartitionId, i64)>,
+    applied_truncate: Option<(PartitionId, i64)>,
 }
 
 struct InputDecoder {
@@ -114,9 +114,17 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
     })
 }
 
+/// Whether a plan has been through the optimizer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PlanStage {
+    Unoptimized,
+    Optimized,
+}
+
 /// Rejects the functions whose results change, and in an optimized plan the subqueries that have
 /// not become joins.
-fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
+fn check_expressions(plan: &LogicalPlan, stage: PlanStage) -> Result<()> {
+    let is_optimized = stage == PlanStage::Optimized;
     let check = |expr: &Expr| match expr {
         Expr::ScalarFunction(call) if call.func.signature().volatility != Volatility::Immutable => {
             plan_err!(
@@ -158,10 +166,10 @@ impl ContinuousQuery {
         // again afterwards.
         let logical = planner.plan(&[]).await?;
         let state = planner.state();
-        check_expressions(&logical, false)?;
+        check_expressions(&logical, PlanStage::Unoptimized)?;
         let logical = state.optimize(&logical)?;
         let mut properties = state.execution_props().clone();
-        check_expressions(&logical, true)?;
+        check_expressions(&logical, PlanStage::Optimized)?;
 
         properties.config_options = Some(Arc::clone(state.config_options()));
         let dataflow = Dataflow::compile(
@@ -194,7 +202,7 @@ impl ContinuousQuery {
             decoders,
             step_records: 1,
             changes: ChangeDecoder::new("", query.registry.clone(), false),
-            truncated: None,
+            applied_truncate: None,
             references: Arc::clone(&lock(&catalog.references)),
             omitted_value: None,
         })
@@ -202,7 +210,7 @@ impl ContinuousQuery {
 
     /// Returns the dataflow's ID of a partition: the index of its topic among the inputs, and its
     /// number.
-    fn partition(&self, (topic, partition): &InputPartition) -> PartitionId {
+    fn partition(&self, InputPartition { topic, partition }: &InputPartition) -> PartitionId {
         let index = self
             .dataflow
             .inputs
@@ -219,7 +227,10 @@ impl ContinuousQuery {
     /// Decodes the first `records` into their topic's builder. Stops before a TRUNCATE or an
     /// invalid record, so that a later step starts with it.
     fn decode(&mut self, input: &InputPartition, records: &[Record]) -> QueryResult<Decoded> {
-        let (topic, partition_number) = input;
+        let InputPartition {
+            topic,
+            partition: partition_number,
+        } = input;
         let partition @ (input_index, _) = self.partition(input);
         let InputDecoder { builder, is_view } = &mut self.decoders[input_index];
         let is_table = !*is_view && self.dataflow.tables.contains(&**topic);
@@ -227,7 +238,7 @@ impl ContinuousQuery {
         for record in records.iter().take(self.step_records) {
             // Look for a TRUNCATE and for placeholders, which matter only in a table.
             if is_table {
-                let is_applied = self.truncated == Some((partition, record.offset));
+                let is_applied = self.applied_truncate == Some((partition, record.offset));
                 if !is_applied && self.changes.is_truncate(record)? {
                     if builder.is_empty() {
                         return Ok(Decoded::Truncate(record.offset));
@@ -264,7 +275,7 @@ impl ContinuousQuery {
         Ok(Decoded::Rows)
     }
 
-    /// Processes some of the first `records`, and passes the result's changes to `emit`.
+    /// Processes a prefix of `records`, and passes the result's changes to `emit`.
     /// `Processed::Records(0)` asks the caller to call again with the same records.
     pub(super) fn process(
         &mut self,
@@ -290,7 +301,7 @@ impl ContinuousQuery {
                 records: &records[..count],
                 rows: &rows,
                 truncated_keys: 0,
-                is_truncate: self.truncated == Some((partition, records[0].offset)),
+                is_truncate: self.applied_truncate == Some((partition, records[0].offset)),
             }),
             emit,
         );
@@ -300,7 +311,10 @@ impl ContinuousQuery {
             count.div_ceil(4)
         };
 
-        let (topic, partition_number) = input;
+        let InputPartition {
+            topic,
+            partition: partition_number,
+        } = input;
         Ok(match outcome {
             Ok(()) => Processed::Records(count),
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
@@ -346,11 +360,14 @@ impl ContinuousQuery {
             Ok(()) if self.dataflow.is_truncating => {
                 self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys)
             }
-            Ok(()) => self.truncated = Some((partition, offset)),
+            Ok(()) => self.applied_truncate = Some((partition, offset)),
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
             Err(_) if truncated_keys > 1 => self.step_records = truncated_keys.div_ceil(4),
             Err(error) => {
-                let (topic, partition_number) = input;
+                let InputPartition {
+                    topic,
+                    partition: partition_number,
+                } = input;
                 let reason = QueryError::from(error);
                 return Err(ErrorKind::InvalidValue.error(format!(
                     "cannot apply the TRUNCATE in {topic}-{partition_number} at offset {offset}, \

@@ -14,7 +14,7 @@ use datafusion::arrow::compute::take_arrays;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use tailwater_analytics_api::{QueryRequest, ViewSpec};
 use tailwater_dataflow::{Changes, StateStore, failed_rows};
-use tailwater_jobs::{InputPartition, Inputs, Processed};
+use tailwater_jobs::{InputPartition, Inputs, PolledChunk, Processed};
 use tailwater_service::lock;
 use tailwater_source::TopicSnapshot;
 
@@ -97,7 +97,12 @@ pub(crate) async fn write_changes(
         .step(&mut store, None, |_, changes| writer.write(&changes))?;
 
     while writer.rows_left > 0 {
-        for (input, records, next_offset) in Box::pin(inputs.poll()).await? {
+        for PolledChunk {
+            input,
+            records,
+            next_offset,
+        } in Box::pin(inputs.poll()).await?
+        {
             process_records(&mut continuous, &mut store, &input, &records, &mut writer)?;
             inputs.advance(&input, next_offset);
         }
@@ -158,7 +163,7 @@ fn process_records(
 
         // The first record cannot be processed.
         if !query.skips_invalid {
-            let (topic, partition) = input;
+            let InputPartition { topic, partition } = input;
             return Err(ErrorKind::InvalidRecord.error(format!(
                 "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, \
                  use --skip-invalid",

@@ -18,8 +18,8 @@ use tailwater_analytics_api::JobStatus;
 use tailwater_client::Record;
 use tailwater_dataflow::{DataflowError, StateStore, WatermarkPolicy, failed_rows};
 use tailwater_jobs::{
-    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
-    RequestHandler,
+    ClientSettings, InputPartition, Inputs, JobError, Outputs, Processed, Processor,
+    ProcessorContext, RequestHandler,
 };
 use tailwater_service::now_ms;
 use tokio::runtime::Handle;
@@ -61,14 +61,20 @@ fn failed(error: DataflowError) -> JobError {
     QueryError::from(error).into()
 }
 
-/// Opens the cache, and replaces it with an empty cache if it is corrupt or old. Returns it with
-/// the offset of its last record.
-fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
+/// The state that a view has kept on the local disk.
+struct Cache {
+    store: StateStore,
+    /// The offset of the last record in `store`.
+    offset: i64,
+}
+
+/// Opens the cache, and replaces it with an empty cache if it is corrupt or old.
+fn open_cache(file: &Path) -> Result<Cache, DataflowError> {
     if let Ok(store) = StateStore::open(file)
         && let Ok(Some((offset, cached_ms))) = store.load(POSITION_KEY)
         && now_ms().abs_diff(cached_ms) < CACHE_AGE_MAX_MS
     {
-        return Ok((store, offset));
+        return Ok(Cache { store, offset });
     }
 
     let emptied = if file.exists() {
@@ -77,7 +83,10 @@ fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
         fs::create_dir_all(file.parent().unwrap_or(file))
     };
     emptied.map_err(|error| DataflowError::Storage(error.to_string()))?;
-    Ok((StateStore::open(file)?, 0))
+    Ok(Cache {
+        store: StateStore::open(file)?,
+        offset: 0,
+    })
 }
 
 /// Creates the processor of a view's worker.
@@ -92,7 +101,10 @@ pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobEr
 
     let session = Arc::new(QueryContext::new(
         plan.user.clone(),
-        (context.kafka.clone(), context.registry.clone()),
+        ClientSettings {
+            kafka: context.kafka.clone(),
+            registry: context.registry.clone(),
+        },
         service,
         PLANNING_BYTES,
     ));
@@ -100,7 +112,10 @@ pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobEr
         Handle::current().block_on(ContinuousQuery::compile(&spec.sql, &plan, &session))
     })?;
 
-    let (store, cached_offset) = open_cache(&setup.state_file).map_err(failed)?;
+    let Cache {
+        store,
+        offset: cached_offset,
+    } = open_cache(&setup.state_file).map_err(failed)?;
     let rows = RowWriter::new(&setup.spec.name, &plan.result)?;
     Ok(Box::new(View {
         query,

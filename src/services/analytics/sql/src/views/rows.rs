@@ -155,7 +155,7 @@ impl RowWriter {
             let record = self.record(key(row).to_vec(), Some(values.value(row).to_owned().into()));
             outputs
                 .check(&self.topic, &record)
-                .map_err(DataflowError::Limit)?;
+                .map_err(|error| DataflowError::Limit(error.to_string()))?;
         }
 
         let mut bytes: usize = 0;

@@ -82,17 +82,23 @@ impl ProcessorType for Views {
     }
 }
 
-/// Fails with a message for the user if a view's rows are incomplete.
-fn check_valid(view: &PlacedJob) -> Result<(), String> {
-    let name = &view.job.spec.name;
+/// The error for reading a view whose rows are incomplete.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "view {name} or its input has failed, so its rows are incomplete: see `tailwater views status \
+     {name}`"
+)]
+struct IncompleteView {
+    name: String,
+}
+
+/// Fails if a view's rows are incomplete.
+fn check_valid(view: &PlacedJob) -> Result<(), IncompleteView> {
     if view.is_invalid {
-        Err(format!(
-            "view {name} or its input has failed, so its rows are incomplete: see `tailwater \
-             views status {name}`"
-        ))
-    } else {
-        Ok(())
+        let name = view.job.spec.name.clone();
+        return Err(IncompleteView { name });
     }
+    Ok(())
 }
 
 /// Returns the columns of the view that owns a topic.
@@ -103,8 +109,9 @@ pub(crate) async fn table_of(
     let Some(placed) = find(jobs, |view| view.topic_id == Some(topic_id)).await? else {
         return Ok(None);
     };
-    check_valid(&placed)
-        .map_err(|message| ErrorKind::TopicChanged.error(message + ", or pause it to read them"))?;
+    check_valid(&placed).map_err(|error| {
+        ErrorKind::TopicChanged.error(format!("{error}, or pause it to read them"))
+    })?;
     Ok(Some(ViewPlan::parse(&placed.plan)?.result))
 }
 
@@ -197,7 +204,7 @@ async fn lookup(
     let config = &views.engine.config;
     let placed = views.readable(&caller, &name).await?;
     let principal = caller.principal();
-    check_valid(&placed).map_err(JobError::Unavailable)?;
+    check_valid(&placed).map_err(|error| JobError::Unavailable(error.to_string()))?;
 
     let budget = if placed.is_local {
         &views.local_lookups

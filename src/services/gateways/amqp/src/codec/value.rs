@@ -62,7 +62,10 @@ impl Descriptor {
 
     fn matches(self, descriptor: Value<'_>) -> bool {
         match descriptor.typed_integer() {
-            Some(("ulong", code)) => code == i128::from(self.code),
+            Some(TypedInteger {
+                type_name: "ulong",
+                number,
+            }) => number == i128::from(self.code),
             _ => descriptor.kind() == SYMBOL && descriptor.data == self.symbol.as_bytes(),
         }
     }
@@ -159,6 +162,20 @@ fn take_data<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8]> {
     take(input, bytes)
 }
 
+/// An integer or a timestamp.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TypedInteger {
+    /// The name of the AMQP type, such as `ulong`.
+    pub(crate) type_name: &'static str,
+    pub(crate) number: i128,
+}
+
+/// The two parts of a described value.
+pub(crate) struct DescribedValue<'a> {
+    pub(crate) descriptor: Value<'a>,
+    pub(crate) content: Value<'a>,
+}
+
 impl<'a> Value<'a> {
     pub(crate) const NULL: Self = Self {
         code: NULL,
@@ -237,7 +254,7 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the type's name and the number, if the value is an integer or a timestamp.
-    pub(crate) fn typed_integer(self) -> Option<(&'static str, i128)> {
+    pub(crate) fn typed_integer(self) -> Option<TypedInteger> {
         let integer_type = INTEGER_TYPES
             .iter()
             .find(|candidate| candidate.codes.contains(&self.code))?;
@@ -248,14 +265,17 @@ impl<'a> Value<'a> {
         for &byte in self.data {
             number = number << 8 | i128::from(byte);
         }
-        Some((integer_type.name, number))
+        Some(TypedInteger {
+            type_name: integer_type.name,
+            number,
+        })
     }
 
     /// Returns an integer of any type, if `T` can hold it.
     pub(crate) fn integer<T: TryFrom<i128>>(self) -> Result<T> {
         let number = self
             .typed_integer()
-            .and_then(|(_, number)| number.try_into().ok());
+            .and_then(|integer| integer.number.try_into().ok());
         number.ok_or_else(|| self.mismatch(std::any::type_name::<T>()))
     }
 
@@ -286,15 +306,21 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the descriptor and the content of a described value.
-    pub(crate) fn described(self) -> Result<(Self, Self)> {
+    pub(crate) fn described(self) -> Result<DescribedValue<'a>> {
         let mut data = self.require(DESCRIBED)?.data;
-        Ok((Self::read(&mut data)?, Self::read(&mut data)?))
+        Ok(DescribedValue {
+            descriptor: Self::read(&mut data)?,
+            content: Self::read(&mut data)?,
+        })
     }
 
     /// Looks up the descriptor of a described value in `types`. Returns the entry that it finds,
     /// and the value's content.
     pub(crate) fn one_of<T: Copy>(self, types: &[(Descriptor, T)]) -> Result<(T, Self)> {
-        let (descriptor, content) = self.described()?;
+        let DescribedValue {
+            descriptor,
+            content,
+        } = self.described()?;
         for &(candidate, entry) in types {
             if candidate.matches(descriptor) {
                 return Ok((entry, content));
@@ -377,7 +403,10 @@ impl<'a> Value<'a> {
             _ if depth > DEPTH_MAX => Err(too_deep()),
             STRING | SYMBOL => self.text().map(drop),
             DESCRIBED => {
-                let (descriptor, content) = self.described()?;
+                let DescribedValue {
+                    descriptor,
+                    content,
+                } = self.described()?;
                 nested(descriptor)?;
                 nested(content)
             }

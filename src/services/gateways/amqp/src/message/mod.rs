@@ -12,7 +12,7 @@ mod property;
 mod to_record;
 
 pub(crate) use from_record::{Origin, from_record};
-pub(crate) use to_record::to_record;
+pub(crate) use to_record::{Converted, to_record};
 
 use crate::codec::value::{BINARY, Descriptor, LIST, Value};
 use crate::error::{Failure, Result};
@@ -174,7 +174,10 @@ fn put_client_annotations(out: &mut Vec<u8>, map: Value<'_>) -> usize {
 fn check_annotations(map: Value<'_>) -> Result<()> {
     for entry in map.entries()? {
         let (name, _) = entry?;
-        if !matches!(name.typed_integer(), Some(("ulong", _))) {
+        if name
+            .typed_integer()
+            .is_none_or(|integer| integer.type_name != "ulong")
+        {
             name.text()?;
         }
     }

@@ -12,14 +12,24 @@ use crate::codec::value::{
     put_variable,
 };
 
+/// An AMQP value in the form of a header's value.
+pub(super) struct TypedBytes {
+    /// The name of the AMQP type, such as `symbol`.
+    pub(super) type_name: &'static str,
+    pub(super) bytes: Bytes,
+}
+
 /// Returns the type name and the header value of a value that is valid and not null.
-pub(super) fn to_header(value: Value<'_>) -> (&'static str, Bytes) {
-    if let Some((name, number)) = value.typed_integer() {
-        return (name, number.to_string().into());
+pub(super) fn to_header(value: Value<'_>) -> TypedBytes {
+    if let Some(integer) = value.typed_integer() {
+        return TypedBytes {
+            type_name: integer.type_name,
+            bytes: integer.number.to_string().into(),
+        };
     }
 
     let mut data = value.data;
-    match value.kind() {
+    let (type_name, bytes) = match value.kind() {
         STRING => ("string", Bytes::copy_from_slice(data)),
         SYMBOL => ("symbol", Bytes::copy_from_slice(data)),
         BINARY => ("binary", Bytes::copy_from_slice(data)),
@@ -30,7 +40,8 @@ pub(super) fn to_header(value: Value<'_>) -> (&'static str, Bytes) {
             Ok(flag) => ("boolean", flag.to_string().into()),
             Err(_) => ("encoded", Bytes::copy_from_slice(value.encoded)),
         },
-    }
+    };
+    TypedBytes { type_name, bytes }
 }
 
 /// Appends a header value as the named type. Returns `None`, and appends nothing, if it is not of

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tailwater_client::{Header, Record};
 
-use super::property::to_header;
+use super::property::{TypedBytes, to_header};
 use super::{
     ANNOTATIONS, BODY_TYPE, FOOTER, Field, KEY, PRIORITY, PROPERTIES, PROPERTY_PREFIX, SUBJECT,
     Section, TTL, TYPE_PREFIX, check_annotations, put_client_annotations,
@@ -36,9 +36,15 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Returns the record for a message, and the message's `to` address. The record is a copy, and does
-/// not keep the message's buffer alive.
-pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
+/// A message that has been converted to a record.
+pub(crate) struct Converted<'a> {
+    pub(crate) record: Record,
+    /// The address in the message's property `to`.
+    pub(crate) to: Option<&'a str>,
+}
+
+/// Converts a message. The record is a copy, and does not keep the message's buffer alive.
+pub(crate) fn to_record(mut message: &[u8]) -> Result<Converted<'_>> {
     let mut record = Record::default();
     let mut to = None;
     let mut previous = None;
@@ -93,7 +99,7 @@ pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
             add(&mut record, BODY_TYPE, Some(type_name.into()));
         }
     }
-    Ok((record, to))
+    Ok(Converted { record, to })
 }
 
 fn add(record: &mut Record, name: impl Into<Bytes>, value: Option<Bytes>) {
@@ -105,7 +111,7 @@ fn add(record: &mut Record, name: impl Into<Bytes>, value: Option<Bytes>) {
 
 /// Adds a header, and a type header unless the value has `usual_type`. Returns the value's type.
 fn add_typed(record: &mut Record, name: &str, value: Value<'_>, usual_type: &str) -> &'static str {
-    let (type_name, bytes) = to_header(value);
+    let TypedBytes { type_name, bytes } = to_header(value);
     add(record, name.to_owned(), Some(bytes));
     if type_name != usual_type {
         add(

@@ -16,7 +16,7 @@ use crate::codec::frame::Output;
 use crate::codec::performative::{Flow, Transfer};
 use crate::error::{Failure, Result};
 use crate::gateway::{reserve, resize};
-use crate::message::to_record;
+use crate::message::{Converted, to_record};
 use crate::terminus::Address;
 use crate::worker::publish::Publication;
 
@@ -177,7 +177,7 @@ impl IncomingLink {
 
     /// Converts a complete message to a record, and passes it to the worker.
     fn publish(&mut self, principal: &str, delivery_id: Option<u32>, message: &[u8]) -> Result<()> {
-        let (record, to) = to_record(message)?;
+        let Converted { record, to } = to_record(message)?;
         let address = match (&self.address, to) {
             (Some(address), _) => address.clone(),
             (None, Some(to)) => Address::parse(to)?,

@@ -18,8 +18,8 @@ use super::outgoing::OutgoingLink;
 use crate::codec::frame::{FRAME_BYTES_MIN, Frame, FrameType, Output};
 use crate::codec::performative::{Disposition, Flow, Performative};
 use crate::codec::value::{
-    DESCRIBED, FALSE, LIST, NULL, SMALL_ULONG, STRING, TRUE, UINT, Value, put_compound,
-    put_variable,
+    DESCRIBED, DescribedValue, FALSE, LIST, NULL, SMALL_ULONG, STRING, TRUE, UINT, Value,
+    put_compound, put_variable,
 };
 use crate::error::Failure;
 use crate::gateway::{Gateway, Peer, reserve};
@@ -250,7 +250,7 @@ fn messages(sizes: &[usize]) -> Step {
 
 /// Returns the symbol of an error's condition, after a space, or nothing if there is no error.
 fn condition(error: Value<'_>) -> String {
-    let Ok((_, list)) = error.described() else {
+    let Ok(DescribedValue { content: list, .. }) = error.described() else {
         return String::new();
     };
     let [symbol] = list.fields().unwrap();
@@ -259,7 +259,10 @@ fn condition(error: Value<'_>) -> String {
 
 /// Describes a frame that the gateway has sent.
 fn describe(mut body: &[u8]) -> String {
-    let (descriptor, list) = Value::read(&mut body).unwrap().described().unwrap();
+    let DescribedValue {
+        descriptor,
+        content: list,
+    } = Value::read(&mut body).unwrap().described().unwrap();
     let fields: [Value<'_>; 9] = list.fields().unwrap();
     let number = |position: usize| fields[position].integer::<u32>().unwrap();
     let is_null = |position: usize| fields[position].non_null().is_none();
@@ -292,7 +295,7 @@ fn describe(mut body: &[u8]) -> String {
             let state = fields[4]
                 .described()
                 .ok()
-                .map(|(code, _)| code.integer::<u8>().unwrap());
+                .map(|state| state.descriptor.integer::<u8>().unwrap());
             let verb = match state {
                 None => "settle",
                 Some(ACCEPTED) => "accept",

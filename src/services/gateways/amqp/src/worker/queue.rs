@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use fe2o3_amqp_types::definitions::AmqpError;
 use tailwater_client::{
-    AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetQuery, Record,
-    ShareRecord, Tokio, Topic,
+    AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetLookup,
+    OffsetQuery, Record, ShareRecord, Tokio, Topic, TopicPartition,
 };
 use tailwater_feed::{GapNotice, QueueMember};
 use tailwater_security::Operation;
@@ -81,13 +81,13 @@ struct QueueReader {
     /// The number of records that are expected to fill [`FETCH_BYTES`].
     fetch_records_max: usize,
     /// The last drain request that has been completed.
-    drained: Option<u64>,
+    completed_drain: Option<u64>,
     /// When the acquisition locks were last renewed.
-    renewed: Instant,
+    last_renewal: Instant,
     /// When a message was last fetched or settled.
-    active: Instant,
+    last_activity: Instant,
     /// The end of the [`WARM_UP`], which starts with the first successful fetch.
-    warm_at: Option<Instant>,
+    warm_up_end: Option<Instant>,
     /// When the current series of failed requests began.
     failing_since: Option<Instant>,
 }
@@ -108,8 +108,9 @@ pub(crate) async fn run(
         .try_acquire(peer.principal.clone());
     let _permit = permit.ok_or_else(|| Failure::limit("receivers on queues"))?;
 
-    // Check the permission, and create the topic if it is missing (`true`).
-    let topic = Box::pin(worker.open(&address, Operation::Read, true)).await?;
+    // Check the permission, and create the topic if it is missing.
+    let may_create = true;
+    let topic = Box::pin(worker.open(&address, Operation::Read, may_create)).await?;
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
     initialized.map_err(|error| worker.audited(error, "Read", "Group", &group))?;
@@ -143,10 +144,10 @@ pub(crate) async fn run(
         unsettled_by_partition: BTreeMap::new(),
         sent: 0,
         fetch_records_max: 1,
-        drained: None,
-        renewed: Instant::now(),
-        active: Instant::now(),
-        warm_at: None,
+        completed_drain: None,
+        last_renewal: Instant::now(),
+        last_activity: Instant::now(),
+        warm_up_end: None,
         failing_since: None,
     };
     let result = tokio::select! {
@@ -174,14 +175,16 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
     }
 
     let query = Vec::from_iter(topic.partitions.iter().map(|partition| {
-        (
+        OffsetLookup::new(
             Arc::clone(&topic.name),
             partition.index,
             OffsetQuery::Earliest,
         )
     }));
     let offsets = Box::pin(client.offsets_or_end(&query)).await?;
-    let partitions = query.into_iter().map(|(topic, index, _)| (topic, index));
+    let partitions = query
+        .into_iter()
+        .map(|lookup| TopicPartition::new(lookup.topic, lookup.partition));
     let starts: Committed = partitions.zip(offsets).collect();
     match Box::pin(client.reset_share_offsets(group, &starts)).await {
         Err(error) if error.error_code() == Some(ErrorCode::NonEmptyGroup) => {}
@@ -217,7 +220,7 @@ async fn has_started(client: &mut Client<Tokio>, group: &str, topic: &str) -> Re
     let offsets = Box::pin(client.share_offsets(group)).await?;
     Ok(offsets
         .iter()
-        .any(|((name, _), offset)| &**name == topic && offset.start_offset >= 0))
+        .any(|(partition, offset)| &*partition.topic == topic && offset.start_offset >= 0))
 }
 
 /// Encodes records as messages. Returns the records, stripped of their content, and the messages.
@@ -255,14 +258,15 @@ impl QueueReader {
             // Check for the detach before emptying the channel, so that no settlement is missed.
             let is_detached = settlements.is_closed();
             received.extend(std::iter::from_fn(|| settlements.try_recv().ok()));
-            self.commit(std::mem::take(&mut received)).await?;
+            self.commit_settlements(std::mem::take(&mut received))
+                .await?;
             if is_detached {
                 return Ok(());
             }
 
             // Fetch records only if the link has used up the previous batch and wants more.
             let demand = *self.demand.borrow_and_update();
-            let is_drained = demand.drain.is_some() && demand.drain == self.drained;
+            let is_drained = demand.drain.is_some() && demand.drain == self.completed_drain;
             let is_wanted = demand.taken == self.sent
                 && demand.credit > 0
                 && !is_drained
@@ -276,13 +280,13 @@ impl QueueReader {
             // Wait longer the longer the link has been idle, but not at all if a drain request or a
             // settlement is pending.
             let wait = if demand.drain.is_none() && settlements.is_empty() {
-                (self.active.elapsed() / 2).clamp(WAIT_MIN, WAIT_MAX)
+                (self.last_activity.elapsed() / 2).clamp(WAIT_MIN, WAIT_MAX)
             } else {
                 Duration::ZERO
             };
-            let is_empty = self.fetch(count, wait).await?;
+            let is_queue_empty = self.fetch(count, wait).await?;
             if is_wanted
-                && is_empty
+                && is_queue_empty
                 && let Some(drain) = demand.drain
             {
                 Box::pin(self.complete_drain(drain)).await?;
@@ -309,7 +313,8 @@ impl QueueReader {
             room = room.min(self.member.prefetch_max(self.unsettled.len()));
         }
 
-        // While the user is short of memory, waiting is better than failing after the acquisition.
+        // Test whether the user has the memory for a fetch, and acquire nothing if not. Waiting is
+        // better than failing after the records are acquired.
         match self.worker.peer.reserve(2 * FETCH_BYTES) {
             Ok(_) => room.min(demand.credit as usize).min(self.fetch_records_max),
             Err(_) => 0,
@@ -330,7 +335,8 @@ impl QueueReader {
 
         self.failing_since = None;
         if count > 0 {
-            self.warm_at.get_or_insert_with(|| Instant::now() + WARM_UP);
+            self.warm_up_end
+                .get_or_insert_with(|| Instant::now() + WARM_UP);
         }
 
         if records.is_empty() {
@@ -338,7 +344,7 @@ impl QueueReader {
             return Ok(report.acquired.is_empty() && report.gaps.is_empty());
         }
 
-        self.active = Instant::now();
+        self.last_activity = Instant::now();
         let result = self.deliver(records).await;
         self.member.consumer.release_buffers();
         result.map(|()| false)
@@ -386,14 +392,19 @@ impl QueueReader {
     async fn complete_drain(&mut self, drain: u64) -> Result<()> {
         // During the warm-up, an empty fetch proves nothing. Trust it only if the group's lag
         // consists of this link's unsettled records.
-        if self.warm_at.is_some_and(|warm_at| Instant::now() < warm_at) {
+        if self
+            .warm_up_end
+            .is_some_and(|warm_up_end| Instant::now() < warm_up_end)
+        {
             let mut client = self.worker.peer.caller.client().await?;
             let offsets = Box::pin(client.share_offsets(&self.group)).await.ok();
             drop(client);
 
             // The total is unknown if the lag of any partition is unknown (negative).
             let lag: Option<usize> = offsets.and_then(|all| {
-                let of_topic = all.iter().filter(|((topic, _), _)| *topic == self.topic);
+                let of_topic = all
+                    .iter()
+                    .filter(|(partition, _)| partition.topic == self.topic);
                 of_topic
                     .map(|(_, offset)| usize::try_from(offset.lag).ok())
                     .sum()
@@ -404,7 +415,7 @@ impl QueueReader {
             }
         }
 
-        self.drained = Some(drain);
+        self.completed_drain = Some(drain);
         self.worker.emit(WorkerEvent::Drained(drain));
         Ok(())
     }
@@ -419,7 +430,7 @@ impl QueueReader {
     }
 
     /// Stores settlements, and renews the other locks if that is due.
-    async fn commit(&mut self, settlements: Vec<Settlement>) -> Result<()> {
+    async fn commit_settlements(&mut self, settlements: Vec<Settlement>) -> Result<()> {
         let mut settled = Vec::with_capacity(settlements.len());
         for settlement in settlements {
             let UnsettledRecord { record, .. } = self
@@ -440,15 +451,15 @@ impl QueueReader {
         // Renew the remaining locks after a third of their duration. With no locks, this only
         // restarts the timer.
         if self.unsettled.is_empty()
-            || self.renewed.elapsed() >= self.member.consumer.lock_duration() / 3
+            || self.last_renewal.elapsed() >= self.member.consumer.lock_duration() / 3
         {
-            self.renewed = Instant::now();
+            self.last_renewal = Instant::now();
             self.acknowledge_unsettled(AcknowledgeType::Renew);
         }
 
         let result = Box::pin(self.member.consumer.commit()).await;
         if !settled.is_empty() {
-            self.active = Instant::now();
+            self.last_activity = Instant::now();
         }
 
         // Confirm the outcomes to a client that waits for them. If a record's lock was lost, its
@@ -499,7 +510,7 @@ impl QueueReader {
             return Err(error.into());
         }
         tracing::debug!(group = &*self.group, %error, "share request failed");
-        self.warm_at = None;
+        self.warm_up_end = None;
         Ok(())
     }
 }

@@ -12,7 +12,9 @@
 use std::sync::Arc;
 
 use tailwater_client::OffsetQuery;
-use tailwater_feed::{Event, Position, RawFormat, Start, Subscriber, Subscription, resume_message};
+use tailwater_feed::{
+    Event, PartitionRecord, Position, RawFormat, Start, Subscriber, Subscription, resume_message,
+};
 use tailwater_security::Operation;
 use tokio::sync::watch;
 
@@ -171,7 +173,7 @@ impl StreamReader {
         let mut failure = None;
         for Event { position, record } in events {
             match record.map(RawFormat::decode) {
-                Some(Ok((partition, record))) if self.includes(partition) => {
+                Some(Ok(PartitionRecord { partition, record })) if self.includes(partition) => {
                     let origin = Origin {
                         partition,
                         earlier_deliveries: 0,

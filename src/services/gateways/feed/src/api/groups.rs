@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tailwater_client::Committed;
+use tailwater_client::{Committed, TopicPartition};
 use tailwater_service::Caller;
 use utoipa::ToSchema;
 
@@ -125,17 +125,19 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
         .values()
         .map(|lag| lag.offsets())
         .fold(0, i64::saturating_add);
-    let offsets = lags.iter().map(|((topic, partition), lag)| PartitionLag {
-        topic: topic.to_string(),
-        partition: *partition,
-        offset: lag.committed,
-        end_offset: lag.end,
-        lag: lag.offsets(),
-    });
+    let offsets = lags
+        .iter()
+        .map(|(TopicPartition { topic, partition }, lag)| PartitionLag {
+            topic: topic.to_string(),
+            partition: *partition,
+            offset: lag.committed,
+            end_offset: lag.end,
+            lag: lag.offsets(),
+        });
 
     let members = found.members.into_iter().map(|member| {
         let assigned = member.assigned.into_iter();
-        let assignment = assigned.map(|(topic, partition)| AssignedPartition {
+        let assignment = assigned.map(|TopicPartition { topic, partition }| AssignedPartition {
             topic: topic.to_string(),
             partition,
         });
@@ -171,17 +173,20 @@ pub async fn set_offsets(
         check_topic_name(&new.topic)?;
         check_range("partition", new.partition, 0..=i32::MAX)?;
         check_range("offset", new.offset, 0..=i64::MAX)?;
-        committed.insert((new.topic.into(), new.partition), new.offset);
+        committed.insert(TopicPartition::new(new.topic, new.partition), new.offset);
     }
 
     // Check that the highest partition of each topic exists. `committed` is sorted by topic and
     // partition, so collecting its keys into a map leaves each topic with its highest partition.
     let mut client = caller.client().await?;
-    let highest: BTreeMap<_, _> = committed.keys().cloned().collect();
-    for (topic, partition) in &highest {
+    let highest: BTreeMap<_, _> = committed
+        .keys()
+        .map(|name| (&name.topic, name.partition))
+        .collect();
+    for (topic, partition) in highest {
         let found = metadata::describe(&mut client, topic).await;
         let found = Audit::topic(caller, "Describe", topic).access(found)?;
-        check_partition(topic, *partition, found.partitions.len())?;
+        check_partition(topic, partition, found.partitions.len())?;
     }
 
     let result = Box::pin(client.commit(group, &committed)).await;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio};
+use tailwater_client::{Consumer, Fetched, OffsetLookup, OffsetQuery, Tokio};
 use tailwater_service::Caller;
 use tokio::time::Instant;
 
@@ -81,7 +81,7 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
 
     // Find the first offset. Look up the end before the time: the end applies if no record is at or
     // after the time, and a record that is written between the two lookups must not be skipped.
-    let query = |at| [(Arc::clone(topic), partition, at)];
+    let query = |at| [OffsetLookup::new(Arc::clone(topic), partition, at)];
     let mut end = client.offsets_or_end(&query(OffsetQuery::Latest)).await?[0];
     let mut next = match range.offset {
         Some(offset) => offset,

@@ -130,8 +130,8 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<TopicDescription, A
             leader: partition.leader,
             replicas: partition.replicas.clone(),
             isr: partition.isr.clone(),
-            start_offset: offsets.map(|(start, _)| *start),
-            end_offset: offsets.map(|(_, end)| *end),
+            start_offset: offsets.map(|offsets| offsets.start),
+            end_offset: offsets.map(|offsets| offsets.end),
         }
     });
 

@@ -13,8 +13,8 @@ use super::Long;
 use crate::context::Context;
 use crate::error::Resolved;
 
-/// The approximate number of values for a group's fields that are not in its summary, and for the
-/// futures that load them.
+/// The memory that each listed group is charged beyond its summary, as a number of GraphQL values.
+/// It is an estimate for the group's other fields, and for the futures that load them.
 const DETAIL_VALUES: usize = 10;
 
 pub(super) struct Group {
@@ -35,7 +35,8 @@ impl Group {
             .load("groups".into(), || Box::pin(groups::list(context.caller())))
             .await?;
         context.spend_on(&*listed)?;
-        context.spend_on_output(listed.len() * DETAIL_VALUES, 0)?;
+        let text_bytes = 0;
+        context.spend_on_output(listed.len() * DETAIL_VALUES, text_bytes)?;
 
         Ok(Vec::from_iter(listed.iter().map(|summary| Self {
             id: summary.group.clone(),

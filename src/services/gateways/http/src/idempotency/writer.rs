@@ -18,7 +18,7 @@ use ring::rand::{SystemRandom, generate};
 use tailwater_backoff::Backoff;
 use tailwater_client::now_ms;
 use tailwater_client::{
-    Client, Consumer, Error, ErrorCode, NewTopic, OffsetQuery, Record, Tokio, Topic,
+    Client, Consumer, Error, ErrorCode, NewTopic, OffsetLookup, OffsetQuery, Record, Tokio, Topic,
     TransactionConfig, TransactionalProducer,
 };
 use tailwater_feed::Outgoing;
@@ -212,7 +212,13 @@ impl Writer {
         // shortens the time in which another instance can interrupt.
         let mut consumer = Consumer::new(client);
         consumer.poll_bytes_max = 1 << 20;
-        let query = |at| [(Arc::clone(&topic.name), self.partition, at)];
+        let query = |at| {
+            [OffsetLookup::new(
+                Arc::clone(&topic.name),
+                self.partition,
+                at,
+            )]
+        };
         let latest = query(OffsetQuery::Latest);
         let oldest = query(OffsetQuery::At(now_ms() - RETENTION_MS));
         let end = consumer.client().offsets_or_end(&latest).await?[0];

@@ -11,7 +11,8 @@ use axum::Extension;
 use axum::response::Response;
 use serde_json::{Value, json};
 use tailwater_client::{
-    Client, Cluster, Error as KafkaError, ErrorCode, OffsetQuery, Partition, Position, Tokio, Topic,
+    Client, Cluster, Error as KafkaError, ErrorCode, OffsetLookup, OffsetQuery, Partition, Tokio,
+    Topic, TopicPartition,
 };
 use tailwater_service::Caller;
 
@@ -60,13 +61,20 @@ pub(super) fn find_partition(topic: &Topic, index: i32) -> Result<&Partition, Pr
 /// its timeout.
 pub(super) async fn check_partitions(
     client: &mut Client<Tokio>,
-    partitions: &[Position],
+    partitions: &[TopicPartition],
 ) -> Result<(), ProxyError> {
-    let names: BTreeSet<&str> = partitions.iter().map(|(topic, _)| &**topic).collect();
+    let names: BTreeSet<&str> = partitions
+        .iter()
+        .map(|partition| &*partition.topic)
+        .collect();
     names.iter().try_for_each(|name| check_topic_name(name))?;
 
     let cluster = client.describe(Some(&Vec::from_iter(names))).await?;
-    for (name, index) in partitions {
+    for TopicPartition {
+        topic: name,
+        partition: index,
+    } in partitions
+    {
         let missing = || ProxyError::TopicNotFound(name.to_string());
         let topic = topic_in(&cluster, name)?.ok_or_else(missing)?;
         find_partition(&topic, *index)?;
@@ -142,7 +150,7 @@ pub(super) async fn offsets(
     let topic = find_topic(&mut client, &name).await?;
     find_partition(&topic, index)?;
 
-    let query = |at| [(Arc::clone(&topic.name), index, at)];
+    let query = |at| [OffsetLookup::new(Arc::clone(&topic.name), index, at)];
     let beginning = client.offsets_or_end(&query(OffsetQuery::Earliest)).await?;
     let end = client
         .offsets_or_end(&query(OffsetQuery::HighWatermark))

@@ -340,7 +340,8 @@ async fn produce(
     }
     let mut request = encode(caller, &topic, format, body.bytes, registry.clone()).await?;
 
-    // Check every partition that a record names. Partition 0 stands for the topic as a whole.
+    // Check every partition that a record names. For a record that names none, check partition 0,
+    // which every topic has.
     let mut partitions = BTreeSet::new();
     for outgoing in &mut request.records {
         outgoing.partition = partition.or(outgoing.partition);

@@ -149,9 +149,10 @@ impl Codec {
             return Ok(None);
         };
 
-        // The version is unknown until the first CONNECT, so this rejects both a missing and a
-        // second CONNECT.
-        if (kind == CONNECT) != self.version.is_none() {
+        // The first CONNECT sets the version.
+        let is_first_packet = self.version.is_none();
+        let is_connect = kind == CONNECT;
+        if is_connect != is_first_packet {
             return Err(MqttError::Protocol(
                 "CONNECT must be the first packet, and only the first",
             ));
@@ -241,8 +242,8 @@ impl Codec {
     pub(crate) fn encode(&self, packet: Packet, output: &mut BytesMut) -> bool {
         // Prepare a copy without the Reason String. CONNACK and DISCONNECT may have that string
         // even if the client has requested no problem information (section 3.1.2.11.7).
-        let mut short = packet.clone();
-        let may_send_reason = match &mut short {
+        let mut without_reason = packet.clone();
+        let may_send_reason = match &mut without_reason {
             Packet::ConnectAck(ack) => ack.reason_string.take().is_some(),
             Packet::Disconnect(disconnect) => disconnect.reason_string.take().is_some(),
             Packet::PublishAck(v5::PublishAck { reason_string, .. })
@@ -256,7 +257,7 @@ impl Codec {
         if may_send_reason && self.encode_exactly(packet, output) {
             return true;
         }
-        self.encode_exactly(short, output)
+        self.encode_exactly(without_reason, output)
     }
 
     /// Like [`Self::encode`], but never omits anything.

@@ -116,7 +116,7 @@ async fn read_connect(
 
         // Wait for more input (`may_read` is `true`).
         transport.transfer(&mut outbox.ready, true).await?;
-        footprint.update(&principal, transport.bytes())?;
+        footprint.update(&principal, transport.memory_bytes())?;
     }
 }
 
@@ -280,7 +280,7 @@ async fn claim(
     let caller = &device.caller;
     let name = session_name(client_id, caller.owner());
     Ok(Peer {
-        claim: instance.store.claim(&name, Some(&mailbox)).await?,
+        claim: instance.store.claim_for_connection(&name, &mailbox).await?,
         client_id: Arc::clone(client_id),
         registration: gateway.environment.context.register_client(
             caller.name(),

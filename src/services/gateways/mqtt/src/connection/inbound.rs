@@ -73,8 +73,7 @@ pub(super) struct Inbound {
     requests: VecDeque<Request>,
     /// The memory of the queued messages.
     pub(super) bytes: usize,
-    /// For each request of the batch, whether the session had its packet ID before the batch. The
-    /// length is the size of the batch.
+    /// For each request of the batch, whether the session had its packet ID before the batch.
     was_received: Vec<bool>,
     /// The number of requests that must be written alone, because their batch was rejected.
     isolated: usize,
@@ -87,6 +86,11 @@ impl Inbound {
 
     pub(super) fn is_full(&self) -> bool {
         self.requests.len() >= usize::from(RECEIVE_MAX.get()) || self.bytes >= QUEUED_BYTES
+    }
+
+    /// Returns the number of requests in the batch that is being written.
+    fn batch_len(&self) -> usize {
+        self.was_received.len()
     }
 
     pub(super) fn push(&mut self, request: Request) {
@@ -146,7 +150,7 @@ impl Inbound {
                     }
                 }
                 // End the batch at a rejected message. The rejection may end the connection, and
-                // then no later message may have been written.
+                // in that case the later messages must not have been written.
                 Request::Publish {
                     message: Err(_), ..
                 } => break,
@@ -169,10 +173,10 @@ impl Inbound {
     /// Undoes a batch that was rejected as a whole, to repeat it one request at a time. Returns
     /// `false`, and does nothing, if the batch has only one request.
     pub(super) fn isolate(&mut self, received: &mut BTreeSet<NonZeroU16>) -> bool {
-        if self.was_received.len() <= 1 {
+        if self.batch_len() <= 1 {
             return false;
         }
-        self.isolated = self.was_received.len();
+        self.isolated = self.batch_len();
 
         // Restore the packet IDs to their state before the batch.
         for (request, was_received) in self.requests.iter().zip(self.was_received.drain(..)) {
@@ -199,7 +203,7 @@ impl Inbound {
         outbox: &mut Outbox,
     ) -> Result<()> {
         let mut outcomes = outcomes.into_iter();
-        let count = self.was_received.len();
+        let count = self.batch_len();
         self.isolated = self.isolated.saturating_sub(count);
 
         let mut result = Ok(());

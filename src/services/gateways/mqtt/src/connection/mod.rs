@@ -65,7 +65,8 @@ use crate::transport::Transport;
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// The interval of the checkpoints that only store the progress past unmatched records.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_mins(5);
-/// The pause for each message that the broker rejects, because finding it delays other clients.
+/// The pause that a client gets for each of its messages that the broker rejects. Finding the
+/// rejected message in a batch takes further writes, which delay other clients.
 const REJECTION_PAUSE: Duration = Duration::from_millis(100);
 /// After a CONNACK has reported a gap, the time for which a further gap does not close the
 /// connection.
@@ -124,7 +125,7 @@ enum Written {
     /// The batch was written in a transaction, with this number of messages.
     Atomically {
         outcome: Result<()>,
-        messages: usize,
+        message_count: usize,
         has_session: bool,
     },
 }
@@ -226,10 +227,10 @@ impl Connection {
     /// Serves until the client's DISCONNECT or an error.
     async fn run(&mut self) -> Result<()> {
         let mut turn = None;
-        let mut was_reading = true;
+        let mut is_reading = true;
         loop {
             let mut now = Instant::now();
-            if !was_reading {
+            if !is_reading {
                 // The client is not silent while the gateway itself does not read.
                 self.last_heard = now;
             }
@@ -252,7 +253,7 @@ impl Connection {
                 now = Instant::now();
                 self.last_heard = now;
             }
-            was_reading = self.may_read(now);
+            is_reading = self.may_read(now);
 
             // Act on the notifications from other tasks.
             self.peer.mailbox.check()?;
@@ -273,14 +274,14 @@ impl Connection {
             // Wait for the next event.
             if self.paused_until > now {
                 deadline = deadline.min(self.paused_until);
-                was_reading = false;
+                is_reading = false;
             }
             tokio::select! {
                 biased;
                 () = self.peer.device.changed() => self.peer.device.reauthorize(&mut self.session)?,
                 Some(written) = OptionFuture::from(self.writing.as_mut()) => self.finish_write(written)?,
                 Some(joined) = self.loading.join_next() => turn = Some(joined.map_err(MqttError::unavailable)??),
-                transferred = self.transport.transfer(&mut self.outbox.ready, was_reading) => transferred?,
+                transferred = self.transport.transfer(&mut self.outbox.ready, is_reading) => transferred?,
                 () = self.peer.mailbox.changed.notified() => {}
                 () = sleep_until(deadline) => {}
             }
@@ -299,7 +300,7 @@ impl Connection {
         self.peer
             .report_gap(&mut self.session.gap, &notice.to_string());
         self.must_store |= self.session.is_persistent();
-        self.drain().await?;
+        self.complete_writes().await?;
         notice.confirm();
         Ok(())
     }
@@ -323,7 +324,7 @@ impl Connection {
     /// Applies the rate limit. A small acknowledgement that advances an exchange is free.
     fn charge(&mut self, packet: &Packet, bytes: usize, now: Instant) {
         let awaits = |id, awaited| self.session.find_exchange(id, awaited).is_some();
-        let is_expected = match packet {
+        let advances_exchange = match packet {
             Packet::PublishAck(ack) => {
                 awaits(ack.packet_id, Awaited::Puback)
                     || self.window.find_lease(ack.packet_id).is_some()
@@ -333,7 +334,7 @@ impl Connection {
             _ => false,
         };
 
-        if !is_expected || bytes > RATE_UNIT_BYTES {
+        if !advances_exchange || bytes > RATE_UNIT_BYTES {
             self.paused_until = self.peer.device.charge(bytes, now).unwrap_or(now);
         }
     }
@@ -389,7 +390,7 @@ impl Connection {
             .sum();
         let messages = will + unsent + unacknowledged;
 
-        let buffers = self.transport.bytes() + self.inbound.bytes + self.outbox.bytes();
+        let buffers = self.transport.memory_bytes() + self.inbound.bytes + self.outbox.bytes();
         let state = self.aliases.bytes() + self.subscriptions.bytes + self.session.progress_bytes();
         self.footprint
             .update(&self.peer.principal, messages + buffers + state)
@@ -411,13 +412,13 @@ impl Connection {
             postponed: Vec::new(),
         };
 
-        // Find out what the sender needs to continue: only a turn (`None`), or also a page.
-        let load = match sender.run() {
-            Ok(()) | Err(Pause::Idle) => return,
+        // A sender that can continue always needs a turn, and may need a page too.
+        let page_load = match sender.run() {
+            Ok(()) | Err(Pause::ClientFull) => return,
             // A page or a turn has already been requested.
             Err(_) if !self.loading.is_empty() => return,
-            Err(Pause::Yield) => None,
-            Err(Pause::Load(topic, location)) => {
+            Err(Pause::NeedsTurn) => None,
+            Err(Pause::NeedsPage(topic, location)) => {
                 self.subscriptions.listener(topic).map(|listener| {
                     let principal = Arc::clone(&self.peer.principal);
                     let page = Box::pin(Arc::clone(&listener.hub).load(principal, location));
@@ -429,7 +430,7 @@ impl Connection {
         // Load and wait in a task, so that the connection keeps handling packets meanwhile.
         let limits = Arc::clone(self.peer.device.limits());
         self.loading.spawn(async move {
-            let loaded = match load {
+            let loaded = match page_load {
                 Some((topic, page)) => page.await?.map(|page| LoadedPage { topic, page }),
                 None => None,
             };
@@ -461,7 +462,7 @@ impl Connection {
         }
 
         let messages: Vec<Message> = batch.messages.into_iter().cloned().collect();
-        let count = messages.len();
+        let message_count = messages.len();
         let record = if has_session {
             Some(self.begin_storing_session())
         } else {
@@ -472,7 +473,7 @@ impl Connection {
             .write_atomically(messages, record)
             .map(move |outcome| Written::Atomically {
                 outcome,
-                messages: count,
+                message_count,
                 has_session,
             });
         self.writing = Some(written.boxed());
@@ -515,19 +516,19 @@ impl Connection {
             Written::Separately(outcomes) => outcomes,
             Written::Atomically {
                 outcome,
-                messages,
+                message_count,
                 has_session,
             } => match outcome {
                 Ok(()) => {
                     if has_session {
                         self.finish_storing_session();
                     }
-                    vec![Ok(()); messages]
+                    vec![Ok(()); message_count]
                 }
                 // Nothing was committed. Repeat the requests one by one to find the rejected
                 // message: `isolate` leaves them queued for the next batches. If the batch has only
                 // one request, that request is the rejected one.
-                Err(error @ MqttError::Rejected(_)) if messages > 0 => {
+                Err(error @ MqttError::Rejected(_)) if message_count > 0 => {
                     self.must_store |= has_session;
                     if self.inbound.isolate(&mut self.session.received) {
                         return Ok(());
@@ -576,8 +577,8 @@ impl Connection {
         self.peer.device.charge_rejections(pause, now);
     }
 
-    /// Completes all writes.
-    async fn drain(&mut self) -> Result<()> {
+    /// Finishes the current batch, and writes further batches until nothing is left to write.
+    async fn complete_writes(&mut self) -> Result<()> {
         loop {
             if let Some(until) = self.writes_paused_until() {
                 sleep_until(until).await;
@@ -596,7 +597,7 @@ impl Connection {
     /// socket, in that order.
     async fn close(mut self: Box<Self>, mut error: Option<MqttError>) {
         if !self.is_in_doubt {
-            error = error.or(self.drain().await.err());
+            error = error.or(self.complete_writes().await.err());
         }
         self.subscriptions.checkpoint(&mut self.session);
 

@@ -195,7 +195,7 @@ impl Connection {
     /// messages are sent.
     pub(super) async fn handle_subscribe(&mut self, packet: v5::Subscribe) -> Result<()> {
         let requested = parse_subscribe(&packet)?;
-        self.drain().await?;
+        self.complete_writes().await?;
 
         let mut status = Vec::new();
         let mut reason_string = None;
@@ -329,7 +329,7 @@ impl Connection {
             .iter()
             .map(|text| Filter::parse(text))
             .collect::<Result<_>>()?;
-        self.drain().await?;
+        self.complete_writes().await?;
 
         let mut status = Vec::new();
         for filter in filters {
@@ -360,6 +360,6 @@ impl Connection {
         self.subscriptions.measure();
         self.subscriptions.checkpoint(&mut self.session);
         self.must_store |= self.is_stored;
-        self.drain().await
+        self.complete_writes().await
     }
 }

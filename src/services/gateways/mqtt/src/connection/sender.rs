@@ -12,10 +12,10 @@
 //! - The shared subscriptions together are the last source. Their messages arrive as *leases*,
 //!   which go to another client unless this client accepts them.
 //!
-//! Matching costs CPU time, so a round counts its work. It may do a little at once. For more, it
-//! needs a *turn*, a share of CPU time for which all connections of the user queue. A round that
-//! needs a turn, or a page that is not in memory, returns a [`Pause`]. The connection waits for
-//! what is missing, and starts a new round.
+//! Matching costs CPU time, so a round counts its work. A little work is always allowed. For more,
+//! the round needs a *turn*, a share of CPU time for which all connections of the user queue. A
+//! round that needs a turn, or a page that is not in memory, returns a [`Pause`]. The connection
+//! waits for what is missing, and starts a new round.
 
 use std::num::NonZeroU16;
 use std::ops::Range;
@@ -48,11 +48,11 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 /// the round, and is no failure.
 pub(super) enum Pause {
     /// The client cannot take more until its socket drains or it acknowledges messages.
-    Idle,
+    ClientFull,
     /// There may be more to send, in a new round that has a turn.
-    Yield,
+    NeedsTurn,
     /// The page with this record is needed. The number is an index of [`Session::topics`].
-    Load(usize, Location),
+    NeedsPage(usize, Location),
 }
 
 /// The flow control of outgoing messages. Unlike the session, it ends with the connection.
@@ -110,7 +110,7 @@ pub(super) struct Sender<'a> {
     pub(super) session: &'a mut Session,
     pub(super) window: &'a mut Window,
     pub(super) outbox: &'a mut Outbox,
-    /// The result of the last [`Pause::Load`], which the cache may have evicted already.
+    /// The result of the last [`Pause::NeedsPage`], which the cache may have evicted already.
     pub(super) loaded: Option<LoadedPage>,
     pub(super) now_ms: u64,
     /// Whether the connection has waited for a turn, so that this round may do more work.
@@ -137,8 +137,8 @@ fn unsent_partition(exchange: &InFlight) -> Option<SessionPartition> {
 
 impl Sender<'_> {
     /// Adds packets to the outbox. Returns `Ok` when no source has anything left, and otherwise the
-    /// reason for stopping early. The connection treats `Ok` like [`Pause::Idle`]: it waits for its
-    /// next event.
+    /// reason for stopping early. The connection treats `Ok` like [`Pause::ClientFull`]: it waits
+    /// for its next event.
     pub(super) fn run(mut self) -> Result<(), Pause> {
         self.resend()?;
         self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_partition));
@@ -151,9 +151,8 @@ impl Sender<'_> {
             self.check_room_for_new()?;
             let source = self.window.next_source % source_count;
 
-            // The last index is past the topics, so it has no listener, and stands for the shared
-            // subscriptions. A topic that the session no longer reads has no listener either, and
-            // gives its place to them.
+            // An index without a listener stands for the shared subscriptions. That is the last
+            // index, which is past the topics, and also any topic that the session no longer reads.
             let has_progressed = match self.subscriptions.listener(source) {
                 Some(listener) => {
                     self.send_backlog(source, listener)? || self.send_retained(source)
@@ -171,7 +170,7 @@ impl Sender<'_> {
     /// Like [`Self::check_room`], for a message that starts a new exchange.
     fn check_room_for_new(&self) -> Result<(), Pause> {
         if self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
-            return Err(Pause::Idle);
+            return Err(Pause::ClientFull);
         }
         self.check_room(self.session.in_flight.len())
     }
@@ -179,7 +178,7 @@ impl Sender<'_> {
     /// Pauses if the outbox or the window is full, or the round has used up its work.
     fn check_room(&self, in_flight: usize) -> Result<(), Pause> {
         if self.outbox.is_full() || self.window.is_full(in_flight) {
-            return Err(Pause::Idle);
+            return Err(Pause::ClientFull);
         }
 
         let work_max = if self.has_turn {
@@ -188,7 +187,7 @@ impl Sender<'_> {
             FREE_WORK_MAX
         };
         if self.work >= work_max {
-            return Err(Pause::Yield);
+            return Err(Pause::NeedsTurn);
         }
         Ok(())
     }
@@ -252,7 +251,7 @@ impl Sender<'_> {
             _ => listener
                 .hub
                 .cached(location)
-                .ok_or(Pause::Load(topic, location)),
+                .ok_or(Pause::NeedsPage(topic, location)),
         }
     }
 
@@ -271,18 +270,18 @@ impl Sender<'_> {
 
         // Repeat the PUBLISH packets, in their original order within each partition.
         while let Some(index) = self.next_to_resend() {
-            let sent = self
+            let sent_count = self
                 .session
                 .in_flight
                 .iter()
                 .filter(|exchange| exchange.is_sent)
                 .count();
-            self.check_room(sent)?;
+            self.check_room(sent_count)?;
 
             let InFlight { id, delivery, .. } = &self.session.in_flight[index];
             let id = *id;
             let delivery = delivery.clone().expect("the releases are sent");
-            if let Some(message) = self.find(&delivery)?
+            if let Some(message) = self.find_for_resend(&delivery)?
                 && self.peer.device.authorize_read(&message.name).is_ok()
                 && self.push(&message, &delivery.options, Some(id), Transmission::Repeat)
             {
@@ -326,7 +325,7 @@ impl Sender<'_> {
 
     /// Returns a message that was sent before. If the message has been deleted, notes the loss in
     /// the session and returns `Ok(None)`.
-    fn find(&mut self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
+    fn find_for_resend(&mut self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
         let Delivery {
             topic,
             topic_id,
@@ -380,7 +379,7 @@ impl Sender<'_> {
                 self.work += self.session.subscriptions.len();
                 return Ok(true);
             }
-            Err(Suspended) => return Err(Pause::Yield),
+            Err(Suspended) => return Err(Pause::NeedsTurn),
         };
 
         // The partition's leader has returned during this round. Start a new round, which repeats
@@ -389,7 +388,7 @@ impl Sender<'_> {
             .postponed
             .contains(&SessionPartition { topic, partition })
         {
-            return Err(Pause::Yield);
+            return Err(Pause::NeedsTurn);
         }
 
         let at = |offset| Location { partition, offset };
@@ -415,7 +414,7 @@ impl Sender<'_> {
             self.work += self.work_for(message);
             if !self.has_turn && self.work > FREE_WORK_MAX {
                 listener.advance(partition, *offset);
-                return Err(Pause::Yield);
+                return Err(Pause::NeedsTurn);
             }
 
             // Skip the records before the session's cursor. The previous connection has handled

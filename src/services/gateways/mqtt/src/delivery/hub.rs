@@ -14,6 +14,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,7 +38,8 @@ use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::{Filter, Location, Offsets};
 
-/// The memory for the newest messages of all topics. Older messages have the same amount again.
+/// The memory for the [`HubState::newest`] caches of all topics together. The [`HubState::older`]
+/// caches have the same amount again.
 const CACHE_BYTES: usize = 64 << 20;
 const FETCH_BYTES: usize = 1 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
@@ -122,7 +124,8 @@ impl Hubs {
 
 #[derive(Default)]
 struct HubState {
-    /// The records before these offsets have been matched.
+    /// The hub's position: the records before these offsets have been matched. These are not the
+    /// ends of the log.
     ends: Offsets,
     /// The high watermarks as of the last probe. See [`Hub::high_watermarks`].
     high_watermarks: Offsets,
@@ -321,7 +324,7 @@ impl Hub {
         let mut undecodable = Vec::new();
         for bytes in events.into_iter().filter_map(|event| event.record) {
             match RawFormat::decode(bytes) {
-                Ok((_, record)) => messages.push(self.convert(&record)),
+                Ok(decoded) => messages.push(self.convert(&decoded.record)),
                 Err(record) => {
                     self.environment.metrics.dropped_messages.inc();
                     undecodable.push(record.offset);
@@ -339,8 +342,8 @@ impl Hub {
         };
         let offsets = previous.of(partition)..ends[partition];
 
-        // An undecodable record has no topic name to match, so all these offsets join every
-        // backlog.
+        // Add each message to the backlogs that it matches. An undecodable record has no name to
+        // match, so if there is one, the whole range joins every backlog instead.
         if undecodable.is_empty() {
             for (offset, message) in &messages {
                 let location = Location {
@@ -387,8 +390,8 @@ impl Hub {
 
         let requested = Instant::now();
         let response = loop {
-            match Box::pin(self.request_ends(&mut probe.client)).await {
-                Ok(Some(ends)) => break Ok(ends),
+            match Box::pin(self.try_probe(&mut probe.client)).await {
+                Ok(Some(reported)) => break Ok(reported),
                 Ok(None) if requested.elapsed() < KAFKA_TIMEOUT => {}
                 Ok(None) => break Err(MqttError::unavailable("a leader does not respond")),
                 Err(error) => break Err(error),
@@ -403,7 +406,7 @@ impl Hub {
 
     /// Makes one attempt of [`Self::probe`]. Returns `None` if it times out, as a partition may
     /// have lost its leader.
-    async fn request_ends(&self, client: &mut Option<Client<Tokio>>) -> Result<Option<Offsets>> {
+    async fn try_probe(&self, client: &mut Option<Client<Tokio>>) -> Result<Option<Offsets>> {
         let client = match client {
             Some(client) => client,
             None => client.insert(self.environment.connect().await?),
@@ -419,48 +422,49 @@ impl Hub {
         }
         check_not_compacted(client, &self.topic).await?;
 
-        let mut known = lock(&self.state).ends.clone();
+        let mut best_known = lock(&self.state).ends.clone();
         let Ok(bounds) = timeout(PROBE_TIMEOUT, client.bounds(&topic)).await else {
             return Ok(None);
         };
 
-        // A partition without a leader has no bounds. It keeps the hub's own offset in `known`, and
-        // `UNKNOWN_END` in `ends`.
+        // A partition without a leader has no bounds. It keeps the hub's own offset in
+        // `best_known`, and `UNKNOWN_END` in `reported`.
         let mut state = lock(&self.state);
-        let mut ends = vec![UNKNOWN_END; known.0.len()];
-        for (index, (start, end)) in bounds? {
+        let mut reported = vec![UNKNOWN_END; best_known.0.len()];
+        for (index, Range { start, end }) in bounds? {
             let partition = index as usize;
             state.log_starts.insert(partition, start);
-            if partition < ends.len() {
-                ends[partition] = end;
-                known.0[partition] = end;
+            if partition < reported.len() {
+                reported[partition] = end;
+                best_known.0[partition] = end;
             }
         }
 
         // Wake the listeners when leaders go or return, because that changes what they may send.
-        let leaderless =
-            Vec::from_iter((0..ends.len()).filter(|partition| ends[*partition] == UNKNOWN_END));
+        let leaderless = Vec::from_iter(
+            (0..reported.len()).filter(|partition| reported[*partition] == UNKNOWN_END),
+        );
         if state.leaderless != leaderless {
             state.matcher.wake_all();
         }
-        state.high_watermarks = known;
+        state.high_watermarks = best_known;
         state.leaderless = leaderless;
-        Ok(Some(Offsets(ends)))
+        Ok(Some(Offsets(reported)))
     }
 
     /// Waits, for at most [`CATCH_UP_TIMEOUT`], until the hub has passed the records that were
     /// acknowledged before the call. Returns the result of [`Self::probe`].
     pub(crate) async fn catch_up(&self) -> Result<Offsets> {
-        let ends = self.probe().await?;
+        let reported = self.probe().await?;
 
         let mut advanced = self.advanced.subscribe();
-        let known = self.last_high_watermarks();
+        let goal = self.last_high_watermarks();
         _ = timeout(
             CATCH_UP_TIMEOUT,
-            advanced.wait_for(|()| lock(&self.state).ends.has_reached(&known)),
+            advanced.wait_for(|()| lock(&self.state).ends.has_reached(&goal)),
         )
         .await;
-        Ok(ends)
+        Ok(reported)
     }
 
     /// Returns the high watermarks as of the last [`Self::catch_up`] or later. An open transaction
@@ -492,7 +496,7 @@ impl Hub {
         principal: Arc<str>,
         location: Location,
     ) -> Result<Option<Arc<Page>>> {
-        let _turn = self.fetches.acquire(&principal, 1).await;
+        let _permit = self.fetches.acquire(&principal, 1).await;
         if let Some(page) = self.cached(location) {
             return Ok(Some(page));
         }

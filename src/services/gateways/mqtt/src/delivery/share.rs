@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tailwater_client::{
     AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
-    ShareRecord, Tokio, Topic,
+    ShareRecord, Tokio, Topic, TopicPartition,
 };
 use tailwater_feed::{GapNotice, QueueMember, describe, matches};
 use tailwater_service::{MemoryReservation, lock, reserve_memory};
@@ -47,7 +47,7 @@ const GROUP_CONFIGS: [(&str, &str); 2] = [
 ];
 const POLL_WAIT: Duration = Duration::from_millis(100);
 const POLL_RECORDS_MAX: usize = 1000;
-/// The memory that the records of one poll can take, with the largest that can be decoded.
+/// The most memory that the records of one poll can take, including the largest decodable record.
 const POLL_BYTES_MAX: usize = 24 << 20;
 /// The time for which polls may fail before the members are disconnected.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,8 +70,7 @@ pub(crate) async fn open_share(
         instance.topics.get(&topic, Duration::ZERO).await?;
     }
 
-    // Lock the share. The claim belongs to no connection, so it has no mailbox (`None`).
-    let claim = store.claim(&share_name(&group), None).await?;
+    let claim = store.claim_unless_connected(&share_name(&group)).await?;
     let existing = store.table().share(claim.name());
     match existing {
         Some(status) if status.has_sessions => return Ok(claim),
@@ -87,7 +86,7 @@ pub(crate) async fn open_share(
         let hub = instance.hubs.get(&topic).await?;
         let ends = hub.high_watermarks().await?;
         for (partition, end) in (0..).zip(&ends.0) {
-            offsets.insert((Arc::clone(&topic), partition), *end);
+            offsets.insert(TopicPartition::new(Arc::clone(&topic), partition), *end);
         }
         starts.insert(hub.topic_id, ends);
     }
@@ -99,18 +98,18 @@ pub(crate) async fn open_share(
         principal: Arc::clone(principal),
     };
     store
-        .apply(StateKey::Share(Arc::clone(claim.name())).with(&share))
+        .append_and_read_back(StateKey::Share(Arc::clone(claim.name())).with(&share))
         .await?;
 
-    // Configure the group. The argument `false` applies the changes rather than only validating
-    // them.
+    // Configure the group.
+    let validate_only = false;
     let mut client = instance.environment.connect().await?;
     let changes =
         GROUP_CONFIGS.map(|(key, value)| ConfigChange::Set(key.to_owned(), value.to_owned()));
     Box::pin(client.alter_resource_configs(
         &ConfigResource::Group(share.group.to_string()),
         &changes,
-        false,
+        validate_only,
     ))
     .await?;
 
@@ -141,19 +140,20 @@ pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<(
         _ => {}
     }
 
+    let validate_only = false;
     let changes = GROUP_CONFIGS.map(|(key, _)| ConfigChange::Reset(key.to_owned()));
     client
         .alter_resource_configs(
             &ConfigResource::Group(share.group.to_string()),
             &changes,
-            false,
+            validate_only,
         )
         .await?;
 
     // Delete the record last, so that the janitor tries again after a failure.
     instance
         .store
-        .apply(StateKey::Share(Arc::clone(claim.name())).tombstone())
+        .append_and_read_back(StateKey::Share(Arc::clone(claim.name())).tombstone())
         .await
 }
 
@@ -403,12 +403,11 @@ impl Worker {
 
     /// Polls, lends and acknowledges, for as long as there is a member or a lease.
     async fn deliver(&mut self, mut member: QueueMember, topic: &Topic) -> Result<()> {
-        let mut renewed = Instant::now();
-        let mut succeeded = Instant::now();
+        let mut last_renewal = Instant::now();
+        let mut last_success = Instant::now();
         let mut skipped = 0_usize;
 
-        // More held than waiting records means that some are lent out.
-        while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
+        while self.members.strong_count() > 0 || self.has_leases() {
             // Acquire a record for each unit of credit, and more if the filter has been skipping
             // records.
             let credit = self.lend();
@@ -423,19 +422,21 @@ impl Worker {
             let consumer = &mut member.consumer;
             match polled {
                 Ok(records) => {
-                    succeeded = Instant::now();
+                    last_success = Instant::now();
                     skipped = self.hold(consumer, topic.id.as_u128(), records)?;
                     consumer.release_buffers();
                 }
-                Err(error) if error.is_unauthorized() || succeeded.elapsed() > FAILURE_TIMEOUT => {
+                Err(error)
+                    if error.is_unauthorized() || last_success.elapsed() > FAILURE_TIMEOUT =>
+                {
                     return Err(error.into());
                 }
                 Err(_) => sleep(POLL_WAIT).await,
             }
 
             // Renew the locks well before they expire.
-            if renewed.elapsed() > consumer.lock_duration() / 3 {
-                renewed = Instant::now();
+            if last_renewal.elapsed() > consumer.lock_duration() / 3 {
+                last_renewal = Instant::now();
                 for held in self.held.values() {
                     consumer.acknowledge(&held.acquired, AcknowledgeType::Renew);
                 }
@@ -443,13 +444,18 @@ impl Worker {
 
             // If the next poll could acquire nothing, wait for a settlement first.
             let is_blocked = self.lend() == 0 || wanted == 0;
-            self.settle(consumer, is_blocked).await;
+            self.commit_settlements(consumer, is_blocked).await;
         }
 
         // Ignore a failure to close, because the broker releases the records in any case.
         _ = member.consumer.close().await;
         member.gaps.check().await;
         Ok(())
+    }
+
+    /// Returns whether any held record is lent to a member.
+    fn has_leases(&self) -> bool {
+        self.held.len() > self.waiting.len()
     }
 
     /// Returns whether held records should be settled first, because the memory of a poll might not
@@ -541,7 +547,7 @@ impl Worker {
     }
 
     /// Commits what the members have settled. With `waits`, first waits briefly for a settlement.
-    async fn settle(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
+    async fn commit_settlements(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
         if waits && let Ok(Some(settlement)) = timeout(POLL_WAIT, self.settlements.recv()).await {
             self.apply_settlement(consumer, settlement);
         }

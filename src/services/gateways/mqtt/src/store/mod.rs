@@ -29,7 +29,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tailwater_client::{
-    ConfigEntry, Consumer, ErrorCode, Fetched, Header, OffsetQuery, Record, Tokio,
+    ConfigEntry, Consumer, ErrorCode, Fetched, Header, OffsetLookup, OffsetQuery, Record, Tokio,
+    TopicPartition,
 };
 use tailwater_feed::{RETRY_PAUSE, describe, ensure_topic};
 use tailwater_security::random_bytes;
@@ -39,7 +40,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use record::DELETION_HEADER;
 pub(crate) use record::{
-    InstanceId, Retained, Share, StateKey, session_name, session_record, share_name,
+    InstanceId, Retained, SessionOwner, Share, StateKey, session_name, session_record, share_name,
     split_session_name,
 };
 pub(crate) use table::{SHARE_BYTES, SessionSummary, ShareStatus, TopicKey};
@@ -64,6 +65,8 @@ const TOPIC_CONFIGS: &[(&str, &str)] = &[
 /// An instance stops if it has not reached the topic's end for this long. This is below the
 /// compaction lag, so a running instance misses no fence.
 const LAG_MAX: Duration = Duration::from_secs(30);
+/// The lowest `min.compaction.lag.ms` that an existing state topic may have.
+const COMPACTION_LAG_MIN_MS: u128 = 4 * LAG_MAX.as_millis();
 /// The time allowed for a claim or a record to take effect. It covers the fencing of a dead
 /// instance.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -123,7 +126,7 @@ fn check_configs(configs: &[ConfigEntry]) -> Result<()> {
             .as_deref()
     };
     let lag_ms = value("min.compaction.lag.ms").and_then(|text| text.parse().ok());
-    if value("cleanup.policy") == Some("compact") && lag_ms >= Some(4 * LAG_MAX.as_millis()) {
+    if value("cleanup.policy") == Some("compact") && lag_ms >= Some(COMPACTION_LAG_MIN_MS) {
         Ok(())
     } else {
         Err(MqttError::unavailable(format!(
@@ -146,7 +149,11 @@ impl Store {
         let configs = Box::pin(client.configs(STATE_TOPIC)).await?;
         check_configs(&configs)?;
 
-        let query = [(Arc::clone(&topic.name), 0, OffsetQuery::Earliest)];
+        let query = [OffsetLookup::new(
+            Arc::clone(&topic.name),
+            0,
+            OffsetQuery::Earliest,
+        )];
         let start = Box::pin(client.offsets_or_end(&query)).await?[0];
         let mut consumer = Consumer::new(client);
         consumer.poll_bytes_max = POLL_BYTES;
@@ -169,8 +176,8 @@ impl Store {
 
         // Write a barrier, a record without meaning, and read up to it. The table then has
         // everything that came before.
-        let end = store.append(StateKey::Barrier.tombstone()).await?.offset;
-        while store.table().next_offset <= end {
+        let barrier_offset = store.append(StateKey::Barrier.tombstone()).await?.offset;
+        while store.table().next_offset <= barrier_offset {
             store
                 .apply_fetched(Box::pin(consumer.poll(FETCH_WAIT)).await?)
                 .await?;
@@ -286,15 +293,20 @@ impl Store {
         }
     }
 
+    /// Waits until the instance stops.
+    pub(crate) async fn until_stopped(&self) {
+        _ = self.wait_for(|_| None::<()>).await;
+    }
+
     /// Writes a record outside a transaction, whether or not the result is awaited.
     pub(crate) fn append(&self, record: Record) -> impl Future<Output = Result<Location>> + use<> {
         // The empty principal marks the record as the gateway's own.
         self.appender
-            .append((STATE_TOPIC.into(), 0), record, Arc::default())
+            .append(TopicPartition::new(STATE_TOPIC, 0), record, Arc::default())
     }
 
     /// Writes a record, and waits until the table has it.
-    pub(crate) async fn apply(&self, record: Record) -> Result<()> {
+    pub(crate) async fn append_and_read_back(&self, record: Record) -> Result<()> {
         let offset = self.append(record).await?.offset;
         let applied = self.wait_for(|table| (table.next_offset > offset).then_some(()));
         timeout(WAIT_TIMEOUT, applied)
@@ -304,20 +316,27 @@ impl Store {
 
     /// Waits until the table has everything that was written before the call.
     pub(crate) async fn catch_up(&self) -> Result<()> {
-        self.apply(StateKey::Barrier.tombstone()).await
+        self.append_and_read_back(StateKey::Barrier.tombstone())
+            .await
     }
 
-    /// Waits until this instance holds the claim on a session or share.
-    ///
-    /// A connection passes its `mailbox`, and its claim ends any earlier connection with this
-    /// client ID. Background work passes `None`, and then fails with [`MqttError::TakenOver`] if
-    /// there is a connection.
-    pub(crate) async fn claim(
+    /// Waits until this instance holds the claim on a session, for the connection that has
+    /// `mailbox`. The claim ends any earlier connection with this client ID.
+    pub(crate) async fn claim_for_connection(
         self: &Arc<Self>,
         name: &Arc<str>,
-        mailbox: Option<&Arc<Mailbox>>,
+        mailbox: &Arc<Mailbox>,
     ) -> Result<Arc<Claim>> {
-        self.claim_with(name, mailbox, Vec::new()).await
+        self.claim_with(name, Some(mailbox), Vec::new()).await
+    }
+
+    /// Waits until this instance holds the claim on a session or share, without ending a
+    /// connection. Fails with [`MqttError::TakenOver`] if a connection has an earlier claim.
+    pub(crate) async fn claim_unless_connected(
+        self: &Arc<Self>,
+        name: &Arc<str>,
+    ) -> Result<Arc<Claim>> {
+        self.claim_with(name, None, Vec::new()).await
     }
 
     /// Waits for a claim that ends an earlier connection with [`MqttError::SessionDeleted`].

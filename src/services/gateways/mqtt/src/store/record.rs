@@ -88,9 +88,16 @@ pub(crate) fn session_name(client_id: &str, user: &str) -> Arc<str> {
     format!("{client_id}\0{user}").into()
 }
 
+/// The parts of a [`session_name`].
+pub(crate) struct SessionOwner<'a> {
+    pub(crate) client_id: &'a str,
+    pub(crate) user: &'a str,
+}
+
 /// Returns the client ID and the user of a [`session_name`].
-pub(crate) fn split_session_name(name: &str) -> (&str, &str) {
-    name.split_once('\0').unwrap_or((name, ""))
+pub(crate) fn split_session_name(name: &str) -> SessionOwner<'_> {
+    let (client_id, user) = name.split_once('\0').unwrap_or((name, ""));
+    SessionOwner { client_id, user }
 }
 
 /// Returns the name under which a share group is stored and claimed. It never equals a

@@ -105,7 +105,7 @@ struct Entry {
     session: Option<Box<StoredSession>>,
     share: Option<Arc<Share>>,
     /// The number of sessions that subscribe to the share.
-    members: usize,
+    subscribed_sessions: usize,
     /// The time under which the entry is in [`StateTable::due`].
     due_ms: Option<u64>,
 }
@@ -114,7 +114,8 @@ struct Entry {
 #[derive(Default)]
 struct Claimant {
     names_by_serial: HashMap<u64, Arc<str>>,
-    /// The heartbeats that this instance has sent since the claimant's last heartbeat.
+    /// The number of heartbeats that the table's own instance has sent since the claimant's last
+    /// heartbeat.
     silent_heartbeats: u32,
 }
 
@@ -315,7 +316,7 @@ impl StateTable {
             self.usage
                 .remove(&old.principal, session_bytes(name, old.encoded.len()));
             for share in &old.shares {
-                self.update(share, now_ms, |entry| entry.members -= 1);
+                self.update(share, now_ms, |entry| entry.subscribed_sessions -= 1);
             }
         }
         let Some(encoded) = encoded else {
@@ -330,7 +331,7 @@ impl StateTable {
         for subscription in &session.subscriptions {
             if subscription.filter.is_shared() {
                 let share = share_name(&subscription.filter.group_id());
-                self.update(&share, now_ms, |entry| entry.members += 1);
+                self.update(&share, now_ms, |entry| entry.subscribed_sessions += 1);
                 shares.push(share);
             }
         }
@@ -360,7 +361,7 @@ impl StateTable {
         }
 
         // The janitor has work only for an entry that nobody claims or subscribes to.
-        if entry.claims.is_empty() && entry.members == 0 {
+        if entry.claims.is_empty() && entry.subscribed_sessions == 0 {
             if let Some(session) = &entry.session {
                 entry.due_ms = Some(session.due_ms);
             } else if entry.share.is_some() {
@@ -464,7 +465,7 @@ impl StateTable {
         let entry = self.entries.get(name)?;
         Some(ShareStatus {
             share: entry.share.clone()?,
-            has_sessions: entry.members > 0,
+            has_sessions: entry.subscribed_sessions > 0,
         })
     }
 

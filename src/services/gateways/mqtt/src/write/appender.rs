@@ -11,7 +11,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{BackgroundProducer, PipelineConfig, Position, ProducerConfig, Record};
+use tailwater_client::{
+    BackgroundProducer, PipelineConfig, ProducerConfig, Record, TopicPartition,
+};
 use tailwater_service::lock;
 use tokio::sync::{OnceCell, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -75,11 +77,14 @@ impl Appender {
     /// Queues a record, whether or not the result is awaited. Never creates the topic.
     pub(crate) fn append(
         &self,
-        partition: Position,
+        partition: TopicPartition,
         record: Record,
         principal: Arc<str>,
     ) -> impl Future<Output = Result<Location>> + use<> {
-        let (name, index) = &partition;
+        let TopicPartition {
+            topic: name,
+            partition: index,
+        } = &partition;
         let mut queues = lock(&self.queues);
         let topic = queues.entry(Arc::clone(name)).or_default();
 
@@ -174,7 +179,7 @@ impl Appender {
 /// The task that writes the records of one partition, in order.
 struct PartitionWriter {
     environment: Arc<Environment>,
-    partition: Position,
+    partition: TopicPartition,
     producer: Arc<OnceCell<BackgroundProducer>>,
 }
 
@@ -192,7 +197,7 @@ impl PartitionWriter {
             let mut rounds = vec![Vec::from_iter(waiting.drain(..count))];
 
             if let Err(error) = self.write_all(&mut rounds).await {
-                let (topic, partition) = &self.partition;
+                let TopicPartition { topic, partition } = &self.partition;
                 tracing::warn!(topic = &**topic, partition, %error, "cannot write MQTT records");
 
                 // Fail all later records too. They must not overtake the failed records, which

@@ -19,7 +19,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Consumer, Record, Tokio, TransactionConfig, TransactionalProducer};
+use tailwater_client::{
+    Consumer, Record, Tokio, TopicPartition, TransactionConfig, TransactionalProducer,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -121,7 +123,7 @@ impl StateProducer {
     /// From here on, the transaction holds up all instances, so it must not wait for another
     /// partition.
     pub(super) async fn write_state(&mut self, records: Vec<Record>) -> Result<i64> {
-        let partition = (STATE_TOPIC.into(), 0);
+        let partition = TopicPartition::new(STATE_TOPIC, 0);
         let mut offsets = Vec::new();
         for delivery in self.open().send_batch(&partition, records).await? {
             offsets.push(location_of(delivery.await?)?.offset);

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{Client, Position, Tokio, Topic, partition_of_key};
+use tailwater_client::{Client, Tokio, Topic, TopicPartition, partition_of_key};
 use tailwater_feed::ensure_topic;
 use tailwater_service::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
@@ -36,8 +36,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn position(&self) -> Position {
-        (Arc::clone(&self.topic.name), self.index)
+    pub(super) fn position(&self) -> TopicPartition {
+        TopicPartition::new(Arc::clone(&self.topic.name), self.index)
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) struct StalledPartitions {
     environment: Arc<Environment>,
     instance: InstanceId,
     /// The stalled partitions, each with whether its probe is running.
-    partitions: Mutex<HashMap<Position, bool>>,
+    partitions: Mutex<HashMap<TopicPartition, bool>>,
     probes: Semaphore,
 }
 
@@ -180,11 +180,10 @@ impl StalledPartitions {
         })
     }
 
-    pub(super) fn insert(&self, partition: Position) {
-        let (topic, index) = &partition;
+    pub(super) fn insert(&self, partition: TopicPartition) {
         tracing::warn!(
-            topic = &**topic,
-            partition = *index,
+            topic = &*partition.topic,
+            partition = partition.partition,
             "a partition has stalled an MQTT transaction"
         );
         lock(&self.partitions).entry(partition).or_default();
@@ -211,17 +210,16 @@ impl StalledPartitions {
         }
 
         match unavailable {
-            Some((topic, index)) => Err(MqttError::unavailable(format!(
-                "partition {topic}-{index} accepts no writes"
+            Some(partition) => Err(MqttError::unavailable(format!(
+                "partition {partition} accepts no writes"
             ))),
             None => Ok(()),
         }
     }
 
-    async fn probe(self: Arc<Self>, partition: Position) {
+    async fn probe(self: Arc<Self>, partition: TopicPartition) {
         let _turn = self.probes.acquire().await;
-        let (topic, index) = &partition;
-        let id = format!("{RESOURCE_PREFIX}{}.probe.{topic}-{index}", self.instance);
+        let id = format!("{RESOURCE_PREFIX}{}.probe.{partition}", self.instance);
         let probe = async {
             let mut client = self.environment.connect().await?;
             Ok::<_, MqttError>(client.probe_partition(&id, &partition).await?)

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Position, Record, TransactionalProducer};
+use tailwater_backoff::Backoff;
+use tailwater_client::{Record, TopicPartition, TransactionalProducer};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -116,25 +117,26 @@ impl Transactions {
     /// Commits a write. After an error other than [`MqttError::Rejected`], the outcome is unknown.
     /// The next connection with this client ID learns it by reading the stored session.
     pub(crate) fn submit(&self, write: AtomicWrite) -> impl Future<Output = Result<()>> + use<> {
-        self.clone().commit(Arc::new(write))
+        self.clone().commit_with_retries(Arc::new(write))
     }
 
-    async fn commit(self, write: Arc<AtomicWrite>) -> Result<()> {
+    async fn commit_with_retries(self, write: Arc<AtomicWrite>) -> Result<()> {
         let queue = if write.messages.is_empty() {
             &self.without_messages
         } else {
             &self.with_messages
         };
         let deadline = Instant::now() + KAFKA_TIMEOUT;
-        let mut stall_timeout = STALL_TIMEOUT_MIN;
+        let mut stall_timeouts = Backoff::new(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX);
 
         loop {
             // Wait until all partitions of the write are available.
             let targets = self.topics.locate_all(&write.messages).await?;
             let available = self.stalled.check(&targets);
             if Instant::now() >= deadline {
-                let (client_id, _) = split_session_name(write.claim.name());
+                let client_id = split_session_name(write.claim.name()).client_id;
                 tracing::debug!(client_id, "an MQTT write has timed out");
+                // If a partition is the cause, report that rather than the timeout.
                 available?;
                 return Err(MqttError::unavailable("the write has timed out"));
             }
@@ -148,13 +150,12 @@ impl Transactions {
             _ = queue.send(Attempt {
                 write: Arc::clone(&write),
                 targets,
-                stall_timeout,
+                stall_timeout: stall_timeouts.next_delay(),
                 outcome,
             });
             if finished.await? == Outcome::Committed {
                 return Ok(());
             }
-            stall_timeout = STALL_TIMEOUT_MAX.min(2 * stall_timeout);
         }
     }
 
@@ -187,7 +188,7 @@ impl From<MqttError> for Failure {
 }
 
 /// The locations of a round's messages, in order within each partition.
-type Locations = BTreeMap<Position, std::vec::IntoIter<Location>>;
+type Locations = BTreeMap<TopicPartition, std::vec::IntoIter<Location>>;
 
 /// The task that commits the writes of one queue.
 struct TransactionWriter {
@@ -234,7 +235,8 @@ impl TransactionWriter {
                 continue;
             }
 
-            // Commit. After a failure, wait for the abort only if the brokers are responsive.
+            // Commit. After a failure, wait for the abort if the brokers are responsive, and
+            // otherwise abandon the transaction without waiting.
             let committed = Box::pin(self.commit(&round)).await;
             match &committed {
                 Ok(()) => {}
@@ -314,7 +316,7 @@ async fn write_messages(
 
     // Wait for the acknowledgements of all partitions, with one deadline.
     let deadline = Instant::now() + stall_timeout;
-    let count = sent.len();
+    let partition_count = sent.len();
     let mut written = Locations::new();
     for (deliveries, partition) in sent {
         let acknowledged = async {
@@ -332,7 +334,7 @@ async fn write_messages(
             Err(_) => stalled.insert(partition),
         }
     }
-    Ok((written.len() == count).then_some(written))
+    Ok((written.len() == partition_count).then_some(written))
 }
 
 /// Returns the names and IDs of the topics of a round's retained messages.

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tailwater_client::OffsetQuery;
-use tailwater_feed::{Event, FeedError, Position, RawFormat};
+use tailwater_feed::{Event, FeedError, PartitionRecord, Position, RawFormat};
 use tailwater_service::{GaugeGuard, MemoryReservation, reserve_memory};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
@@ -151,7 +151,8 @@ impl Subscriptions {
         kind: SubscriptionKind,
         names: Vec<String>,
     ) -> Result<Vec<Reply>> {
-        // If `prepare` fails, nothing needs the topics that it has begun to follow.
+        // Drop the unused topics before returning an error, because a failed `prepare` may have
+        // begun to follow some.
         let prepared = self.prepare(user, kind, &names).await;
         self.drop_unused_topics();
         let mut added = prepared?;
@@ -294,7 +295,8 @@ impl Subscriptions {
             ))
         });
 
-        // Copy the name into a new allocation, because its reference count has a meaning.
+        // Copy the name into a new allocation, so that its reference count includes only this
+        // connection's uses. See `FollowedTopic::name`.
         let name = Arc::<str>::from(&**topic);
         self.topics.push(FollowedTopic {
             name: Arc::clone(&name),
@@ -368,7 +370,7 @@ impl Subscriptions {
         for event in user.audited("Read", topic, next.events)? {
             consume_budget().await;
             let Some(bytes) = event.record else { continue };
-            let Ok((partition, record)) = RawFormat::decode(bytes) else {
+            let Ok(PartitionRecord { partition, record }) = RawFormat::decode(bytes) else {
                 user.gateway.metrics.dropped_messages.inc();
                 continue;
             };

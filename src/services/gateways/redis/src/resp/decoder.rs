@@ -56,7 +56,9 @@ impl Decoder {
         input: &mut &[u8],
         bytes_max: usize,
     ) -> Result<Option<Vec<Bytes>>> {
-        while let Some((line, mut rest)) = split_line(input, bytes_max.min(LINE_BYTES_MAX))? {
+        while let Some(FirstLine { line, mut rest }) =
+            split_line(input, bytes_max.min(LINE_BYTES_MAX))?
+        {
             match (self.missing_arguments, line) {
                 // An array's header. An empty or null array is skipped.
                 (0, [b'*', count @ ..]) => {
@@ -94,15 +96,22 @@ impl Decoder {
     }
 }
 
-/// Returns the first line without its ending, and what follows it.
-fn split_line(input: &[u8], bytes_max: usize) -> Result<Option<(&[u8], &[u8])>> {
+/// Input that is split after its first line.
+struct FirstLine<'a> {
+    /// The line without its ending.
+    line: &'a [u8],
+    rest: &'a [u8],
+}
+
+/// Splits off the first line, if it is complete.
+fn split_line(input: &[u8], bytes_max: usize) -> Result<Option<FirstLine<'_>>> {
     match memchr::memchr(b'\n', &input[..input.len().min(bytes_max)]) {
         Some(end) => {
             let line = &input[..end];
-            Ok(Some((
-                line.strip_suffix(b"\r").unwrap_or(line),
-                &input[end + 1..],
-            )))
+            Ok(Some(FirstLine {
+                line: line.strip_suffix(b"\r").unwrap_or(line),
+                rest: &input[end + 1..],
+            }))
         }
         None if input.len() < bytes_max => Ok(None),
         None => Err(Protocol("too big inline request")),

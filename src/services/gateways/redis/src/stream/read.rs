@@ -87,7 +87,13 @@ impl Cursor {
         let subscription = user.subscription(&self.name.topic, OffsetQuery::Latest);
         let mut subscriber = subscription.subscribe(subscription.locate().await?)?;
         let partition = self.name.partition() as usize;
-        while subscriber.position().offsets().get(partition) <= Some(&self.next_offset()) {
+
+        // Also keep waiting while the feed does not have the partition.
+        let has_nothing_new = |feed_offsets: &[i64]| {
+            let feed_offset = feed_offsets.get(partition);
+            feed_offset.is_none_or(|&offset| offset <= self.next_offset())
+        };
+        while has_nothing_new(subscriber.position().offsets()) {
             subscriber.next(&subscription).await?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{OffsetQuery, Record, Topic, Undecodable};
+use tailwater_client::{OffsetLookup, OffsetQuery, Record, Topic, Undecodable};
 use tailwater_feed::{FeedError, decode_queue};
 use tokio::time::Instant;
 
@@ -61,7 +61,11 @@ impl<'a> Snapshot<'a> {
     /// Returns the partition's current offset for a query.
     pub(super) async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
         let mut client = self.user.caller.client().await?;
-        let query = [(Arc::clone(&self.topic.name), self.partition, at)];
+        let query = [OffsetLookup::new(
+            Arc::clone(&self.topic.name),
+            self.partition,
+            at,
+        )];
         let found = Box::pin(client.offsets_or_end(&query)).await;
         Ok(self.user.audited("Read", &self.topic.name, found)?[0])
     }

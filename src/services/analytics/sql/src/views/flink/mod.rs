@@ -87,6 +87,15 @@ fn declaration(field: &Field) -> QueryResult<String> {
     Ok(format!("{} {}", quoted(field.name()), flink_type(field)?))
 }
 
+/// Which records of a topic are the rows of its table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TableKind {
+    /// Every record is a row.
+    Stream,
+    /// Only the latest record of each key is a row.
+    Upsert,
+}
+
 /// A `CREATE TABLE` statement for a topic.
 #[derive(Clone)]
 struct KafkaTable {
@@ -127,7 +136,8 @@ impl KafkaTable {
 
     /// Declares the whole key of a record as the text column `name`. A view's own key columns
     /// cannot serve as Flink's primary key, because they can be null.
-    fn set_key(&mut self, name: &str, is_upsert: bool) {
+    fn set_key(&mut self, name: &str, kind: TableKind) {
+        let is_upsert = kind == TableKind::Upsert;
         let constraint = if is_upsert {
             " PRIMARY KEY NOT ENFORCED"
         } else {
@@ -165,7 +175,7 @@ struct Source<'a> {
     /// The columns that the query names or reads.
     fields: Vec<FieldRef>,
     /// The column that needs a watermark.
-    time: Option<&'a str>,
+    time_column: Option<&'a str>,
 }
 
 impl Source<'_> {
@@ -194,9 +204,12 @@ impl Source<'_> {
         }
 
         let mut table = KafkaTable::new(topic, query, is_upsert);
-        let mut in_value = Vec::new();
+        let mut value_columns = Vec::new();
         if is_upsert {
-            table.set_key(if stored.is_view { RECORD_KEY } else { "_key" }, true);
+            table.set_key(
+                if stored.is_view { RECORD_KEY } else { "_key" },
+                TableKind::Upsert,
+            );
         } else if spec.start == StartPosition::Latest {
             table.set("scan.startup.mode", "latest-offset");
         } else {
@@ -209,7 +222,7 @@ impl Source<'_> {
         for field in &self.fields {
             match (field.name().as_str(), stored.is_view) {
                 ("_key", false) if is_upsert => {}
-                ("_key", false) => table.set_key("_key", false),
+                ("_key", false) => table.set_key("_key", TableKind::Stream),
                 (name @ ("_timestamp" | "_partition" | "_offset"), false) => {
                     table.elements.push(format!(
                         "{} METADATA FROM '{}' VIRTUAL",
@@ -220,8 +233,10 @@ impl Source<'_> {
                 (name @ ("_value" | "_headers"), false) => {
                     return untranslatable(format_args!("column {name}"));
                 }
-                (name, _) if self.time == Some(name) => in_value.push((name, TIMESTAMP.to_owned())),
-                (name, _) => in_value.push((name, flink_type(field)?)),
+                (name, _) if self.time_column == Some(name) => {
+                    value_columns.push((name, TIMESTAMP.to_owned()))
+                }
+                (name, _) => value_columns.push((name, flink_type(field)?)),
             }
         }
 
@@ -229,12 +244,12 @@ impl Source<'_> {
         // undecoded. Only a stream needs `raw`.
         let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
         let watermark = self
-            .time
+            .time_column
             .map(|column| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(column)));
-        let mut raw = self.raw_table(table.clone(), &in_value);
+        let mut raw = self.raw_table(table.clone(), &value_columns);
         raw.elements.extend(watermark.clone());
         table.elements.extend(
-            in_value
+            value_columns
                 .iter()
                 .map(|(name, data_type)| format!("{} {data_type}", quoted(name)))
                 .chain(watermark),
@@ -265,15 +280,15 @@ impl Source<'_> {
     }
 
     /// Completes a table that reads a topic's tombstones: adds the undecoded value, and a null for
-    /// each name and type in `in_value`.
-    fn raw_table(&self, mut table: KafkaTable, in_value: &[(&str, String)]) -> KafkaTable {
+    /// each name and type in `value_columns`.
+    fn raw_table(&self, mut table: KafkaTable, value_columns: &[(&str, String)]) -> KafkaTable {
         table.set("value.format", "raw");
         table.elements.push("`_value` STRING".to_owned());
-        for (name, data_type) in in_value {
+        for (name, data_type) in value_columns {
             // Flink does not allow a null event time. If the record has no time, cast a text that
             // is no timestamp. That fails the Flink job with a readable error, instead of putting
             // the row into a wrong window.
-            let value = if self.time == Some(name) {
+            let value = if self.time_column == Some(name) {
                 format!(
                     "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', \
                      ''), 'a record has no event time')",
@@ -345,7 +360,7 @@ pub(crate) async fn write_statements(
             stored,
             is_latest: *is_latest,
             fields,
-            time: translation.time_columns.get(topic).map(String::as_str),
+            time_column: translation.time_columns.get(topic).map(String::as_str),
         };
         statements.extend(source.statements(name, spec, query)?);
     }
@@ -397,7 +412,7 @@ fn sink_statements(
             format!("'{}' VALUE {}", column.replace('\'', "''"), quoted(column))
         });
         casts.push(format!("JSON_OBJECT({})", comma_separated(members)));
-        sink.set_key(RECORD_KEY, true);
+        sink.set_key(RECORD_KEY, TableKind::Upsert);
     }
 
     let names = comma_separated(fields.iter().map(|field| quoted(field.name())));

@@ -60,6 +60,7 @@ pub(super) struct Translation {
     /// The names of the columns of all topics, and of the aliases seen so far. In `GROUP BY`, such
     /// a name does not refer to a later alias that is spelled the same.
     columns: BTreeSet<String>,
+    /// Whether the query calls `sum` anywhere. Any division might then be that of a sum.
     has_sum: bool,
 }
 
@@ -245,6 +246,14 @@ fn translate_cast_type(data_type: &DataType) -> QueryResult<DataType> {
     })
 }
 
+/// A translated call of a window function.
+struct WindowTable {
+    /// The call in Flink's SQL.
+    sql: String,
+    /// The topic that the function reads.
+    topic: String,
+}
+
 impl Translation {
     /// Makes `column` the event time of a topic. In Flink, a table can have only one.
     fn set_time(&mut self, topic: &str, column: String) -> QueryResult<()> {
@@ -259,9 +268,8 @@ impl Translation {
         Ok(())
     }
 
-    /// Translates a call of `tumble`, `hop` or `session`. Returns the SQL of Flink's window
-    /// function, and the topic that it reads.
-    fn window(&mut self, mut call: WindowCall) -> QueryResult<(String, String)> {
+    /// Translates a call of `tumble`, `hop` or `session`.
+    fn window(&mut self, mut call: WindowCall) -> QueryResult<WindowTable> {
         let time = if let Expr::Cast { expr, .. } = &call.time {
             expr
         } else {
@@ -298,7 +306,7 @@ impl Translation {
             quoted(&time)
         );
         self.set_time(&topic, time)?;
-        Ok((sql, topic))
+        Ok(WindowTable { sql, topic })
     }
 
     /// Translates an item of `FROM`, and records its topic.
@@ -314,20 +322,29 @@ impl Translation {
                 let replacement = if let Some(call) = window {
                     // The query may qualify columns with the topic's name, so that becomes the
                     // alias.
-                    let (sql, topic) = self.window(call)?;
+                    let WindowTable { sql, topic } = self.window(call)?;
                     alias.get_or_insert(TableAlias {
                         explicit: true,
                         name: quoted(&topic),
                         columns: Vec::new(),
                         at: None,
                     });
-                    self.add_table(topic, false);
+                    self.add_table(TableSource {
+                        topic,
+                        is_latest: false,
+                    });
                     Ident::new(sql)
                 } else if let Some(latest) = arguments {
                     // The only other table function in a view is `latest`.
-                    self.add_table(comma_separated(latest.args).replace('\'', ""), true)
+                    self.add_table(TableSource {
+                        topic: comma_separated(latest.args).replace('\'', ""),
+                        is_latest: true,
+                    })
                 } else {
-                    self.add_table(plain?.table, false)
+                    self.add_table(TableSource {
+                        topic: plain?.table,
+                        is_latest: false,
+                    })
                 };
                 *name = vec![replacement].into();
                 alias
@@ -342,14 +359,14 @@ impl Translation {
     }
 
     /// Records that the query reads a topic, and returns the name of its table in Flink.
-    fn add_table(&mut self, topic: String, is_latest: bool) -> Ident {
-        let name = if is_latest {
-            format!("latest({topic})")
+    fn add_table(&mut self, source: TableSource) -> Ident {
+        let name = if source.is_latest {
+            format!("latest({})", source.topic)
         } else {
-            topic.clone()
+            source.topic.clone()
         };
         let quoted_name = quoted(&name);
-        self.tables.insert(name, TableSource { topic, is_latest });
+        self.tables.insert(name, source);
         quoted_name
     }
 

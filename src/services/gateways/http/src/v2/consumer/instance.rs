@@ -6,14 +6,13 @@
 //! returned, or the offset to which the client has moved it. Fetched records are never kept for a
 //! later request, so committing the positions is always safe.
 //!
-//! The Kafka client's type `Position` is a topic and a partition, and `Committed` maps those to
-//! offsets.
+//! The Kafka client's type `Committed` maps partitions to offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Committed, Consumer, OffsetQuery, Position, Tokio};
+use tailwater_client::{Committed, Consumer, OffsetLookup, OffsetQuery, Tokio, TopicPartition};
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +61,7 @@ impl ManualAssignment {
     /// starts at its committed offset, or else at the configured start.
     async fn assign(
         &mut self,
-        partitions: Vec<Position>,
+        partitions: Vec<TopicPartition>,
         config: &InstanceConfig,
     ) -> Result<(), ProxyError> {
         self.auto_commit(config).await?;
@@ -78,8 +77,8 @@ impl ManualAssignment {
 
         // Change the consumer only after everything that can fail.
         self.consumer.clear();
-        for ((topic, index), offset) in offsets {
-            self.consumer.assign(&topic, index, offset);
+        for (name, offset) in offsets {
+            self.consumer.assign(&name.topic, name.partition, offset);
         }
         Ok(())
     }
@@ -88,19 +87,23 @@ impl ManualAssignment {
 /// Turns each target into an offset, with one request for all queries.
 async fn resolve(
     consumer: &mut Consumer<Tokio>,
-    targets: BTreeMap<Position, SeekTarget>,
+    targets: BTreeMap<TopicPartition, SeekTarget>,
 ) -> Result<Committed, ProxyError> {
     let mut offsets = Committed::new();
     let mut queries = Vec::new();
-    for ((topic, index), target) in targets {
+    for (name, target) in targets {
         match target {
-            SeekTarget::Offset(offset) => drop(offsets.insert((topic, index), offset)),
-            SeekTarget::Query(query) => queries.push((topic, index, query)),
+            SeekTarget::Offset(offset) => drop(offsets.insert(name, offset)),
+            SeekTarget::Query(query) => {
+                queries.push(OffsetLookup::new(name.topic, name.partition, query));
+            }
         }
     }
 
     let found = consumer.client().offsets_or_end(&queries).await?;
-    let partitions = queries.into_iter().map(|(topic, index, _)| (topic, index));
+    let partitions = queries
+        .into_iter()
+        .map(|lookup| TopicPartition::new(lookup.topic, lookup.partition));
     offsets.extend(partitions.zip(found));
     Ok(offsets)
 }
@@ -160,7 +163,10 @@ impl Instance {
         }
     }
 
-    pub(super) async fn assign(&mut self, partitions: Vec<Position>) -> Result<(), ProxyError> {
+    pub(super) async fn assign(
+        &mut self,
+        partitions: Vec<TopicPartition>,
+    ) -> Result<(), ProxyError> {
         if partitions.is_empty() {
             return self.unsubscribe().await;
         }
@@ -206,22 +212,22 @@ impl Instance {
     /// Moves all of the positions, or none if it fails.
     pub(super) async fn seek(
         &mut self,
-        targets: BTreeMap<Position, SeekTarget>,
+        targets: BTreeMap<TopicPartition, SeekTarget>,
     ) -> Result<(), ProxyError> {
         let consumer = self.consumer().await?;
         let assigned = consumer.as_deref().map(Consumer::positions);
         let is_assigned =
             |partition| assigned.is_some_and(|positions| positions.contains_key(partition));
-        if let Some((topic, index)) = targets.keys().find(|partition| !is_assigned(*partition)) {
+        if let Some(partition) = targets.keys().find(|partition| !is_assigned(*partition)) {
             return Err(ProxyError::IllegalState(format!(
-                "{topic}-{index} is not assigned to this instance; a subscription gets its \
+                "{partition} is not assigned to this instance; a subscription gets its \
                  partitions during a read"
             )));
         }
 
         if let Some(consumer) = consumer {
-            for ((topic, index), offset) in resolve(consumer, targets).await? {
-                consumer.assign(&topic, index, offset);
+            for (name, offset) in resolve(consumer, targets).await? {
+                consumer.assign(&name.topic, name.partition, offset);
             }
         }
         Ok(())

@@ -4,8 +4,7 @@
 //! requests. It subscribes the instance to topics or assigns it partitions, and then polls its
 //! `/records`. The instances live in this process, in the `table`, and only the credentials
 //! (*login*) that created an instance can find it. Each handler parses its request, locks the
-//! [`Target`] instance, and calls one of the methods of [`Instance`]. The Kafka client's type
-//! `Position` is a topic and a partition.
+//! [`Target`] instance, and calls one of the methods of [`Instance`].
 
 mod config;
 mod instance;
@@ -26,7 +25,7 @@ use axum::{Extension, Router};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tailwater_client::{Committed, OffsetQuery, Position};
+use tailwater_client::{Committed, OffsetQuery, TopicPartition};
 use tailwater_feed::api::error::ApiError;
 use tailwater_service::{Caller, Quota, WorkerPool, with_permit};
 use tokio::time::Instant;
@@ -49,7 +48,8 @@ const USER_READS_MAX: usize = 160;
 struct ConsumerState {
     http: Arc<HttpState>,
     instances: InstanceTable,
-    /// The quota of reads. A read counts until its response has been sent.
+    /// The quota of reads, which are requests for `/records`. A read counts until its response has
+    /// been sent.
     reads: Quota<String>,
     is_tls: bool,
 }
@@ -249,11 +249,11 @@ struct RequestPartition {
 }
 
 /// Returns the distinct partitions that a body lists.
-fn partitions(body: &RequestBody) -> Result<Vec<Position>, ProxyError> {
+fn partitions(body: &RequestBody) -> Result<Vec<TopicPartition>, ProxyError> {
     let listed = body.required::<PartitionsRequest>()?.partitions.0;
     let distinct: BTreeSet<_> = listed
         .into_iter()
-        .map(|listed| (listed.topic, listed.partition))
+        .map(|listed| TopicPartition::new(listed.topic, listed.partition))
         .collect();
     Ok(distinct.into_iter().collect())
 }
@@ -266,7 +266,8 @@ async fn assign(Target(target): Target, body: RequestBody) -> Result<StatusCode,
 
 async fn assignments(Target(target): Target) -> Result<Response, ProxyError> {
     let partitions = target.lock().await?.positions().await?.into_keys();
-    let partitions = partitions.map(|(topic, index)| json!({ "topic": topic, "partition": index }));
+    let partitions =
+        partitions.map(|name| json!({ "topic": name.topic, "partition": name.partition }));
     Ok(json_response(
         &json!({ "partitions": partitions.collect::<Value>() }),
     ))
@@ -282,14 +283,14 @@ struct RequestOffset {
 
 impl RequestOffset {
     /// Returns the partition, and the offset plus `increment`.
-    fn into_entry(self, increment: i64) -> Result<(Position, i64), ProxyError> {
+    fn into_entry(self, increment: i64) -> Result<(TopicPartition, i64), ProxyError> {
         if self.metadata.is_some_and(|metadata| !metadata.is_empty()) {
             return Err(ProxyError::Invalid(
                 "offset metadata is not supported".to_owned(),
             ));
         }
         match self.offset.checked_add(increment) {
-            Some(offset @ 0..) => Ok(((self.topic, self.partition), offset)),
+            Some(offset @ 0..) => Ok((TopicPartition::new(self.topic, self.partition), offset)),
             _ => Err(ProxyError::Invalid(format!(
                 "offset {} is out of range",
                 self.offset
@@ -327,7 +328,10 @@ async fn seek(Target(target): Target, body: RequestBody) -> Result<StatusCode, P
         let time = requested.timestamp.parse::<jiff::Timestamp>();
         let time = time.map_err(|error| ProxyError::Invalid(format!("timestamp: {error}")))?;
         let query = SeekTarget::Query(OffsetQuery::At(time.as_millisecond()));
-        targets.insert((requested.topic, requested.partition), query);
+        targets.insert(
+            TopicPartition::new(requested.topic, requested.partition),
+            query,
+        );
     }
 
     Box::pin(target.lock().await?.seek(targets)).await?;
@@ -396,10 +400,9 @@ async fn committed(
 
     let offsets = partitions.iter().filter_map(|partition| {
         let commit = commits.get(partition)?;
-        let (topic, index) = partition;
         Some(json!({
-            "topic": topic,
-            "partition": index,
+            "topic": partition.topic,
+            "partition": partition.partition,
             "offset": commit.offset,
             "metadata": commit.metadata.as_deref().unwrap_or_default(),
         }))
@@ -409,9 +412,14 @@ async fn committed(
     ))
 }
 
-/// Returns a read's timeout and `max_bytes`. As in Confluent's proxy, a parameter below 1 counts as
-/// absent.
-fn read_params(query: &str, configured: Option<Duration>) -> Result<(Duration, usize), ProxyError> {
+/// The query parameters of a read, with their defaults and limits applied.
+struct ReadParams {
+    timeout: Duration,
+    max_bytes: usize,
+}
+
+/// Parses a read's parameters. As in Confluent's proxy, a parameter below 1 counts as absent.
+fn read_params(query: &str, configured: Option<Duration>) -> Result<ReadParams, ProxyError> {
     let positive = |name: &str| {
         let found = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
         match found.map(|(_, value)| value.parse::<i64>()).transpose() {
@@ -428,10 +436,10 @@ fn read_params(query: &str, configured: Option<Duration>) -> Result<(Duration, u
         (None, None) => READ_TIMEOUT_DEFAULT,
     };
     let max_bytes = positive("max_bytes")?.and_then(|bytes| usize::try_from(bytes).ok());
-    Ok((
-        timeout.min(READ_TIMEOUT_MAX),
-        max_bytes.unwrap_or(usize::MAX),
-    ))
+    Ok(ReadParams {
+        timeout: timeout.min(READ_TIMEOUT_MAX),
+        max_bytes: max_bytes.unwrap_or(usize::MAX),
+    })
 }
 
 /// Waits for records, and responds with a JSON array of them.
@@ -453,7 +461,8 @@ async fn read(
         return Err(ProxyError::FormatMismatch(format));
     }
 
-    let (timeout, max_bytes) = read_params(&query.unwrap_or_default(), config.request_timeout)?;
+    let ReadParams { timeout, max_bytes } =
+        read_params(&query.unwrap_or_default(), config.request_timeout)?;
     let limits = ReadLimits {
         deadline: started + timeout,
         min_bytes: config.min_bytes,
@@ -476,7 +485,7 @@ mod tests {
     #[test]
     fn read_timeout_is_the_shortest_that_is_given() {
         let ms = Duration::from_millis;
-        let timeout = |query, configured| read_params(query, configured).unwrap().0;
+        let timeout = |query, configured| read_params(query, configured).unwrap().timeout;
         assert_eq!(timeout("timeout=-1", None), READ_TIMEOUT_DEFAULT);
         assert_eq!(timeout("timeout=5000", None), ms(5000));
         assert_eq!(timeout("timeout=5000", Some(ms(70))), ms(70));

@@ -13,9 +13,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use serde_json::value::RawValue;
-use tailwater_client::{Committed, Consumer, Fetched, Record, Tokio};
+use tailwater_client::{Committed, Consumer, Fetched, Record, Tokio, TopicPartition};
 use tailwater_feed::decode_queue;
-use tailwater_schema::{RegistryClient, RegistryError, schema_id_header, split_schema_id};
+use tailwater_schema::{
+    RegistryClient, RegistryError, SchemaPayload, schema_id_header, split_schema_id,
+};
 use tailwater_service::{Caller, WorkerPool};
 use tokio::time::Instant;
 
@@ -91,7 +93,7 @@ impl Decoder {
                 let name = schema_id_header(is_key).as_bytes();
                 let header = record.headers.iter().rfind(|header| header.key == name);
                 let header = header.and_then(|header| header.value.as_deref());
-                let Some((id, payload)) = split_schema_id(bytes, header) else {
+                let Some(SchemaPayload { id, payload }) = split_schema_id(bytes, header) else {
                     return Err(undecodable(&"it has no schema id"));
                 };
                 let found = registry.schema(id);
@@ -153,7 +155,7 @@ fn render(
     let mut failure = None;
 
     for from in fetched {
-        let partition = (Arc::clone(&from.topic), from.partition);
+        let partition = TopicPartition::new(Arc::clone(&from.topic), from.partition);
         // The first record that the Kafka client itself could not decode.
         let undecodable = from.undecodable.first();
 
@@ -215,8 +217,8 @@ struct Rewind<'a> {
 
 impl Drop for Rewind<'_> {
     fn drop(&mut self) {
-        for ((topic, index), offset) in &self.unreturned {
-            self.consumer.assign(topic, *index, *offset);
+        for (name, offset) in &self.unreturned {
+            self.consumer.assign(&name.topic, name.partition, *offset);
         }
         self.consumer.release_buffers();
     }
@@ -251,7 +253,7 @@ pub(super) async fn read_records(
             };
 
             // Until the response is ready, every fetched record counts as not returned.
-            let partition = (Arc::clone(&from.topic), from.partition);
+            let partition = TopicPartition::new(Arc::clone(&from.topic), from.partition);
             rewind.unreturned.entry(partition).or_insert(first);
             bytes += from.records.iter().map(stored_bytes).sum::<usize>();
             memory += from.records.iter().map(memory_bytes).sum::<usize>();
@@ -323,7 +325,7 @@ mod tests {
         let unreturned = rendered.unreturned.into_iter();
         (
             records.iter().map(|it| it["value"].clone()).collect(),
-            unreturned.map(|((_, index), at)| (index, at)).collect(),
+            unreturned.map(|(name, at)| (name.partition, at)).collect(),
         )
     }
 
