@@ -26,8 +26,9 @@ pub(crate) struct OffsetMap {
 impl OffsetMap {
     /// Creates a map sized for `keys_max` keys, using at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize, keys_max: u64, secret: [u64; 2]) -> Self {
-        let wanted = usize::try_from(keys_max.saturating_mul(4) / 3).unwrap_or(usize::MAX);
-        let slots = (bytes_max / SLOT_BYTES).min(wanted.saturating_add(2));
+        // The map takes three keys for every four slots.
+        let wanted = usize::try_from(keys_max.div_ceil(3).saturating_mul(4)).unwrap_or(usize::MAX);
+        let slots = (bytes_max / SLOT_BYTES).min(wanted);
         Self {
             slots: vec![[0; 3]; slots.max(SLOTS_MIN)],
             len: 0,
@@ -41,7 +42,8 @@ impl OffsetMap {
 
     fn hash(&self, key: &[u8]) -> [u64; 2] {
         self.secret.map(|secret| {
-            // SipHash over a secret prefix and the key.
+            // SipHash over a secret prefix and the key. The second word of the prefix is the secret
+            // again, scrambled with an arbitrary constant.
             let mut hasher = std::hash::DefaultHasher::new();
             hasher.write_u64(secret);
             hasher.write_u64(secret.rotate_left(32) ^ 0x5bd1_e995);
@@ -116,6 +118,16 @@ mod tests {
         for key in 0..90_i64 {
             let key = key.to_le_bytes();
             assert_eq!(map.newest(&key), model.get(&key).copied());
+        }
+    }
+
+    #[test]
+    fn holds_as_many_keys_as_it_was_sized_for() {
+        for keys_max in 0..200_u64 {
+            let mut map = OffsetMap::new(1 << 20, keys_max, [1, 2]);
+            for key in 0..keys_max {
+                assert!(map.put(&key.to_le_bytes(), 0), "key {key} of {keys_max}");
+            }
         }
     }
 
