@@ -106,6 +106,11 @@ pub(crate) fn write_output(
             let is_terminal = device.is_terminal();
             write_stream(device, is_terminal, fill)
         }
+        // Replace the target of a symbolic link, and not the link, which may be `/dev/stdout`.
+        Some(path) if path.is_symlink() => {
+            let target = path.canonicalize();
+            write_atomically(&target.with_context(|| path.display().to_string())?, fill)
+        }
         Some(path) => write_atomically(path, fill),
     }
 }
@@ -360,12 +365,12 @@ impl Import {
 fn send(
     producer: &mut Producer<Thread>,
     topic: &str,
-    lines: impl Iterator<Item = (usize, std::io::Result<String>)>,
+    mut lines: impl Iterator<Item = (usize, std::io::Result<String>)>,
     is_export: bool,
     records: &mut u64,
 ) -> anyhow::Result<()> {
     let topic: Arc<str> = Arc::from(topic);
-    for (number, line) in lines {
+    while let Some((number, line)) = lines.next() {
         let line = line?;
         if is_export && line.starts_with("{\"exported\":") {
             let trailer: Value = serde_json::from_str(&line)?;
@@ -375,7 +380,7 @@ fn send(
                 "record count mismatch: the file's trailer says {}",
                 counted(&trailer["exported"], "record")
             );
-            return Ok(());
+            return check_end(lines);
         }
 
         let InputRecord { partition, record } =
@@ -387,5 +392,18 @@ fn send(
         !is_export,
         "the file is truncated: its trailer line is missing"
     );
+    Ok(())
+}
+
+/// Fails unless all `lines` after an export's trailer are blank, because they would not be
+/// imported.
+fn check_end(lines: impl Iterator<Item = (usize, std::io::Result<String>)>) -> anyhow::Result<()> {
+    for (number, line) in lines {
+        anyhow::ensure!(
+            line?.trim().is_empty(),
+            "the file continues at line {number}, after the end of the export: import each export \
+             separately"
+        );
+    }
     Ok(())
 }

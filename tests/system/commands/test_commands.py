@@ -365,6 +365,30 @@ def test_export_import(cli, pytestconfig):
         cli.run("topics", "import", Path(work) / "none", status=1, says="No such file")
 
 
+def test_import_fails_if_lines_follow_the_trailer(cli, work):
+    create(cli, "short")
+    cli.run("produce", "short", stdin=b"a\nb\n")
+    exported = cli.run("topics", "export", "short")
+    file = work / "export"
+
+    file.write_bytes(exported + b"\n")
+    cli.run("topics", "import", file, "--topic", "padded", "-y", says="imported 2 records")
+    file.write_bytes(exported + exported)
+    cli.run("topics", "import", file, "--topic", "joined", "-y", status=1, says="(?s)importing 2 records.*line 5")
+
+
+def test_export_writes_through_a_symbolic_link(cli, work):
+    create(cli, "linked")
+    target = work / "target"
+    target.touch()
+    link = work / "link"
+    link.symlink_to(target)
+
+    cli.run("topics", "export", "linked", "-o", link)
+    assert link.is_symlink()
+    assert target.read_bytes() == cli.run("topics", "export", "linked")
+
+
 def trickle(address, client, topic, partition, seconds):
     """Sends one Produce v3 request byte by byte, spread over `seconds`."""
     text = lambda name: struct.pack(">h", len(name)) + name.encode()
