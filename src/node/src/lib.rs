@@ -16,7 +16,6 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
-    clippy::print_stderr,
     reason = "this crate runs outside the shards"
 )]
 

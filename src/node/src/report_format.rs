@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use clap::Args;
 use serde_json::Value;
+use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
 #[derive(Debug, Args)]
@@ -36,7 +37,7 @@ pub(crate) fn print_output(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe
     {
-        eprintln!("tailwater: cannot write to standard output: {error}");
+        notice!("tailwater: cannot write to standard output: {error}");
         std::process::exit(1);
     }
 }

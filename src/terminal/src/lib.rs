@@ -9,7 +9,6 @@
 //! ```
 #![allow(
     clippy::disallowed_methods,
-    clippy::print_stderr,
     reason = "this crate runs outside the shards"
 )]
 

@@ -32,7 +32,7 @@ use anyhow::bail;
 use tailwater_server::{Engine, PollMode, ServerConfig};
 use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards as shards;
-use tailwater_terminal::counted;
+use tailwater_terminal::{counted, notice};
 
 use crate::boot;
 use crate::report_format::{print_line, print_output};
@@ -107,7 +107,7 @@ pub(crate) fn doctor(
     let settings = boot::settings(line)?;
     let config = boot::server_config(&settings)?;
     for warning in settings.warnings() {
-        eprintln!(
+        notice!(
             "warning: {}: {}",
             warning.key.escape_debug(),
             warning.reason

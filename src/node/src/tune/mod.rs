@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use tailwater_server::ServerConfig;
 use tailwater_settings::CommandLine;
 use tailwater_shards::{IoResource, shards_for_iops};
-use tailwater_terminal::counted;
+use tailwater_terminal::{counted, notice};
 
 use crate::boot;
 use crate::doctor::nearest_existing_dir;
@@ -159,7 +159,7 @@ impl Tune {
     pub(crate) fn run(&self, line: &CommandLine) -> anyhow::Result<()> {
         let system = System::this();
         if let Some(saved) = &self.revert_host {
-            eprintln!(
+            notice!(
                 "restored {}",
                 counted(host::revert(&system, saved)?, "host setting")
             );
@@ -177,7 +177,7 @@ impl Tune {
 
         let measure = |dir| {
             let dir = nearest_existing_dir(dir);
-            eprintln!(
+            notice!(
                 "saturating the disk of {} for {} s",
                 dir.display(),
                 self.seconds
@@ -206,14 +206,14 @@ impl Tune {
         }
 
         if !config.is_pinned && !changes.is_empty() {
-            eprintln!(
+            notice!(
                 "warning: the host settings are meant for pinned shards; remove --no-cpu-pinning \
                  to benefit from them"
             );
         }
         if let Some(saved) = &self.apply_host {
             host::apply(&system, &changes, saved)?;
-            eprintln!(
+            notice!(
                 "applied {}; undo with `tailwater tune --revert-host {}`",
                 counted(changes.len(), "host setting"),
                 saved.display()
