@@ -17,11 +17,17 @@ pub(crate) struct Playground {
     dir: PathBuf,
 }
 
-/// Suggested commands, printed after startup.
-const NEXT_STEPS: &str = "
+/// The port at which the commands look for a broker unless they are given another.
+const DEFAULT_PORT: u16 = 9092;
+
+/// The line above the suggested commands.
+const INTRODUCTION: &str = "
 Playground: producing demo records to the topic `orders`. Everything is deleted on exit. Try in \
-                          another terminal:
-  tailwater consume orders --follow
+                            another terminal:
+";
+
+/// Suggested commands, printed after startup.
+const NEXT_STEPS: &str = "  tailwater consume orders --follow
   tailwater consume orders --tail 5 --jq .value.item
   tailwater top
 ";
@@ -56,6 +62,25 @@ fn remove_stale_directories(parent: &Path) {
 /// Returns the process ID in the name of a playground's directory, or `None` for any other name.
 fn owner_pid(dir_name: &OsStr) -> Option<u32> {
     dir_name.to_str()?.strip_prefix(PREFIX)?.parse().ok()
+}
+
+/// Returns the shell commands that direct the suggested commands to this playground. There are none
+/// if the broker has the default port.
+fn environment_exports(broker: SocketAddr, service_urls: &[ServiceLink]) -> String {
+    if broker.port() == DEFAULT_PORT {
+        return String::new();
+    }
+
+    let mut exports = format!("  export TAILWATER_BOOTSTRAP={broker}\n");
+    for ServiceLink { name, url } in service_urls {
+        let variable = match name.as_str() {
+            "registry" => "TAILWATER_REGISTRY_URL",
+            "analytics" => "TAILWATER_ANALYTICS_URL",
+            _ => continue,
+        };
+        exports += &format!("  export {variable}={url}\n");
+    }
+    exports
 }
 
 impl Playground {
@@ -102,7 +127,8 @@ impl Playground {
             .name("orders".to_owned())
             .spawn(orders)?;
 
-        print_banner(NEXT_STEPS);
+        let exports = environment_exports(addr, service_urls);
+        print_banner(&format!("{INTRODUCTION}{exports}{NEXT_STEPS}"));
         if Self::start_index(service_urls)? {
             print_banner(ANALYTICS_STEPS);
         }
@@ -131,7 +157,10 @@ impl Playground {
 
 impl Drop for Playground {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+        // The directory does not exist if the broker failed before it opened its storage.
+        if let Err(error) = std::fs::remove_dir_all(&self.dir)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
             notice!("cannot delete {}: {error}", self.dir.display());
         }
     }

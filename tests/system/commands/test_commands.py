@@ -377,6 +377,17 @@ def test_import_fails_if_lines_follow_the_trailer(cli, work):
     cli.run("topics", "import", file, "--topic", "joined", "-y", status=1, says="(?s)importing 2 records.*line 5")
 
 
+def test_closed_standard_error_does_not_fail_a_command(cli):
+    create(cli, "unheard")
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    process = cli.start("produce", "unheard", "a value", stderr=write_end)
+    os.close(write_end)
+
+    process.communicate(timeout=60)
+    assert process.returncode == 0
+
+
 def test_export_writes_through_a_symbolic_link(cli, work):
     create(cli, "linked")
     target = work / "target"
@@ -468,6 +479,13 @@ def test_playground(cli):
     process = cli.start("serve", "--playground", "--listen", where, "--admin", admin, "--shards", 1)
     banner = b"".join(iter(process.stdout.readline, b"  tailwater top\n")).decode()
     data = re.search(r"data +(\S+)", banner)[1]
+    assert f"export TAILWATER_BOOTSTRAP={where}\n" in banner, banner
+
+    # A second playground fails on the same port, and reports only that.
+    second = cli.start("serve", "--playground", "--listen", where, "--admin", free_address(), "--shards", 1)
+    _, errors = second.communicate(timeout=60)
+    assert b"cannot listen" in errors and b"cannot delete" not in errors, errors
+
     wait_until("the demo topic has records", lambda: cli.start("consume", "orders", "-b", where).wait() == 0)
     orders = cli.text("consume", "orders", "-n", 2, "--follow", "--jq", ".value.price > 0", "-b", where)
     assert orders == "true\ntrue\n" and Path(data).is_dir(), (orders, data)
