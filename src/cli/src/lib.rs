@@ -453,7 +453,16 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
 /// Returns a hint for a rejected configuration. These errors differ only in Kafka's message.
 fn config_hint(message: &str) -> Option<&'static str> {
     // Each entry is a fragment of Kafka's message and the hint for that message.
-    const HINTS: [(&str, &str); 5] = [
+    const HINTS: [(&str, &str); 7] = [
+        (
+            "Not a number of type",
+            "give a plain number in the key's unit, such as retention.ms=86400000 for one day",
+        ),
+        (
+            "Unknown topic config name",
+            "list the keys with `tailwater configs describe --all --topic TOPIC`, for any existing \
+             topic",
+        ),
         (
             "Cannot update these configs dynamically",
             "a topic's key needs --topic, as in `tailwater configs set KEY=VALUE --topic TOPIC`; a \

@@ -322,7 +322,7 @@ pub(crate) fn running_brokers(client: &mut BlockingClient) -> anyhow::Result<Vec
 
 fn listener_of(client: &mut BlockingClient, id: i32) -> anyhow::Result<AdminListener> {
     block_on(client.admin_listener(id))?
-        .context("it reports no admin API; start it with --admin HOST:PORT")
+        .context("the admin API is not enabled; restart the broker with --admin HOST:PORT")
 }
 
 /// Calls `run` for each input, on up to [`THREADS_MAX`] threads at a time. Returns the outputs in

@@ -49,7 +49,9 @@ impl RegistryArgs {
 
     /// Returns a client. Does not connect.
     pub(crate) fn client(&self, target: &Target) -> anyhow::Result<RegistryClient> {
-        let missing = || Usage("name the schema registry with --registry-url URL".to_owned());
+        let message = "no schema registry is configured: pass --registry-url URL, such as \
+                       http://127.0.0.1:8081";
+        let missing = || Usage(message.to_owned());
         Ok(self.client_if_known(target)?.ok_or_else(missing)?)
     }
 }

@@ -14,7 +14,7 @@ use tailwater_terminal::version;
 /// The reason why the admin API or the exporter did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitoringError {
-    #[error("cannot start the admin API on {address}: {error}")]
+    #[error("cannot start the admin API on {address}: {error}; --admin HOST:PORT sets its address")]
     AdminApi {
         address: SocketAddr,
         error: io::Error,

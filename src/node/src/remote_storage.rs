@@ -15,7 +15,6 @@ use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
 use tailwater_shards::timeout;
-
 use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
 use crate::offline::{OfflineError, run_on_shard};

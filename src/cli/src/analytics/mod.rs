@@ -121,9 +121,9 @@ impl AnalyticsArgs {
 
     /// Returns a client.
     pub(super) fn client(&self, target: &Target) -> anyhow::Result<AnalyticsClient> {
-        let missing = || {
-            Usage("name the analytics service with --analytics-url URL, such as http://127.0.0.1:8084".to_owned())
-        };
+        let message = "no analytics service is configured: pass --analytics-url URL, such as \
+                       http://127.0.0.1:8084";
+        let missing = || Usage(message.to_owned());
         Ok(self.client_if_known(target)?.ok_or_else(missing)?)
     }
 }

@@ -20,7 +20,7 @@ pub(super) enum InvalidValue {
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
 
-    #[error("expected at least {} MiB", .bytes_min >> 20)]
+    #[error("expected at least {} MiB; a number without a unit is in bytes", .bytes_min >> 20)]
     TooSmall { bytes_min: u64 },
     #[error("expected a size from 16KiB to 512KiB")]
     WalBatchSize,

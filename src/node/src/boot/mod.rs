@@ -534,8 +534,8 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
 
 fn too_few_to_spin(cores: &[usize]) -> String {
     format!(
-        "with `--poll spin` each shard needs its own CPU, but only {} are available ({cores:?}): \
-         reduce --shards or use another poll mode",
+        "with `--poll spin` each shard needs its own CPU, but the CPU list is {cores:?}: use \
+         --shards {}, add CPUs with --cpus, or use another poll mode",
         cores.len()
     )
 }

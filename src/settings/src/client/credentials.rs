@@ -266,7 +266,12 @@ impl Credentials {
     }
 
     fn sasl_credentials(&self) -> anyhow::Result<SaslCredentials> {
-        let missing = |key: &str| Usage(format!("security.protocol requires SASL: set {key}"));
+        let missing = |key: &str| {
+            Usage(format!(
+                "SASL is enabled, but {key} is not set: pass -X {key}=VALUE, or set it in the \
+                 properties file (-F FILE)"
+            ))
+        };
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
 
         // Java clients put the credentials in `sasl.jaas.config`. librdkafka's keys take

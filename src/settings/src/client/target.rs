@@ -240,8 +240,10 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
             // The error does not repeat the argument, because it may contain a secret.
             .ok_or_else(|| Usage("-X takes KEY=VALUE".to_owned()))?;
         if !credentials.take(key, value) && !set(&mut config, key, value)? {
-            let message =
-                format!("unsupported client property `{key}`; see --help for an equivalent flag");
+            let message = format!(
+                "unsupported client property `{key}`: check its spelling, or see --help for an \
+                 equivalent flag"
+            );
             return Err(Usage(message).into());
         }
     }
