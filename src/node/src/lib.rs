@@ -11,7 +11,7 @@
 //! let running = tailwater_node::Node::configure(&line, false)?.start()?;
 //! running.print_banner();
 //! running.join(|| ())?;
-//! # Ok::<(), String>(())
+//! # Ok::<(), anyhow::Error>(())
 //! ```
 #![allow(
     clippy::disallowed_methods,
