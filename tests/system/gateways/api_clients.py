@@ -21,7 +21,7 @@ from websockets.sync.client import connect
 
 from system import ROOT
 from system.harness.installation import GRPCURL
-from system.harness.web import authority, request
+from system.harness.web import authority, request, threaded_client_tls
 
 EXAMPLES, PROTO_DIR = ROOT / "examples/gateways", ROOT / "src/services/gateways/grpc/proto"
 CURRENT, LEGACY = "graphql-transport-ws", "graphql-ws"
@@ -177,8 +177,9 @@ class Graphql:
 
     @contextlib.contextmanager
     def socket(self, protocol=CURRENT, initializes=True, **options):
+        tls = self.ca and threaded_client_tls(self.ca)
         with connect(
-            self.websocket_url, subprotocols=[protocol], ssl=self.tls, max_size=None, close_timeout=0.1, **options
+            self.websocket_url, subprotocols=[protocol], ssl=tls, max_size=None, close_timeout=0.1, **options
         ) as connection:
             socket = GraphqlSocket(connection)
             if initializes:

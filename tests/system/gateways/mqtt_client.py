@@ -22,6 +22,7 @@ import websockets.sync.client
 from websockets.exceptions import ConnectionClosed
 
 from system.harness.deployment import unique
+from system.harness.web import threaded_client_tls
 
 Kind = enum.IntEnum(
     "Kind",
@@ -295,11 +296,10 @@ class Client:
         self.socket = socket.create_connection((parts.hostname, parts.port), timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
         self.resources = contextlib.ExitStack()
-        tls = ssl.create_default_context(cafile=ca) if parts.scheme in ("mqtts", "https", "wss") else None
         if parts.scheme in ("ws", "wss"):
             options = {
                 "sock": self.socket,
-                "ssl": tls,
+                "ssl": threaded_client_tls(ca) if parts.scheme == "wss" else None,
                 "subprotocols": ["mqtt"],
                 "max_size": None,
                 "open_timeout": timeout_s,
@@ -308,7 +308,8 @@ class Client:
             self.websocket = self.resources.enter_context(
                 websockets.sync.client.connect(f"{parts.scheme}://{parts.netloc}/mqtt", **options)
             )
-        elif tls:
+        elif parts.scheme in ("mqtts", "https"):
+            tls = ssl.create_default_context(cafile=ca)
             self.socket = tls.wrap_socket(self.socket, server_hostname=parts.hostname)
 
     def __enter__(self):

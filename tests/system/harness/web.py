@@ -14,6 +14,17 @@ from system.harness.ports import free_port
 DISCONNECTED = (OSError, http.client.HTTPException)
 
 
+def threaded_client_tls(ca):
+    """Returns a TLS context for `websockets.sync.client`, which reads in one thread while it writes in another.
+
+    OpenSSL does not support that. If a TLS 1.3 session ticket arrives during the write of the upgrade request, the client
+    can lose the request. TLS 1.2 sends nothing after its handshake.
+    """
+    context = ssl.create_default_context(cafile=ca)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    return context
+
+
 @dataclass
 class Response:
     status: int
