@@ -258,6 +258,9 @@ BypassReleaseNotCheckpointed,
     CachedNeverFlushed,
     /// Injected bug (Produce): acks=1 is acknowledged as soon as the batch is appended in memory.
     AckOneBeforeWrite,
+    /// Injected bug: readers do not wait for the fsync of records that were acknowledged with
+    /// acks=1.
+    EarlyAckNotAwaited,
     /// Injected bug: the high watermark is one past the durable offset.
     HighWatermarkTooFar,
     /// Injected bug: the high watermark follows the written offset instead of the durable one.

@@ -258,6 +258,10 @@ impl Future for CommitWait {
         if self.poll_high_watermark(cx)?.is_pending() {
             return self.poll_deadline(cx, None).map(Err);
         }
+
+        if self.acks == Acks::Leader {
+            self.partition.record_early_ack(self.end_offset);
+        }
         Poll::Ready(Ok(()))
     }
 }

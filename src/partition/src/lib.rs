@@ -51,6 +51,7 @@ mod batch_time;
 mod commit_wait;
 mod commit_waiters;
 mod diskless;
+mod early_acks;
 mod error;
 mod follower;
 mod isr;

@@ -108,6 +108,9 @@ pub struct Partition {
     ended_epochs: Cell<u32>,
     high_watermark: Cell<HighWatermark>,
     last_stable_offset: Cell<LastStableOffset>,
+    /// The end offset of the records that were acknowledged before their fsync, while this was the
+    /// only replica. See [`Self::acknowledged_end`].
+    pub(crate) early_acks_end: Cell<i64>,
     /// The log start offset that was last signalled to watchers.
     notified_log_start: Cell<i64>,
     /// The batches above the high watermark, in offset order.
@@ -191,6 +194,7 @@ impl Partition {
             ended_epochs: Cell::new(0),
             high_watermark: Cell::new(HighWatermark(high_watermark)),
             last_stable_offset: Cell::new(LastStableOffset(log.log_start())),
+            early_acks_end: Cell::new(0),
             notified_log_start: Cell::new(log.log_start()),
             uncommitted: RefCell::default(),
             producers: RefCell::new(producers),
@@ -320,6 +324,7 @@ impl Partition {
             .max(self.log_start());
         self.high_watermark.set(HighWatermark(high_watermark));
         self.last_stable_offset.set(LastStableOffset(stable_end));
+        self.early_acks_end.set(0);
         self.producers.replace(producers);
 
         let mut uncommitted = self.uncommitted.borrow_mut();
@@ -609,6 +614,13 @@ impl Partition {
         self.tail.invalidate();
     }
 
+    /// Makes the consumers' next fetches ask this shard, instead of using the tail snapshot or
+    /// skipping the partition as idle. A fetch that is waiting is not woken.
+    pub(crate) fn require_reads_from_owner(&self) {
+        self.tail.invalidate();
+        self.watchers.borrow().notify(0);
+    }
+
     /// Records a newly appended batch. Its bytes count as visible once the high watermark reaches
     /// `end_offset`.
     #[inline]
@@ -639,6 +651,7 @@ impl Partition {
     /// value of [`Self::leadership`] from its start, and fails once that value has changed.
     pub(crate) fn fail_commit_waits(&self) {
         self.ended_epochs.update(|count| count.wrapping_add(1));
+        self.early_acks_end.set(0);
     }
 
     /// Returns the offset below which acks=all is satisfied. On the way, wakes the tasks that wait

@@ -77,7 +77,7 @@ pub struct Records {
     pub has_more: bool,
 }
 
-/// The offsets that a fetch response reports.
+/// The offsets that a fetch reports or waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionOffsets {
     /// The log start offset.
@@ -86,16 +86,19 @@ pub struct PartitionOffsets {
     pub last_stable_offset: i64,
     /// The high watermark.
     pub high_watermark: i64,
+    /// The [end of the acknowledged records](Partition::acknowledged_end).
+    pub acknowledged_end: i64,
 }
 
 impl Partition {
-    /// Returns the offsets that a fetch response reports.
+    /// Returns the offsets that a fetch reports or waits for.
     #[inline]
     pub fn offsets(&self) -> PartitionOffsets {
         PartitionOffsets {
             log_start: self.log_start(),
             last_stable_offset: self.last_stable_offset().0,
             high_watermark: self.high_watermark().0,
+            acknowledged_end: self.acknowledged_end(),
         }
     }
 

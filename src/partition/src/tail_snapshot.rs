@@ -11,8 +11,8 @@
 //! # Invariants
 //!
 //! - The owning shard publishes a snapshot before it signals a watch or acknowledges a record.
-//! - The owning shard invalidates the snapshot while the partition is offline and when its role
-//!   changes.
+//! - The owning shard invalidates the snapshot while the partition is offline, when its role
+//!   changes, and while it has acknowledged records that are not visible yet.
 //! - A snapshot serves a read only if the owner would return the same result. All other reads go to
 //!   the owner.
 
@@ -131,8 +131,9 @@ impl TailPublisher {
         let Some(cell) = self.0.get().filter(|cell| Arc::strong_count(cell) > 1) else {
             return self.invalidate();
         };
-        // Whether a follower may serve a consumer depends on more than the snapshot holds.
-        if partition.is_follower() {
+        // Whether a follower may serve a consumer depends on more than the snapshot holds. So does
+        // the offset that a fetch must wait for while acknowledgements are ahead of the fsync.
+        if partition.is_follower() || partition.has_early_acks() {
             return self.invalidate();
         }
 

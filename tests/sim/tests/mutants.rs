@@ -10,9 +10,10 @@ use tailwater_shards::mutant::Mutant;
 use tailwater_sim::{History, Options, Violation, run_history};
 
 /// The deliberate bugs and the properties that may detect each.
-const BUGS: [(Mutant, &[&str]); 33] = [
+const BUGS: [(Mutant, &[&str]); 34] = [
     (Mutant::TimeIndexOffByOne, &["timestamps"]),
     (Mutant::AckOneBeforeWrite, &["acknowledged"]),
+    (Mutant::EarlyAckNotAwaited, &["read_your_writes"]),
     (Mutant::HighWatermarkTooFar, &["durable", "watermarks"]),
     (
         Mutant::HighWatermarkFollowsWritten,

@@ -22,6 +22,7 @@
 //!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
+use super::early_acks::EarlyAcks;
 use super::read::{
     PassLimits, ReadMode, ReadOutcome, ReadResults, ReadRetryReason, prefetch_partitions,
     read_partitions,
@@ -36,7 +37,7 @@ use bytes::Bytes;
 use futures_util::future::select;
 use std::cell::RefCell;
 use std::rc::Rc;
-use tailwater_shards::{now, timeout};
+use tailwater_shards::{Instant, now, timeout};
 use tailwater_storage::TopicPartition;
 
 /// The read mode, byte limit and memory reservation of one round.
@@ -54,8 +55,8 @@ enum FetchDecision {
     Reserve(u64),
     /// Load the read cache, and read again.
     Prefetch,
-    /// Wait for this many more bytes.
-    Wait(u64),
+    /// Wait for this many more bytes, or until the deadline.
+    Wait { bytes: u64, deadline: Instant },
 }
 
 /// Reads and waits until the fetch can complete. Returns the latest result of every partition that
@@ -74,6 +75,8 @@ pub(super) async fn read_until_complete(
     let mut needed_bytes = None;
     let mut mode = ReadMode::Prefetched;
     let mut results = ReadResults::default();
+    let mut is_first_read = true;
+    let mut early_acks = None;
 
     loop {
         // Reserve memory and read the ready partitions.
@@ -81,8 +84,11 @@ pub(super) async fn read_until_complete(
         let decision = match read_partitions(broker, partitions, params, plan.limits, watch).await {
             Ok(found) => {
                 results.update(found);
+                if std::mem::take(&mut is_first_read) && params.replica.is_none() {
+                    early_acks = EarlyAcks::of(&results);
+                }
                 let may_wait = may_wait(broker, &partitions.borrow(), params, &results);
-                try_complete(&results, params, may_wait)
+                try_complete(&results, params, may_wait, early_acks.as_ref())
             }
             Err(ReadRetryReason::NeedsReservation) => {
                 FetchDecision::Reserve(memory.reservation(params.bytes_max))
@@ -110,14 +116,14 @@ pub(super) async fn read_until_complete(
             }
             // The partitions are not watched yet. Register the watches and read once more before
             // waiting, so that no append is missed.
-            FetchDecision::Wait(_) if !watch => watch = true,
+            FetchDecision::Wait { .. } if !watch => watch = true,
 
-            FetchDecision::Wait(bytes) => {
+            FetchDecision::Wait { bytes, deadline } => {
                 mark_idle(partitions, params, &results);
                 // Release the records and the reservation before waiting.
                 results.forget_records();
                 drop(plan);
-                park(broker, partitions, params, bytes).await;
+                park(broker, partitions, bytes, deadline).await;
                 mode = ReadMode::Prefetched;
             }
         }
@@ -218,7 +224,16 @@ fn may_wait(
 }
 
 /// Decides, after a successful read, whether to respond or to wait for more bytes.
-fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> FetchDecision {
+fn try_complete(
+    results: &ReadResults,
+    params: &FetchParams,
+    may_wait: bool,
+    early_acks: Option<&EarlyAcks>,
+) -> FetchDecision {
+    if !may_wait {
+        return FetchDecision::Respond;
+    }
+
     let bytes = results.bytes();
     let missing = params.bytes_min.saturating_sub(bytes as u64);
 
@@ -229,11 +244,19 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
         outcome.is_rejected() || ((outcome.hit_fetch_limit || outcome.is_tiered) && bytes > 0)
     };
 
-    let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);
-    if waits && now() < params.deadline.get() {
-        FetchDecision::Wait(missing)
-    } else {
-        FetchDecision::Respond
+    let deadline = params.deadline.get();
+    if missing > 0 && !results.values().any(cannot_wait) && now() < deadline {
+        return FetchDecision::Wait {
+            bytes: missing,
+            deadline,
+        };
+    }
+
+    // Wait for the fsync of records that were acknowledged before the fetch arrived. Every advance
+    // of the high watermark counts as at least one byte.
+    match early_acks.and_then(|early_acks| early_acks.wait_deadline(results)) {
+        Some(deadline) => FetchDecision::Wait { bytes: 1, deadline },
+        None => FetchDecision::Respond,
     }
 }
 
@@ -252,7 +275,7 @@ fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, result
 
         let has_no_more = match params.replica {
             Some(_) => outcome.is_caught_up,
-            None => has_reached_high_watermark(&partitions, *slot_index, outcome),
+            None => has_read_all_acknowledged(&partitions, *slot_index, outcome),
         };
         if outcome.bytes == 0 && outcome.error.is_none() && has_no_more {
             partitions.make_idle(*slot_index);
@@ -260,23 +283,24 @@ fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, result
     }
 }
 
-/// Returns whether a consumer's fetch offset is at or above the partition's high watermark.
-fn has_reached_high_watermark(
+/// Returns whether a consumer's fetch offset is at or above the partition's high watermark, and
+/// above every acknowledged record.
+fn has_read_all_acknowledged(
     partitions: &FetchPartitions,
     slot_index: usize,
     outcome: &ReadOutcome,
 ) -> bool {
     partitions
         .slot(slot_index)
-        .is_none_or(|slot| slot.request.fetch_offset >= outcome.high_watermark)
+        .is_none_or(|slot| slot.request.fetch_offset >= outcome.acknowledged_end)
 }
 
 /// Waits for `needed_bytes` more bytes, an urgent signal, the deadline or shutdown.
 async fn park(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
-    params: &FetchParams,
     needed_bytes: u64,
+    deadline: Instant,
 ) {
     let set = partitions.borrow_mut().set();
     set.set_needed(needed_bytes);
@@ -284,7 +308,7 @@ async fn park(
     let marked = set.wait();
     let stopped = broker.stopping.notified();
     futures_util::pin_mut!(marked, stopped);
-    let left = params.deadline.get() - now();
+    let left = deadline - now();
     // The result is ignored, because the next round reads again after a signal and after a timeout
     // alike.
     let _ = timeout(left, select(marked, stopped)).await;

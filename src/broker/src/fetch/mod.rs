@@ -21,6 +21,7 @@
 //! not read their earlier responses yet.
 
 mod delayed_fetch;
+mod early_acks;
 mod read;
 mod replica;
 mod session;

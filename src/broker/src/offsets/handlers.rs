@@ -12,13 +12,34 @@ use tailwater_partition::{ActiveProducer, EpochEnd, PartitionTable, RemoteStats}
 use tailwater_shards::{YieldingIterator, now, timeout};
 use tailwater_storage::TopicPartition;
 
+/// Waits until the records that these partitions have acknowledged so far are visible. With one
+/// replica, acks=1 is acknowledged before the fsync that advances the high watermark.
+pub(super) async fn wait_acknowledged(
+    partitions: &RefCell<PartitionTable>,
+    tps: impl Iterator<Item = TopicPartition>,
+) {
+    // Fix all offsets before waiting for any. Under load, each partition would otherwise wait for
+    // an fsync of its own.
+    let waits: Vec<_> = tps
+        .filter_map(|tp| partitions.borrow().find(tp).ok()?.wait_acknowledged())
+        .collect();
+
+    for wait in waits {
+        // The wait fails if the partition closes or changes its leader, which the caller's own
+        // check of the partition reports.
+        _ = wait.await;
+    }
+}
+
 /// Looks up the end offsets of leader epochs.
-pub(super) fn handle_epoch_ends(
-    partitions: &PartitionTable,
+pub(super) async fn handle_epoch_ends(
+    partitions: &RefCell<PartitionTable>,
     queries: &[(TopicPartition, EpochQuery)],
 ) -> Vec<Result<EpochEnd, BrokerError>> {
+    wait_acknowledged(partitions, queries.iter().map(|(tp, _)| *tp)).await;
+
     let lookup = |(tp, query): &(TopicPartition, EpochQuery)| {
-        let partition = partitions.find(*tp)?;
+        let partition = partitions.borrow().find(*tp)?;
         Ok(partition.epoch_end(query.leader_epoch, query.current_leader_epoch)?)
     };
     queries.iter().map(lookup).collect()
@@ -31,12 +52,14 @@ pub(super) async fn handle_delete_records(
     parts: Vec<(TopicPartition, i64)>,
     wait_max: Duration,
 ) -> Vec<Result<i64, BrokerError>> {
+    let deadline = now() + wait_max;
+    wait_acknowledged(partitions, parts.iter().map(|(tp, _)| *tp)).await;
+
     // Start all deletions before waiting for any, so that they proceed concurrently.
     let delete = |(tp, offset)| partitions.borrow().find(tp)?.delete_records(offset);
     let deletions: Vec<_> = parts.into_iter().map(delete).collect();
 
     let mut results = Vec::with_capacity(deletions.len());
-    let deadline = now() + wait_max;
     for deletion in deletions {
         let result = timeout(deadline - now(), async { Ok(deletion?.await?) }).await;
         results.push(result.unwrap_or(Err(BrokerError::RequestTimedOut)));

@@ -14,6 +14,7 @@ use tailwater_shards::{Instant, ShardId, YieldBudget, now, timeout, yield_now};
 use tailwater_storage::TopicPartition;
 
 use super::OffsetQuery;
+use super::handlers::wait_acknowledged;
 use super::requests::{OWNER_REPLY_DELAY_MAX, invoke_with_disk_io};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
@@ -79,6 +80,11 @@ async fn list_local(
     isolation: Option<Isolation>,
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> (Vec<ListResult>, Vec<DeferredQuery>) {
+    let depends_on_end = queries
+        .iter()
+        .filter(|(_, query)| matches!(query.timestamp, LATEST | MAX_TIMESTAMP | 0..));
+    wait_acknowledged(&broker.partitions, depends_on_end.map(|(tp, _)| *tp)).await;
+
     let mut results = Vec::with_capacity(queries.len());
     let mut deferred = Vec::new();
     let mut work = YieldBudget::default();

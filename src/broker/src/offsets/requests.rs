@@ -70,9 +70,9 @@ impl Broker {
         let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             let find = async move |broker: &Rc<BrokerShard>| {
-                handle_epoch_ends(&broker.partitions.borrow(), &queries)
+                handle_epoch_ends(&broker.partitions, &queries).await
             };
-            Ok(broker.invoke_on(owner, CallKind::Client, find).await?)
+            Ok(invoke_with_disk_io(broker, owner, find).await?)
         })
         .await
     }

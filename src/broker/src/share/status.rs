@@ -55,7 +55,8 @@ pub(super) fn of_leader(
     };
     let mut result = PeerResult {
         log_start: offsets.log_start,
-        high_watermark: offsets.high_watermark,
+        // The lag includes records that have been acknowledged with acks=1 and await their fsync.
+        high_watermark: offsets.acknowledged_end,
         ..PeerResult::default()
     };
 

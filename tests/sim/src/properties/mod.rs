@@ -21,6 +21,7 @@ mod nothing_missed;
 mod once_in_order;
 mod one_value;
 mod producer_ids;
+mod read_your_writes;
 mod sessions;
 mod startup;
 mod timestamps;
@@ -69,6 +70,7 @@ pub(crate) fn all() -> Vec<Box<dyn Property>> {
         Box::<transactions::Transactions>::default(),
         Box::<verified::Verified>::default(),
         Box::<watermarks::Watermarks>::default(),
+        Box::<read_your_writes::ReadYourWrites>::default(),
         Box::<fetch_wakeup::FetchWakeup>::default(),
     ]
 }

@@ -20,6 +20,7 @@ mod nodes;
 mod pipelining;
 mod promotion;
 mod quorum_loss;
+mod read_your_writes;
 mod scale;
 mod scenario;
 mod scenario_mutants;

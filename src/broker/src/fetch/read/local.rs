@@ -79,6 +79,8 @@ impl std::fmt::Debug for ReadPart {
 pub(crate) struct ReadOutcome {
     pub(crate) error: Option<BrokerError>,
     pub(crate) high_watermark: i64,
+    /// The end of the records that were acknowledged, which may be above the high watermark.
+    pub(crate) acknowledged_end: i64,
     pub(crate) last_stable_offset: i64,
     pub(crate) log_start_offset: i64,
     pub(crate) diverging_epoch: Option<EpochEnd>,
@@ -95,6 +97,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) next_offset: i64,
     /// Whether the owning shard found no records that the client may read.
     pub(crate) is_caught_up: bool,
+    /// Whether data is available that did not fit in the partition's or the fetch's byte limit.
+    pub(crate) has_more: bool,
     /// Whether data is available but not even one batch fit.
     pub(crate) starved: bool,
     /// If `starved`, the size of that batch, or 0 if it is unknown.
@@ -120,6 +124,7 @@ impl ReadOutcome {
                 log_start: -1,
                 last_stable_offset: -1,
                 high_watermark: -1,
+                acknowledged_end: -1,
             })
         }
     }
@@ -132,12 +137,18 @@ impl ReadOutcome {
             || self.preferred_read_replica.is_some()
     }
 
+    /// Returns whether records have been acknowledged that are not visible yet.
+    pub(crate) fn has_early_acks(&self) -> bool {
+        self.acknowledged_end > self.high_watermark
+    }
+
     /// Creates a result without records.
     fn empty(offsets: PartitionOffsets) -> Self {
         Self {
             error: None,
             tail_snapshot: None,
             high_watermark: offsets.high_watermark,
+            acknowledged_end: offsets.acknowledged_end,
             last_stable_offset: offsets.last_stable_offset,
             log_start_offset: offsets.log_start,
             diverging_epoch: None,
@@ -149,6 +160,7 @@ impl ReadOutcome {
             bytes: 0,
             retained_bytes: 0,
             next_offset: offsets.high_watermark,
+            has_more: false,
             starved: false,
             oversized_batch_bytes: 0,
             hit_fetch_limit: false,
@@ -318,6 +330,7 @@ impl ReadProgress {
                 aborted,
                 has_more,
             }) => ReadOutcome {
+                has_more,
                 starved: read.bytes == 0,
                 oversized_batch_bytes: read.oversized_batch_bytes,
                 // The fetch's limit ended the read only if it was below the partition's limit.
