@@ -6,6 +6,9 @@
 //! entry in the handler's lists and a result in the response. The estimate covers all of these, and
 //! is also a measure of CPU time.
 //!
+//! The elements of a few arrays are only data, without a result of their own, and a stock client
+//! may send many more of them than there are partitions. They cost less: see [`element_cost`].
+//!
 //! The function walks through the body along its schema, and *charges* each element and string to
 //! the reader. The reader adds up the charges, and fails once they exceed its limit.
 
@@ -20,12 +23,51 @@ use crate::error::WireError;
 /// The estimate for one array element, in bytes.
 const ELEMENT_BYTES: usize = 512;
 
+/// The estimate for a number that has no result. It exceeds the number's size, to cover the time
+/// for checking the number.
+const DATA_NUMBER_BYTES: usize = 16;
+
+/// The estimate for a structure of up to 40 bytes that has no result: the structure, a copy, and
+/// the allocation of a nested array.
+const DATA_STRUCT_BYTES: usize = 112;
+
+/// The most that one record adds to the estimate of a ShareFetch or ShareAcknowledge. That is when
+/// the record has an acknowledgement batch of its own.
+pub const ACKNOWLEDGED_RECORD_BYTES_MAX: usize = DATA_STRUCT_BYTES + DATA_NUMBER_BYTES;
+
+/// The most that one partition adds to the estimate of a ShareFetch, without its records. That is
+/// when it is its topic's only partition, and the request also forgets it and reports a gap in it.
+pub const SHARE_PARTITION_BYTES_MAX: usize =
+    2 * ELEMENT_BYTES + 2 * DATA_STRUCT_BYTES + DATA_NUMBER_BYTES;
+
 /// Copies of a string that can exist at once: in the work list, an error message and the response.
 const STRING_COPIES: usize = 4;
 
 /// Handlers may repeat a string, such as a topic name, for each array element nested below it.
 /// [`ELEMENT_BYTES`] already covers this many bytes of such a string.
 const INHERITED_STRING_BYTES_FREE: usize = 128;
+
+/// Returns the estimate in bytes for one element of the request array with this field path.
+pub(super) fn element_cost(api: ApiKey, path: &str) -> usize {
+    match (api, path) {
+        (
+            ApiKey::ShareFetch | ApiKey::ShareAcknowledge,
+            "topics.partitions.acknowledgement_batches.acknowledge_types"
+            | "forgotten_topics_data.partitions",
+        ) => DATA_NUMBER_BYTES,
+        (
+            ApiKey::ShareFetch | ApiKey::ShareAcknowledge,
+            "topics.partitions.acknowledgement_batches" | "forgotten_topics_data" | "reported_gaps",
+        )
+        // An owned partition becomes a structure with its topic's ID.
+        | (ApiKey::ConsumerGroupHeartbeat, "topic_partitions.partitions") => DATA_STRUCT_BYTES,
+        // These are copied once more if their topic is created.
+        (ApiKey::StreamsGroupHeartbeat, _) if path.ends_with(".topic_configs") => {
+            2 * DATA_STRUCT_BYTES
+        }
+        _ => ELEMENT_BYTES,
+    }
+}
 
 /// Returns the estimated working memory of a request in bytes, not counting the frame itself.
 ///
@@ -88,7 +130,7 @@ fn walk(
             let count = reader.nullable_count(
                 array.lengths,
                 array.element_bytes_min,
-                ELEMENT_BYTES + inherited,
+                array.element_cost + inherited,
             )?;
             for _ in 0..count.unwrap_or(0) {
                 walk(api, &array.element, reader, inherited)?;
@@ -132,6 +174,8 @@ fn walk_struct(
 #[cfg(test)]
 mod tests {
     use bytes::BufMut;
+    use tailwater_codec::kafka::flexible::Field;
+    use tailwater_codec::messages as m;
 
     use super::*;
 
@@ -168,6 +212,63 @@ mod tests {
             9999,
         );
         assert_eq!(cost, Ok(4 * ELEMENT_BYTES + 4 * 228 + 3 * 4 * 100));
+    }
+
+    #[test]
+    fn worst_share_fetch_costs_the_published_maximum() {
+        for (partitions, records) in [(1, 28_000), (10_000, 3)] {
+            let batch = m::AcknowledgementBatch {
+                acknowledge_types: vec![1],
+                ..Default::default()
+            };
+            let topic = m::AcknowledgeTopic {
+                partitions: vec![m::AcknowledgePartition {
+                    partition_index: 0,
+                    acknowledgement_batches: vec![batch; records],
+                }],
+                ..Default::default()
+            };
+            let forgotten = m::TopicIdPartitions {
+                partitions: vec![0],
+                ..Default::default()
+            };
+            let request = m::ShareFetchRequest {
+                topics: vec![topic; partitions],
+                forgotten_topics_data: vec![forgotten; partitions],
+                reported_gaps: Some(vec![m::ShareGap::default(); partitions]),
+                ..Default::default()
+            };
+
+            let cost = working_bytes(ApiKey::ShareFetch, 2, &request.encoded(2), usize::MAX);
+            let each = SHARE_PARTITION_BYTES_MAX + records * ACKNOWLEDGED_RECORD_BYTES_MAX;
+            assert_eq!(cost, Ok(partitions * each));
+        }
+    }
+
+    #[test]
+    fn largest_topology_with_eight_configs_for_each_store_fits_in_8_mib() {
+        let config = m::KeyValue {
+            key: "message.timestamp.type".into(),
+            value: "CreateTime".into(),
+        };
+        let changelog = m::InternalTopic {
+            name: "application-KSTREAM-AGGREGATE-STATE-STORE-0000000001-changelog".into(),
+            topic_configs: vec![config; 8],
+            ..Default::default()
+        };
+        let subtopology = m::Subtopology {
+            state_changelog_topics: vec![changelog; 2000],
+            ..Default::default()
+        };
+        let request = m::StreamsGroupHeartbeatRequest {
+            topology: Some(m::Topology {
+                epoch: 0,
+                subtopologies: vec![subtopology],
+            }),
+            ..Default::default()
+        };
+        let body = request.encoded(0);
+        working_bytes(ApiKey::StreamsGroupHeartbeat, 0, &body, 8 << 20).unwrap();
     }
 
     #[test]

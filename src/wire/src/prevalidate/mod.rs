@@ -36,7 +36,7 @@ use tailwater_codec::kafka::Reader;
 
 use crate::api::ApiKey;
 use crate::error::WireError;
-pub use cost::working_bytes;
+pub use cost::{ACKNOWLEDGED_RECORD_BYTES_MAX, SHARE_PARTITION_BYTES_MAX, working_bytes};
 use schema::{Schema, SchemaTable};
 
 /// The maximum ratio of a body's decoded size to its encoded size. Without empty names, the highest

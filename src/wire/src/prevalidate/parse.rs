@@ -227,11 +227,13 @@ impl<'a> Parser<'a> {
         }
 
         // Find the memory that a decoded element takes, which prevalidation charges for each one.
+        let path = self.path.join(".");
         let element_bytes = match &element {
             Schema::Fixed(bytes) => *bytes,
             Schema::Str { .. } => size_of::<StrBytes>(),
-            Schema::Struct(_) => (self.element_bytes)(self.api, &self.path.join("."))
-                .ok_or(SchemaDefect::UnknownElementSize)?,
+            Schema::Struct(_) => {
+                (self.element_bytes)(self.api, &path).ok_or(SchemaDefect::UnknownElementSize)?
+            }
             Schema::Bytes { .. } | Schema::Array(_) => {
                 return Err(SchemaDefect::UnsupportedElement);
             }
@@ -249,6 +251,7 @@ impl<'a> Parser<'a> {
             element,
             element_bytes_min,
             element_bytes,
+            element_cost: super::cost::element_cost(self.api, &path),
         })))
     }
 

@@ -49,6 +49,8 @@ pub(super) struct Array {
     pub(super) element_bytes_min: usize,
     /// The in-memory size of a decoded element, in bytes.
     pub(super) element_bytes: usize,
+    /// The working memory of an element in a request, in bytes.
+    pub(super) element_cost: usize,
 }
 
 /// The schema of a struct: a sequence of fields.

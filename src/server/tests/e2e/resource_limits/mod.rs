@@ -220,16 +220,21 @@ fn denied_requests_stay_within_limits() {
 fn request_with_too_many_elements_is_rejected_before_decoding() {
     let mut cluster = start(true);
     for api in apis_with_arrays() {
-        let schema = Schema::of(api, api.row().served.max);
+        let version = api.row().served.max;
+        let schema = Schema::of(api, version);
         for array in &schema.arrays() {
-            let request = Inflated {
+            let request = |count| Inflated {
                 array,
-                count: 40_000,
+                count,
                 fill: Fill::Repeated,
                 topic_id: Uuid::max(),
                 records: b"",
             };
-            let frame = schema.frame(&request);
+            let cost = |count| {
+                let body = schema.body(&request(count));
+                prevalidate::working_bytes(api, version, &body, usize::MAX).unwrap()
+            };
+            let frame = schema.frame(&request(2 * WORKING_BYTES_MAX / (cost(2) - cost(1))));
             let limit = 3 * frame.len() as i64 + (1 << 20);
             let usage = measure(&mut cluster, frame);
             assert!(
