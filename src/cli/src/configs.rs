@@ -10,7 +10,10 @@ use serde_json::json;
 use tailwater_client::{
     ConfigChange, ConfigResource, ConfigSource, DescribedConfigs, ErrorCode, block_on,
 };
-use tailwater_metadata::config::{BrokerSettings, DEAD_LETTER_TOPIC_CONFIG};
+use tailwater_metadata::config::{
+    BrokerSettings, DEAD_LETTER_CREATE_CONFIG, DEAD_LETTER_ENABLE_CONFIG,
+    DEAD_LETTER_PREFIX_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
+};
 use tailwater_settings::client::{BlockingClient, credentials};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, notice};
@@ -150,6 +153,45 @@ pub(crate) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
     BrokerSettings::is_known_key(key) || described.contains_key(key)
 }
 
+/// Warns if the broker will not write dead letters to `topic`. Whatever the user may not describe
+/// is not checked.
+fn warn_about_dead_letter_topic(client: &mut BlockingClient, topic: &str) {
+    let value = |configs: &DescribedConfigs, key: &str| configs.get(key)?.value.clone();
+    let broker = block_on(client.describe_brokers())
+        .ok()
+        .and_then(|cluster| Some(ConfigResource::Broker(*cluster.brokers.keys().next()?)))
+        .and_then(|resource| block_on(client.resource_configs(&resource)).ok())
+        .unwrap_or_default();
+
+    if let Some(prefix) = value(&broker, DEAD_LETTER_PREFIX_CONFIG)
+        && !topic.starts_with(&prefix)
+    {
+        notice!(
+            "warning: dead letters will wait until you choose a topic whose name starts with \
+             `{prefix}`, or change the broker's {DEAD_LETTER_PREFIX_CONFIG}"
+        );
+        return;
+    }
+
+    let creates_topics = value(&broker, DEAD_LETTER_CREATE_CONFIG).as_deref() == Some("true");
+    let command = match block_on(client.resource_configs(&ConfigResource::Topic(topic.into()))) {
+        Ok(configs) if value(&configs, DEAD_LETTER_ENABLE_CONFIG).as_deref() == Some("false") => {
+            format!("configs set --topic {topic}")
+        }
+        Err(error)
+            if error.error_code() == Some(ErrorCode::UnknownTopicOrPartition)
+                && !creates_topics =>
+        {
+            format!("topics create {topic} -c")
+        }
+        _ => return,
+    };
+    notice!(
+        "warning: dead letters will wait until you run `tailwater {command} \
+         {DEAD_LETTER_ENABLE_CONFIG}=true`"
+    );
+}
+
 /// Changes a resource's configuration and reports it. Returns whether it was changed.
 pub(crate) fn alter(
     client: &mut BlockingClient,
@@ -159,17 +201,12 @@ pub(crate) fn alter(
 ) -> anyhow::Result<bool> {
     block_on(client.alter_resource_configs(resource, changes, is_dry_run))?;
 
-    // Warn if the new dead-letter topic does not exist.
     for change in changes {
         if let ConfigChange::Set(key, topic) = change
             && key == DEAD_LETTER_TOPIC_CONFIG
             && !topic.is_empty()
-            && block_on(client.topic(topic))
-                .is_err_and(|error| error.error_code() == Some(ErrorCode::UnknownTopicOrPartition))
         {
-            notice!(
-                "warning: dead letters will wait until you run `tailwater topics create {topic}`"
-            );
+            warn_about_dead_letter_topic(client, topic);
         }
     }
 

@@ -25,6 +25,7 @@ use tailwater_client::{
     Client, Codec, Committed, Compression, Config, GroupMetadata, Record, Tokio, Topic,
     TopicPartition, TransactionConfig, TransactionalProducer, now_ms,
 };
+use tailwater_metadata::config::DEAD_LETTER_COPY_CONFIG;
 use tailwater_settings::client::Target;
 use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
 use tailwater_terminal::table::Column;
@@ -66,7 +67,7 @@ pub(crate) struct Replay {
     #[arg(add = completions::topics())]
     topic: String,
     /// Replay only the records that came from this topic [default: all records if --to is given;
-    /// otherwise, TOPIC for a dead-letter topic named TOPIC-dlq]
+    /// otherwise, TOPIC for a dead-letter topic named TOPIC-dlq or dlq.TOPIC]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     origin: Option<String>,
     /// Existing topic to send the records to [default: the origin, whose consumers then get them
@@ -190,7 +191,8 @@ impl Replay {
         }
         if omitted > 0 {
             notice!(
-                "cannot replay {} whose content did not fit the dead-letter topic",
+                "cannot replay {} whose content did not fit the dead-letter topic, or was not \
+                 copied; a share group needs {DEAD_LETTER_COPY_CONFIG}=true",
                 counted(omitted, "record")
             );
         }
@@ -215,7 +217,8 @@ impl Replay {
         let stem = self
             .topic
             .strip_suffix("dlq")
-            .and_then(|rest| rest.strip_suffix(['-', '.', '_']));
+            .and_then(|rest| rest.strip_suffix(['-', '.', '_']))
+            .or_else(|| self.topic.strip_prefix("dlq."));
         // By convention, internal topics start with an underscore.
         let implied = stem.filter(|name| self.to.is_none() && !name.starts_with('_'));
         self.origin.as_deref().or(implied)

@@ -148,8 +148,9 @@ def test_receiver_without_credit_holds_no_partition(broker, client):
 
 
 def test_rejected_message_becomes_a_dead_letter(broker, client):
-    topic, dead_letters = broker.topic(), broker.topic()
-    broker.cli.run("configs", "set", "--group", f"amqp.{topic}", f"errors.deadletterqueue.topic.name={dead_letters}")
+    topic, dead_letters = broker.topic(), broker.dead_letter_topic()
+    configs = [f"errors.deadletterqueue.topic.name={dead_letters}", "errors.deadletterqueue.copy.record.enable=true"]
+    broker.cli.run("configs", "set", "--group", f"amqp.{topic}", *configs)
     client.send(topic, "bad")
     receiver = client.receiver(topic)
     receiver.receive()

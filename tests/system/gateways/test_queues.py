@@ -46,9 +46,9 @@ def client(amqp):
 
 
 def add_dead_letter_topic(broker, topic):
-    broker.cli.run(
-        "configs", "set", "--group", f"amqp.{topic}", f"errors.deadletterqueue.topic.name={(name := broker.topic())}"
-    )
+    name = broker.dead_letter_topic()
+    configs = [f"errors.deadletterqueue.topic.name={name}", "errors.deadletterqueue.copy.record.enable=true"]
+    broker.cli.run("configs", "set", "--group", f"amqp.{topic}", *configs)
     return name
 
 

@@ -1,13 +1,10 @@
 """Deployments of Tailwater, and the commands and tools that inspect them."""
 
 import os
-import subprocess
 
 from system.harness.cli import BINARY
 from system.harness.deployment import AUTHORIZER_CLASS, Deployment
-from system.harness.installation import CLASSPATH, JAVA
 from system.harness.node import NamespaceNode, Node
-from system.harness.process import TIMEOUT_S
 
 # The voters of a `NamespaceCluster`.
 VOTERS = "1@h1:9093,2@h2:9093,3@h3:9093"
@@ -131,25 +128,9 @@ class Cluster(Deployment):
         )
         self.wait(f"all nodes know {name}", lambda: all(node.partitions(name) for node in self.running()))
 
-    def _run(self, words, stdin):
-        done = subprocess.run(
-            list(map(str, words)), input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
-        )
-        with (self.work / "tools.log").open("a") as log:
-            log.write(f"$ {' '.join(map(str, words))}\n{done.stdout}{done.stderr}")
-        assert done.returncode == 0, f"{words} exited with status {done.returncode}: {done.stdout}{done.stderr}"
-        return done.stdout
-
     def command(self, *words, at=None, stdin=""):
         """Runs a `tailwater` command as the administrator, and returns its output."""
         return self._run([BINARY, *words, "-b", at.address if at else self.bootstrap, *self.admin_flags], stdin)
-
-    def tool(self, name, *words):
-        """Runs one of Kafka's tools, and returns its output."""
-        package = "kafka.admin" if name == "ConfigCommand" else "org.apache.kafka.tools"
-        return self._run(
-            [*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], ""
-        )
 
 
 class NamespaceCluster(Cluster):

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import os
+import subprocess
 import time
 import uuid
 
@@ -12,6 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from system.harness import protocol
 from system.harness.cli import Cli
+from system.harness.installation import CLASSPATH, JAVA
 from system.harness.ports import free_address
 from system.harness.process import TIMEOUT_S
 from system.harness.waiting import wait_until
@@ -126,6 +128,26 @@ class Deployment:
             "root", "cluster=all", "topic:*=all", "group:*=all", "transactional-id:*=all"
         )
 
+    def _run(self, words, stdin):
+        done = subprocess.run(
+            list(map(str, words)), input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
+        )
+        with (self.work / "tools.log").open("a") as log:
+            log.write(f"$ {' '.join(map(str, words))}\n{done.stdout}{done.stderr}")
+        assert done.returncode == 0, f"{words} exited with status {done.returncode}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def tool(self, name, *words):
+        """Runs one of Kafka's tools, and returns its output."""
+        package = "kafka.admin" if name == "ConfigCommand" else "org.apache.kafka.tools"
+        return self._run(
+            [*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], ""
+        )
+
+    def java(self, name, *words):
+        """Runs a program of tests/clients/java, whose first argument is the address, and returns its output."""
+        return self._run([*JAVA, "-cp", CLASSPATH, name, self.bootstrap, *words], "")
+
     def user(self, name, *grants):
         """Creates a user with grants of the form RESOURCE=OPERATIONS. Returns NAME:PASSWORD."""
         password = unique("password")
@@ -151,6 +173,11 @@ class Deployment:
         self.admin.create_topics([NewTopic(name, partitions, config=configs or {})])[name].result()
         wait_until("the topic exists", lambda: name in self.admin.list_topics(timeout=60).topics)
         return name
+
+    def dead_letter_topic(self, configs=None, name=None):
+        """Creates a topic to which share groups may write their dead letters."""
+        configs = {"errors.deadletterqueue.group.enable": "true", **(configs or {})}
+        return self.topic(configs=configs, name=name or unique("dlq.orders"))
 
     def delete_topic(self, name):
         self.admin.delete_topics([name])[name].result()

@@ -8,9 +8,12 @@
 //! Invariant: a record is *archived* (marked as finished) only after its copy is committed, so each
 //! record is copied at least once.
 //!
-//! Every copy needs the permissions of the principal that configured the topic (its *owner*). A
-//! check at configuration time would not suffice, because the group can subscribe to further topics
-//! afterwards.
+//! As in Kafka, the topic must have the broker's name prefix for dead-letter topics, and must opt
+//! in with a configuration of its own. While it does not, the records wait, where Kafka drops them.
+//!
+//! Every copy also needs the permissions of the principal that configured the topic (its *owner*).
+//! A check at configuration time would not suffice, because the group can subscribe to further
+//! topics afterwards.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,25 +25,28 @@ use bytes::Bytes;
 use tailwater_codec::kafka::flexible::RecordSlices;
 use tailwater_group::DeadLetter;
 use tailwater_metadata::config::{
-    DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
+    DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_CREATE_CONFIG, DEAD_LETTER_ENABLE_CONFIG,
+    DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_PREFIX_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
 };
-use tailwater_metadata::error_code::{CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE};
-use tailwater_metadata::{MetadataError, MetadataImage};
+use tailwater_metadata::error_code::{
+    CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE, TOPIC_ALREADY_EXISTS,
+};
+use tailwater_metadata::{CreateTopic, MetadataError, MetadataImage};
 use tailwater_partition::Isolation;
 use tailwater_record::{
     BatchBuilder, Compression, Header, Limits, NewRecord, Record, RecordError, RecordStream,
     Workspace, batches,
 };
-use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType};
+use tailwater_security::{CLUSTER_NAME, CachingAuthorizer, Operation, Principal, ResourceType};
 use tailwater_shards::{offload, sleep, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
 use super::partition::SharePartition;
 use super::peer::{self, PeerCall};
 use super::{ShareError, ShareKey, group_value};
-use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::fetch::read_as_leader;
+use crate::{Broker, BrokerError};
 
 /// The most records in one append. After the topic has refused a batch, the next append has only
 /// one record.
@@ -53,13 +59,21 @@ const RECORD_ERRORS: [i16; 3] = [CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LA
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause while the records are being downloaded from tiered storage.
 const DOWNLOAD_PAUSE: Duration = Duration::from_millis(50);
+/// The longest wait for the creation of the topic.
+const CREATE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the value of [`DEAD_LETTER_OWNER_CONFIG`] for a requester.
 pub fn encode_owner(principal: &Principal, host: IpAddr) -> String {
     serde_json::json!([principal.full(), principal.groups, host]).to_string()
 }
 
-/// Checks that the owner of the group's dead-letter topic may read `source` and write `target`.
+/// Returns whether the dead-letter topic `name` is missing, and the broker creates such topics.
+fn will_create(image: &MetadataImage, name: &str) -> bool {
+    image.topic(name).is_none() && image.settings().value(DEAD_LETTER_CREATE_CONFIG) == Some("true")
+}
+
+/// Checks that the owner of the group's dead-letter topic may read `source` and write `target`, and
+/// may create `target` if the broker would do so.
 fn check_owner(
     image: &MetadataImage,
     group: &str,
@@ -79,39 +93,93 @@ fn check_owner(
     principal.groups = groups;
 
     let mut authorizer = CachingAuthorizer::new(principal, host);
-    let mut may = |operation, topic| {
+    let mut may = |operation, resource_type, resource| {
         authorizer.is_allowed(
             image.access_version(),
             (rules, &image.security().acls),
             operation,
-            ResourceType::Topic,
-            topic,
+            resource_type,
+            resource,
         )
     };
-    if may(Operation::Read, source) && may(Operation::Write, target) {
+    let lacking = if !may(Operation::Read, ResourceType::Topic, source)
+        || !may(Operation::Write, ResourceType::Topic, target)
+    {
+        format!("read {source} and to write {target}")
+    } else if will_create(image, target)
+        && !may(Operation::Create, ResourceType::Topic, target)
+        && !may(Operation::Create, ResourceType::Cluster, CLUSTER_NAME)
+    {
+        format!("create {target}")
+    } else {
         return Ok(());
-    }
+    };
 
-    let message = format!(
-        "{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to read {source} and to \
-         write {target}."
-    );
+    let message =
+        format!("{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to {lacking}.");
     Err(ShareError {
         message: message.into(),
         ..BrokerError::TopicDenied.into()
     })
 }
 
-/// Checks that the topic `name` is suitable for the dead letters of the topic `source`.
-fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), BrokerError> {
-    let rule = if name == source {
-        "must not be read by the group, where a copy would fail again"
-    } else if is_compacted {
-        "must not be compacted, which would delete records with the same key"
-    } else {
-        return Ok(());
+/// Checks that the topic `name` is suitable for the dead letters of the topic `source`, or that it
+/// is missing and will be created.
+fn check_target(image: &MetadataImage, name: &str, source: &str) -> Result<(), BrokerError> {
+    let prefix = image
+        .settings()
+        .value(DEAD_LETTER_PREFIX_CONFIG)
+        .unwrap_or_default();
+    let rule = match image.topic(name) {
+        _ if name == source => {
+            "must not be read by the group, where a copy would fail again".into()
+        }
+        _ if !name.starts_with(prefix) => format!(
+            "must have a name that starts with `{prefix}`, the broker's {DEAD_LETTER_PREFIX_CONFIG}"
+        ),
+        None if !will_create(image, name) => {
+            format!("does not exist. Create it with {DEAD_LETTER_ENABLE_CONFIG}=true")
+        }
+        Some(topic) if !topic.config.accepts_dead_letters => {
+            format!("must have the configuration {DEAD_LETTER_ENABLE_CONFIG}=true")
+        }
+        Some(topic) if topic.config.compact => {
+            "must not be compacted, which would delete records with the same key".into()
+        }
+        _ => return Ok(()),
     };
     Err(MetadataError::InvalidConfig(format!("The dead-letter topic {name} {rule}.")).into())
+}
+
+/// Creates a group's dead-letter topic with the broker's defaults. Another partition's leader may
+/// be creating it too.
+async fn create_target(
+    broker: &Rc<BrokerShard>,
+    group: &str,
+    name: &str,
+) -> Result<(), BrokerError> {
+    let topic = CreateTopic {
+        name: name.to_owned(),
+        num_partitions: -1,
+        replication_factor: -1,
+        assignments: Vec::new(),
+        configs: vec![(
+            DEAD_LETTER_ENABLE_CONFIG.to_owned(),
+            Some("true".to_owned()),
+        )],
+    };
+    let validate_only = false;
+    let (_, result) = Broker::of(broker)
+        .create_topics(vec![topic], validate_only, CREATE_WAIT_MAX)
+        .await
+        .remove(0);
+
+    match result {
+        Ok(_) => tracing::info!(group, topic = name, "created a dead-letter topic"),
+        Err(error) if error.code() == TOPIC_ALREADY_EXISTS => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Writes a share partition's dead letters until none is left. A record that the topic refuses does
@@ -132,7 +200,7 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
 
         if let Some(&DeadLetter { offset, .. }) = letters.first() {
             match write(&broker, &share, letters.clone()).await {
-                // Nothing was written, because the records are still being downloaded.
+                // Nothing was written, because the records or the topic are not there yet.
                 Ok(0) => {
                     sleep(DOWNLOAD_PAUSE).await;
                     continue;
@@ -199,7 +267,7 @@ fn report(share: &SharePartition, error: ShareError) {
 }
 
 /// Writes one batch with the first few of `letters`, and returns how many it has. Returns 0 while
-/// the records are being downloaded from tiered storage.
+/// the records are being downloaded from tiered storage, and after creating the topic.
 async fn write(
     broker: &Rc<BrokerShard>,
     share: &SharePartition,
@@ -217,10 +285,11 @@ async fn write(
         return Ok(letters.len());
     }
     check_owner(&image, group, &source, &name)?;
-    let target = image
-        .topic(&name)
-        .ok_or_else(|| BrokerError::from(MetadataError::NoSuchTopic(name.clone())))?;
-    check_target(&name, &source, target.config.compact)?;
+    check_target(&image, &name, &source)?;
+    let Some(target) = image.topic(&name) else {
+        create_target(broker, group, &name).await?;
+        return Ok(0);
+    };
 
     // Read the records, unless the group does not copy them or they have been deleted. The batch
     // covers the letters below `covered_end`.

@@ -41,8 +41,9 @@ pub(crate) use link_keys::link_default;
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
 pub(crate) use resource_keys::check_stored_resource;
 pub use resource_keys::{
-    CLIENT_SELECTORS, DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
-    ShareStart,
+    CLIENT_SELECTORS, DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_CREATE_CONFIG,
+    DEAD_LETTER_ENABLE_CONFIG, DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_PREFIX_CONFIG,
+    DEAD_LETTER_TOPIC_CONFIG, ShareStart,
 };
 pub use tiering::{
     BUCKET_CONFLICT_CONFIG, BucketConflict, REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG,

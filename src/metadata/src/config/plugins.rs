@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn every_class_key_is_rejected_or_known_to_be_harmless() {
-        const HARMLESS: [&str; 7] = [
+        const HARMLESS: [&str; 8] = [
+            "group.share.dlq.manager.class.name",
             "group.share.persister.class.name",
             "remote.log.metadata.manager.class.name",
             "remote.log.storage.manager.class.name",

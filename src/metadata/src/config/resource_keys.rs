@@ -25,6 +25,12 @@ pub const DEAD_LETTER_TOPIC_CONFIG: &str = "errors.deadletterqueue.topic.name";
 pub const DEAD_LETTER_COPY_CONFIG: &str = "errors.deadletterqueue.copy.record.enable";
 /// The hidden group configuration in which the broker records who has set the dead-letter topic.
 pub const DEAD_LETTER_OWNER_CONFIG: &str = "errors.deadletterqueue.owner";
+/// The topic configuration that allows share groups to write dead letters to the topic.
+pub const DEAD_LETTER_ENABLE_CONFIG: &str = "errors.deadletterqueue.group.enable";
+/// The broker configuration with the prefix that the name of a dead-letter topic must have.
+pub const DEAD_LETTER_PREFIX_CONFIG: &str = "errors.deadletterqueue.topic.name.prefix";
+/// The broker configuration that says whether a missing dead-letter topic is created.
+pub const DEAD_LETTER_CREATE_CONFIG: &str = "errors.deadletterqueue.auto.create.topics.enable";
 /// The properties of a client by which a subscription can select it.
 pub const CLIENT_SELECTORS: [&str; 6] = [
     "client_instance_id",
@@ -57,7 +63,7 @@ const GROUP_KEYS: &[Key] = &[
     Key::works(
         DEAD_LETTER_COPY_CONFIG,
         BOOLEAN,
-        "true",
+        "false",
         ANY,
         "Whether a dead letter has the record's key, value and headers, or only its origin.",
     ),

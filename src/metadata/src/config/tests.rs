@@ -78,6 +78,7 @@ fn default_topic_config_matches_kafka() {
         unclean_leader_election: false,
         delete: true,
         compact: false,
+        accepts_dead_letters: false,
         remote_storage_enable: false,
         remote_copy_disable: false,
         remote_delete_on_disable: false,

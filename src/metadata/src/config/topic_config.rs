@@ -26,6 +26,8 @@ pub struct TopicConfig {
     pub delete: bool,
     /// Whether `cleanup.policy` includes `compact`, which requires every record to have a key.
     pub compact: bool,
+    /// `errors.deadletterqueue.group.enable`: whether share groups may write dead letters here.
+    pub accepts_dead_letters: bool,
     /// `min.cleanable.dirty.ratio`, from 0 to 1.
     pub dirty_ratio_min: f64,
     /// `delete.retention.ms`: the time that a tombstone is kept after the compaction pass that
@@ -145,6 +147,7 @@ impl TopicConfig {
             // A restart can change the static default policy, which must not start compacting a
             // tiered topic.
             compact: has_policy("compact") && !remote_storage_enable,
+            accepts_dead_letters: resolver.text(super::DEAD_LETTER_ENABLE_CONFIG) == "true",
             remote_storage_enable,
             is_diskless: resolver.is_diskless(),
             remote_copy_disable: resolver.text("remote.log.copy.disable") == "true",

@@ -157,6 +157,14 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
          A consumer that lags by more may miss the deletion.",
     )
     .default_from("log.cleaner.delete.retention.ms"),
+    Key::works(
+        super::DEAD_LETTER_ENABLE_CONFIG,
+        BOOLEAN,
+        "false",
+        ANY,
+        "Whether share groups may write their dead letters to this topic.",
+    )
+    .without_broker_default(),
     Key::no_effect(
         "file.delete.delay.ms",
         LONG,

@@ -22,7 +22,7 @@ pub(super) const ALL: [Tp; 6] = [
 ];
 
 /// The dead letters of the share groups.
-pub(super) const DEAD_LETTERS: Tp = ("dead-letters", 0);
+pub(super) const DEAD_LETTERS: Tp = ("dlq.letters", 0);
 /// The partition on which tiered storage is disabled and enabled. Only histories with tiered
 /// storage have it.
 pub(super) const TOGGLED: Tp = ("toggled", 0);
@@ -96,7 +96,8 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng, features: Features
     // A dead letter has the time of its source's leader, and the nodes' clocks differ by up to two
     // hours.
     let skew = ("message.timestamp.after.max.ms", "10800000");
-    cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[skew]);
+    let configs = [skew, ("errors.deadletterqueue.group.enable", "true")];
+    cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &configs);
     if cluster.bucket.is_some() {
         let configs = tiered_configs(cluster, rng);
         cluster.create_topic(TOGGLED.0, &[&pick_replicas(rng, &nodes)], &configs);

@@ -52,6 +52,7 @@ pub(super) fn configure(cluster: &mut SimCluster) {
             ("share.record.lock.duration.ms", "15000"),
             ("share.delivery.count.limit", "3"),
             ("errors.deadletterqueue.topic.name", DEAD_LETTERS.0),
+            ("errors.deadletterqueue.copy.record.enable", "true"),
         ];
         cluster.retry("configure a share group", async move |client| {
             let node = client.any_node();
