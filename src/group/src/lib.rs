@@ -62,7 +62,7 @@ pub use request::{
 };
 pub use share::{
     Acquisition, DeadLetter, DeliveryRules, DeliveryWindow, HolderId, OffsetsChange, ShareOffset,
-    ShareState, StateOperation, StateRequest,
+    ShareState, StateOperation, StateRequest, StateWrite,
 };
 pub use snapshot::SnapshotCursor;
 pub use streams::{StreamsHeartbeatReply, topology_topics};

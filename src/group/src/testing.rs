@@ -38,6 +38,15 @@ impl Topics for KnownTopics {
     fn version(&self) -> u64 {
         self.0.len() as u64
     }
+
+    fn group_setting(&self, _: &str, key: &str) -> Option<i32> {
+        match key {
+            "share.heartbeat.interval.ms" => Some(5000),
+            "share.session.timeout.ms" => Some(45_000),
+            "share.max.size" => Some(1000),
+            _ => None,
+        }
+    }
 }
 
 /// Matches a regular expression against all topics.

@@ -38,7 +38,8 @@ pub(crate) const TEST_LEVEL_CONFIG: &str = "unsafe.test.metadata.level.enable";
 /// The topic whose creation requires [`TEST_LEVEL`], as a new kind of record would.
 pub(crate) const TEST_LEVEL_TOPIC: &str = "__test_metadata_level";
 
-/// The feature that enables share groups.
+/// The feature that enables share groups. In Kafka, level 2 adds dead letters (KIP-1191). Here they
+/// work at either level, and level 2 lets leaders store their delivery state as deltas.
 pub const SHARE_FEATURE: &str = "share.version";
 
 /// The feature that enables streams groups.
@@ -61,7 +62,7 @@ pub fn supported_features(settings: &BrokerSettings) -> BTreeMap<String, (i16, i
             METADATA_FORMAT_FEATURE,
             (FIRST_LEVEL, settings.metadata_level_max()),
         ),
-        (SHARE_FEATURE, (1, 1)),
+        (SHARE_FEATURE, (1, 2)),
         (STREAMS_FEATURE, (1, 1)),
         ("transaction.version", (2, 2)),
     ];

@@ -15,6 +15,9 @@ from system.harness.node import APIS, Login
 from system.tiered.tiered_cluster import TieredCluster
 
 DEAD_LETTER_TOPIC = "errors.deadletterqueue.topic.name"
+COPY = "errors.deadletterqueue.copy.record.enable=true"
+ENABLE = "errors.deadletterqueue.group.enable=true"
+AUTO_CREATE = "errors.deadletterqueue.auto.create.topics.enable"
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +50,10 @@ def wait_until_finished(broker, topic):
     broker.wait("the group has no lag", lambda: status(broker, topic)["lag"] == 0)
 
 
+def wait_for_error(broker, topic, text):
+    broker.wait(f"the status says {text}", lambda: text in (status(broker, topic)["error"] or ""))
+
+
 def test_accepted_records_return_only_after_a_reset(broker):
     topic = queue(broker, "abcd")
     assert take(broker, topic, 2) == ["a", "b"]
@@ -72,8 +79,8 @@ def test_an_expired_lock_frees_its_record(broker):
 
 
 def test_dead_letters_have_their_origin_and_can_be_replayed(broker):
-    target = broker.topic()
-    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}", "share.delivery.count.limit=2")
+    target = broker.dead_letter_topic()
+    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}", COPY, "share.delivery.count.limit=2")
     assert [take(broker, topic, 1, flag) for flag in ("--reject", "--release", "--release")] == [["a"], ["b"], ["b"]]
     wait_until_finished(broker, topic)
     letters = {
@@ -90,24 +97,25 @@ def test_dead_letters_have_their_origin_and_can_be_replayed(broker):
 
 
 def test_a_record_waits_for_its_dead_letter_topic(broker):
-    target = broker.topic()
-    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}")
+    target = broker.dead_letter_topic()
+    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}", COPY)
     broker.delete_topic(target)
     assert take(broker, topic, 1, "--reject") + take(broker, topic, 1) == ["a", "b"]
     broker.restart()
-    broker.wait("the status has the error", lambda: target in (status(broker, topic)["error"] or ""))
+    wait_for_error(broker, topic, target)
     assert status(broker, topic).items() >= {"start_offset": 0, "pending_dead_letters": 1}.items()
-    broker.topic(name=target)
+    broker.dead_letter_topic(name=target)
     wait_until_finished(broker, topic)
     assert [it.value() for it in broker.consume(target)] == [b"a"]
 
 
 def test_a_refused_dead_letter_does_not_hold_up_others(broker):
-    target = broker.topic(configs={"max.message.bytes": "5000"})
+    target = broker.dead_letter_topic(configs={"max.message.bytes": "5000"})
     topic = queue(
         broker,
         [os.urandom(9000).hex(), *"a" * 300],
         f"{DEAD_LETTER_TOPIC}={target}",
+        COPY,
         "share.partition.max.record.locks=100",
     )
     take(broker, topic, 301, "--reject")
@@ -162,8 +170,59 @@ def test_a_terminated_member_leaves_its_group(broker, flag):
     assert status(broker, topic).items() >= {"state": "Empty", "lag": 0}.items()
 
 
-def test_a_missing_dead_letter_topic_is_reported(broker):
-    broker.cli.run("configs", "set", "--group", "early", f"{DEAD_LETTER_TOPIC}=absent", says="topics create absent")
+def test_dead_letters_wait_for_a_topic_with_the_prefix_that_has_opted_in(broker):
+    topic = queue(broker, "a")
+    setting = ["configs", "set", "--group", topic]
+    unprefixed, target = broker.dead_letter_topic(name=f"{topic}-dlq"), f"dlq.{topic}"
+    broker.cli.run(*setting, f"{DEAD_LETTER_TOPIC}={unprefixed}", COPY, says="starts with `dlq.`")
+    take(broker, topic, 1, "--reject")
+    wait_for_error(broker, topic, "starts with `dlq.`")
+
+    broker.cli.run(*setting, f"{DEAD_LETTER_TOPIC}={target}", says=f"topics create {target} -c {ENABLE}")
+    wait_for_error(broker, topic, "does not exist")
+    broker.topic(name=target)
+    broker.cli.run(*setting, f"{DEAD_LETTER_TOPIC}={target}", says=f"configs set --topic {target} {ENABLE}")
+    wait_for_error(broker, topic, "must have the configuration")
+    assert broker.consume(unprefixed) == broker.consume(target) == []
+
+    broker.cli.run("configs", "set", "--topic", target, ENABLE)
+    wait_until_finished(broker, topic)
+    broker.cli.run("dlq", "replay", target)
+    assert take(broker, topic, 1) == ["a"]
+
+
+def test_a_dead_letter_topic_is_created_only_if_its_owner_may(broker):
+    topic = queue(broker, "a")
+    target = f"dlq.{topic}"
+    user = broker.user("creator", f"group:{topic}=all", f"topic:{topic}=read", f"topic:{target}=write")
+    login = ["-b", broker.sasl_bootstrap, "-F", broker.properties(user)]
+    broker.cli.run("configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={target}", *login)
+    broker.cli.run("configs", "set", f"{AUTO_CREATE}=true")
+    try:
+        take(broker, topic, 1, "--reject")
+        wait_for_error(broker, topic, f"must be allowed to create {target}")
+        broker.cli.run("acls", "allow", "creator", "create", f"topic:{target}")
+        wait_until_finished(broker, topic)
+    finally:
+        broker.cli.run("configs", "unset", AUTO_CREATE)
+    assert [it.value() for it in broker.consume(target)] == [None]
+
+
+def test_a_services_topic_cannot_take_dead_letters(broker):
+    setting = f"{DEAD_LETTER_TOPIC}=_tailwater-state-job"
+    broker.cli.run("configs", "set", "--group", "forger", setting, status=1, says="does not start with _")
+
+
+@pytest.mark.parametrize(("poll_records", "largest_poll"), [(24_000, 24_000), (1_000_000, 28_000)])
+def test_java_can_acknowledge_whatever_it_gets(broker, poll_records, largest_poll):
+    topic = broker.topic(48)
+    broker.cli.run("configs", "set", "--group", topic, "share.auto.offset.reset=earliest")
+    for partition in range(48):
+        broker.produce(topic, "a" * 2000, partition=partition)
+    deliveries, largest = map(int, broker.java("ExplicitWorker", topic, 96_000, poll_records).split())
+    # Every other record is released once. A fetch may exceed max.poll.records to complete a batch.
+    assert deliveries == 144_000
+    assert largest_poll <= largest <= 28_000
 
 
 def test_the_command_acquires_only_what_it_prints(deploy):
@@ -204,13 +263,13 @@ def test_a_topic_cannot_take_its_own_dead_letters(broker):
     )
     broker.cli.run("configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={topic}")
     take(broker, topic, 1, "--reject")
-    broker.wait("the status has the error", lambda: "would fail again" in (status(broker, topic)["error"] or ""))
+    wait_for_error(broker, topic, "would fail again")
     broker.cli.run("check", "lag", topic, status=2)
     broker.cli.run("groups", "delete", topic, "--yes", says="1 pending dead letter")
 
 
 def test_dead_letters_need_their_owners_permissions(broker):
-    topic, target = queue(broker, "a"), broker.topic()
+    topic, target = queue(broker, "a"), broker.dead_letter_topic()
     login = ["-b", broker.sasl_bootstrap, "-F", broker.properties(broker.user("operator", f"group:{topic}=all"))]
     setting = ["configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={target}", *login]
     broker.cli.run(*setting, status=1, says=target)
@@ -218,7 +277,7 @@ def test_dead_letters_need_their_owners_permissions(broker):
     # The group has no topics yet.
     broker.cli.run(*setting)
     take(broker, topic, 1, "--reject")
-    broker.wait("the status has the error", lambda: "User:operator" in (status(broker, topic)["error"] or ""))
+    wait_for_error(broker, topic, "User:operator")
     assert broker.consume(target) == []
     broker.cli.run(*setting, status=1, says="read")
     broker.cli.run(
@@ -271,9 +330,9 @@ def test_compacted_and_deleted_records_are_skipped(broker):
 def test_offloaded_records_are_delivered_and_copied(deploy, store, engine):
     with deploy(f"queue-{engine}", TieredCluster, store) as broker:
         broker.start_standalone(engine)
-        target, values = broker.topic(), [f"{n:01000}" for n in range(3000)]
+        target, values = broker.dead_letter_topic(), [f"{n:01000}" for n in range(3000)]
         tiered = {"remote.storage.enable": "true", "local.retention.ms": "1", "segment.bytes": str(1 << 20)}
-        topic = queue(broker, values, f"{DEAD_LETTER_TOPIC}={target}", topic_configs=tiered)
+        topic = queue(broker, values, f"{DEAD_LETTER_TOPIC}={target}", COPY, topic_configs=tiered)
         broker.wait_until_offloaded(topic)
         assert take(broker, topic, len(values), "--reject") == values
         wait_until_finished(broker, topic)

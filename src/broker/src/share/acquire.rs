@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tailwater_codec::messages::{ShareFetchRequest, ShareGap};
-use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow};
+use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow, HolderId};
 use tailwater_partition::Isolation;
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_shards::mutant::{self, Mutant};
@@ -44,6 +44,32 @@ use crate::metrics::Traffic;
 /// The most bytes that one read takes from a partition. The next fetch reads again what this fetch
 /// does not acquire.
 const READ_BYTES_MAX: usize = 1 << 20;
+/// The `share_acquire_mode` in which `max_records` is a strict limit.
+const STRICT_ACQUIRE_MODE: i8 = 1;
+
+/// Returns the progress of a fetch that has acquired nothing yet. `room` is the number of records
+/// that the session may still lock, which applies even within a batch.
+pub(super) fn new_acquisition(
+    holder: HolderId,
+    request: &ShareFetchRequest,
+    room: i64,
+) -> Acquisition {
+    let is_strict = request.share_acquire_mode == STRICT_ACQUIRE_MODE;
+    let records_left = room.min(request.max_records.into());
+    Acquisition {
+        holder,
+        records_left,
+        excess_records_max: if is_strict { 0 } else { room - records_left },
+        waives_limit: request.waive_delivery_limit == Some(true),
+        batch_size: if is_strict {
+            request.max_records.into()
+        } else {
+            request.batch_size.into()
+        },
+        has_records: false,
+        acquired: Vec::new(),
+    }
+}
 
 /// What a fetch asks of one partition. The session has reserved memory for both byte limits, and
 /// for the larger buffers that the records are slices of.
@@ -113,6 +139,8 @@ impl GapCheck {
 pub(super) struct Acquired {
     /// The fetch's progress, with the locked offset ranges.
     pub(super) fetch: Acquisition,
+    /// The number of records that the session now holds in the partition, if it got any.
+    pub(super) held: i64,
     /// The batches that have the locked records.
     pub(super) records: Vec<Bytes>,
     /// The memory that `records` keep alive.
@@ -165,6 +193,7 @@ pub(super) async fn acquire(
     let holder = request.fetch.holder;
     let mut result = Acquired {
         fetch: request.fetch,
+        held: 0,
         records: Vec::new(),
         retained_bytes: 0,
         oversized_batch_bytes: 0,
@@ -178,7 +207,7 @@ pub(super) async fn acquire(
         return Ok(result.with_readiness(Readiness::AwaitingWrite));
     }
     if mutant::is_injected(Mutant::ShareLockIgnored) {
-        share.change(broker, |window, rules| window.release(rules, |_, _| true));
+        share.change(broker, |window, rules| window.release(rules, |_| true));
     }
 
     // Move past deleted records, unless the member must report them first.
@@ -241,6 +270,7 @@ pub(super) async fn acquire(
     }
 
     if !result.records.is_empty() {
+        result.held = share.window.borrow().held_by(holder);
         result.retained_bytes = read.retained_bytes.max(read.bytes);
         broker.count_traffic(tp, result.traffic());
     }

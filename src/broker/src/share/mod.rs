@@ -6,15 +6,17 @@
 //! group coordinator.
 //!
 //! - `session` runs on a connection's shard, and turns its requests into calls to the partitions'
-//!   shards.
-//! - `partition` keeps a share partition on the leader's shard, and `acquire` reads and locks
-//!   records.
+//!   shards. `held_records` limits the locks of a session.
+//! - `partition` keeps a share partition on the leader's shard. There, `acquire` reads and locks
+//!   records, and `acknowledge` ends the locks.
 //! - `dead_letters` copies failed records to another topic, and `status` reports a group's
 //!   progress.
 //! - `peer` reaches the group coordinator and other leaders, on whichever node they are.
 
+mod acknowledge;
 mod acquire;
 mod dead_letters;
+mod held_records;
 mod partition;
 mod peer;
 mod session;
@@ -35,6 +37,7 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 
 pub use self::dead_letters::encode_owner;
+pub use self::held_records::HELD_RECORDS_MAX;
 use self::partition::SharePartition;
 pub use self::peer::{ShareChannel, ShareLane, ShareMessageError};
 pub use self::session::{ShareOutcome, ShareSessions};

@@ -6,10 +6,10 @@
 //! wait leaves a *marker*, the signal that wakes it.
 //!
 //! A task ([`SharePartition::run`]) loads the state from the group coordinator, expires locks, and
-//! keeps one write of the state in flight, which covers all changes before it. A failed write is
-//! repeated until it succeeds or is *fenced*: the coordinator rejects it because there is a newer
-//! leader, or the offsets were reset. The task ends when no session is attached and everything is
-//! stored.
+//! keeps one write of the state in flight, which covers all changes before it. A write to a
+//! large state has only the changes. A failed write is repeated with the whole state, until it
+//! succeeds or is *fenced*: the coordinator rejects it because there is a newer leader, or the
+//! offsets were reset. The task ends when no session is attached and everything is stored.
 //!
 //! Invariants:
 //! - A session gets records only after a write that began after the session attached. That write
@@ -34,10 +34,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_codec::messages::AcknowledgementBatch;
-use tailwater_group::{DeliveryRules, DeliveryWindow, GroupError, HolderId, ShareState};
-use tailwater_metadata::TopicTarget;
+use tailwater_group::{
+    DeliveryRules, DeliveryWindow, GroupError, HolderId, ShareState, StateWrite,
+};
 use tailwater_metadata::config::ShareStart;
 use tailwater_metadata::error_code::{FENCED_LEADER_EPOCH, UNKNOWN_TOPIC_OR_PARTITION};
+use tailwater_metadata::{SHARE_FEATURE, TopicTarget};
 use tailwater_partition::{FetchPosition, FetchStart, Isolation, Partition};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
@@ -62,6 +64,8 @@ const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const LEASE_MARGIN: Duration = Duration::from_millis(200);
 /// The pause after a failed read or write of the state.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The level of [`SHARE_FEATURE`] from which all nodes can read deltas.
+const DELTAS_LEVEL: i16 = 2;
 /// The estimated memory of a share partition with its task.
 const PARTITION_BYTES: usize = 1400;
 /// The estimated memory of each attached session.
@@ -284,7 +288,7 @@ impl SharePartition {
     pub(super) fn detach(&self, broker: &BrokerShard, id: HolderId) {
         self.holders.borrow_mut().remove(&id);
         self.change(broker, |window, rules| {
-            window.release(rules, |holder, _| holder == id)
+            window.release(rules, |holder| holder == id)
         });
     }
 
@@ -327,15 +331,14 @@ impl SharePartition {
         result
     }
 
-    /// Applies acknowledgements, and waits until they are committed. After a timeout they may still
-    /// take effect.
-    pub(super) async fn acknowledge(
+    /// Applies acknowledgements, and returns the version of the window that has them.
+    pub(super) fn acknowledge(
         &self,
         broker: &BrokerShard,
         id: HolderId,
         batches: &[AcknowledgementBatch],
         is_renewal: bool,
-    ) -> Result<(), ShareError> {
+    ) -> Result<u64, ShareError> {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
             // When no memory is left, accept only an acknowledgement that cannot split a range of
@@ -355,9 +358,11 @@ impl SharePartition {
             window.acknowledge(id, batches, may_renew, since_start(now()), rules)?;
             Ok(window.version())
         })?;
-        let version = mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0);
+        Ok(mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0))
+    }
 
-        // Wait until the task has stored that version.
+    /// Waits until a version of the window is committed. After a timeout that may still happen.
+    pub(super) async fn wait_until_stored(&self, version: u64) -> Result<(), ShareError> {
         let stored = async {
             while self.stored_version.get() < version {
                 if self.is_closed.get() {
@@ -381,9 +386,7 @@ impl SharePartition {
             let current_time = since_start(now());
             let next_expiry = self.window.borrow().next_deadline();
             if next_expiry.is_some_and(|expiry| expiry <= current_time) {
-                self.change(&broker, |window, rules| {
-                    window.release(rules, |_, expiry| expiry <= current_time)
-                });
+                self.change(&broker, |window, rules| window.expire(current_time, rules));
                 continue;
             }
 
@@ -481,20 +484,29 @@ impl SharePartition {
         Ok(peer::call(broker, call).await?.state)
     }
 
-    /// Writes the window's current state, renews the lease, and wakes everything that waited for
-    /// the write.
+    /// Writes the window's state or its changes, renews the lease, and wakes everything that waited
+    /// for the write.
     async fn store(&self, broker: &Rc<BrokerShard>, state_epoch: i32) -> Result<(), ShareError> {
         let began = now();
-        let (state, version) = {
-            let window = self.window.borrow();
-            (window.to_state(), window.version())
+        if !broker.image().has_feature(SHARE_FEATURE, DELTAS_LEVEL) {
+            self.window.borrow_mut().require_snapshot();
+        }
+        let version = self.window.borrow().version();
+        let write = self.window.borrow_mut().next_write();
+        let (kind, state) = match write {
+            StateWrite::Snapshot(state) => (peer::WRITE_STATE, state),
+            StateWrite::Delta(state) => (peer::WRITE_DELTA, state),
         };
         let state = ShareState {
             state_epoch,
             ..state
         };
-        self.call_coordinator(broker, peer::WRITE_STATE, state)
-            .await?;
+
+        // After a failure, it is unknown which changes the coordinator has.
+        if let Err(error) = self.call_coordinator(broker, kind, state).await {
+            self.window.borrow_mut().require_snapshot();
+            return Err(error);
+        }
 
         self.lease_end.set(began + LEASE);
         let previous_version = self.stored_version.replace(version);

@@ -37,8 +37,8 @@ use crate::cross_shard::CallKind;
 use crate::produce::{PartitionBatch, ProduceParams};
 use crate::{Broker, BrokerError, PeerCallError};
 
-// The kinds of call. The first three go to the group's coordinator, and the others to a partition's
-// leader.
+// The kinds of call. Reads, writes and `LIST_TOPICS` go to the group's coordinator, and the others
+// to a partition's leader.
 
 /// Reads the stored state of a share partition.
 pub(super) const READ_STATE: i8 = 0;
@@ -54,6 +54,8 @@ pub(super) const STATUS: i8 = 4;
 pub(super) const RESUME: i8 = 5;
 /// Like `STATUS`, for a partition whose offsets may have been reset.
 pub(super) const REFRESH: i8 = 6;
+/// Writes the changes to the stored state of a share partition.
+pub(super) const WRITE_DELTA: i8 = 7;
 
 /// The most calls in one request.
 const REQUEST_CALLS_MAX: usize = 64;
@@ -376,6 +378,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
             call.state.sequence,
         )),
         WRITE_STATE => access(StateOperation::Write(call.state)),
+        WRITE_DELTA => access(StateOperation::WriteDelta(call.state)),
         LIST_TOPICS => Request::ShareOffsets(call.group.clone()),
         // A deliberate bug that only tests enable, to prove that they detect it.
         APPEND if mutant::is_injected(Mutant::DeadLetterNotWritten) => {

@@ -25,11 +25,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select};
+use futures_util::future::select;
 use tailwater_codec::messages::{
-    AcknowledgeTopic, AcknowledgementBatch, ShareFetchRequest, ShareFetchedPartition, ShareGap,
+    AcknowledgeTopic, ShareFetchRequest, ShareFetchedPartition, ShareGap,
 };
-use tailwater_group::{Acquisition, GroupError, HolderId};
+use tailwater_group::{GroupError, HolderId};
 use tailwater_metadata::TopicTarget;
 use tailwater_shards::{
     Instant, ReadySet, ShardId, YieldBudget, now, sleep, spawn, timeout, yield_now,
@@ -37,7 +37,9 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use super::acquire::{AcquireRequest, Acquired, GapCheck, Readiness, acquire};
+use super::acknowledge::acknowledge_local;
+use super::acquire::{AcquireRequest, Acquired, GapCheck, Readiness, acquire, new_acquisition};
+use super::held_records::HeldRecords;
 use super::partition::COMMIT_WAIT_MAX;
 use super::{SettingsCache, ShareError, ShareKey, ShareMemory};
 use crate::broker::BrokerShard;
@@ -53,13 +55,11 @@ const SESSIONS_PER_CONNECTION_MAX: usize = 256;
 /// The estimated memory of a session without its slots.
 const SESSION_BYTES: usize = 4096;
 /// The estimated memory of each slot.
-const SLOT_BYTES: usize = 96;
+const SLOT_BYTES: usize = 160;
 /// The session epoch of a request that opens a session.
 const INITIAL_EPOCH: i32 = 0;
 /// The session epoch of a request that closes its session.
 const FINAL_EPOCH: i32 = -1;
-/// The `share_acquire_mode` in which `max_records` is a strict limit.
-const STRICT_ACQUIRE_MODE: i8 = 1;
 /// The work of asking one partition for records, in the units of a [`YieldBudget`].
 const ACQUIRE_WORK: usize = 8;
 
@@ -151,6 +151,7 @@ struct ShareSession {
     renewing_since: Option<Instant>,
     /// Where the next fetch starts, so that all partitions take turns.
     next_slot: usize,
+    held: HeldRecords,
     settings: SettingsCache,
     memory: ShareMemory,
 }
@@ -299,6 +300,7 @@ impl ShareSession {
             signals: ReadySet::new(SLOTS_MAX),
             ready: BTreeSet::new(),
             next_slot: 0,
+            held: HeldRecords::default(),
             settings: SettingsCache::default(),
             memory,
         }))
@@ -374,7 +376,7 @@ impl ShareSession {
     /// Applies acknowledgements on the partitions' shards, waits for their commit, and records any
     /// errors in `outcome`.
     async fn acknowledge(
-        &self,
+        &mut self,
         topics: Vec<AcknowledgeTopic>,
         is_renewal: bool,
         authorize: Authorize<'_>,
@@ -418,11 +420,15 @@ impl ShareSession {
             }
         });
 
-        for (tp, result) in partitions.into_iter().zip(results.await) {
-            if let Err(ShareError { code, message }) = result {
-                let partition = outcome.partition_mut(tp);
-                partition.acknowledge_error_code = code;
-                partition.acknowledge_error_message = Some(message);
+        let results = results.await;
+        for (tp, result) in partitions.into_iter().zip(results) {
+            match result {
+                Ok(held) => self.held.set(tp, held, now() + outcome.lock_duration),
+                Err(ShareError { code, message }) => {
+                    let partition = outcome.partition_mut(tp);
+                    partition.acknowledge_error_code = code;
+                    partition.acknowledge_error_message = Some(message);
+                }
             }
         }
     }
@@ -450,6 +456,7 @@ impl ShareSession {
         let bytes_max = (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max);
         let mut needed_bytes = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
+        self.held.make_room(request.max_records.into());
 
         loop {
             // Collect the signals from the partitions' shards.
@@ -523,10 +530,11 @@ impl ShareSession {
     /// Returns whether a partition can be asked for records now. During a lease renewal, only the
     /// renewing partition counts.
     fn can_acquire(&self) -> bool {
-        match self.renewing_since {
+        let is_ready = match self.renewing_since {
             Some(_) => self.ready.contains(&self.next_slot),
             None => !self.ready.is_empty(),
-        }
+        };
+        is_ready && self.held.room() > 0
     }
 
     /// Asks the ready partitions for records in turn, until the request's limits are reached, and
@@ -538,7 +546,7 @@ impl ShareSession {
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) -> RoundResult {
-        let mut fetch = new_acquisition(self.id, request);
+        let mut fetch = new_acquisition(self.id, request, self.held.room());
         let mut retained_bytes = 0;
         let mut work = YieldBudget::default();
 
@@ -611,6 +619,7 @@ impl ShareSession {
                     }
                     fetch = found.fetch;
                     retained_bytes += found.retained_bytes;
+                    self.held.set(tp, found.held, now() + outcome.lock_duration);
 
                     let partition = outcome.partition_mut(tp);
                     partition.records.0 = found.records;
@@ -677,46 +686,4 @@ impl Drop for ShareSession {
             spawn("share session end", self.detach()).detach();
         }
     }
-}
-
-/// Returns the progress of a fetch that has acquired nothing yet.
-fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition {
-    let is_strict = request.share_acquire_mode == STRICT_ACQUIRE_MODE;
-    Acquisition {
-        holder,
-        records_left: request.max_records.into(),
-        is_strict,
-        waives_limit: request.waive_delivery_limit == Some(true),
-        batch_size: if is_strict {
-            request.max_records.into()
-        } else {
-            request.batch_size.into()
-        },
-        has_records: false,
-        acquired: Vec::new(),
-    }
-}
-
-/// Applies acknowledgements to this shard's share partitions concurrently. Returns one result per
-/// item, in order.
-async fn acknowledge_local(
-    broker: &BrokerShard,
-    id: HolderId,
-    items: Vec<(ShareKey, Vec<AcknowledgementBatch>)>,
-    is_renewal: bool,
-) -> Vec<Result<(), ShareError>> {
-    let acknowledgements = items.iter().map(async |(key, batches)| {
-        if let Some(share) = broker.shares.find(key) {
-            return share.acknowledge(broker, id, batches, is_renewal).await;
-        }
-
-        // A leader without a share partition has no locks that could be acknowledged.
-        let partition = broker.partitions.borrow().find(key.tp);
-        if partition.is_ok_and(|partition| partition.is_leader()) {
-            Err(GroupError::InvalidRecordState.into())
-        } else {
-            Err(BrokerError::NotLeaderOrFollower.into())
-        }
-    });
-    join_all(acknowledgements).await
 }

@@ -17,8 +17,8 @@ use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 
 /// The type of a record, which is encoded as the version at the start of its key. All numbers but
-/// the last are Kafka's. `Member` is a member's metadata, `Target` the assignment that it should
-/// reach, and `Current` the assignment that it has now.
+/// the last two are Kafka's. `Member` is a member's metadata, `Target` the assignment that it
+/// should reach, and `Current` the assignment that it has now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordType {
     ShareMember = 10,
@@ -32,14 +32,17 @@ pub(crate) enum RecordType {
     StreamsTopology = 23,
     /// A [`ShareState`](crate::ShareState), named `TOPIC_ID:PARTITION`.
     ShareState = 10_000,
+    /// A change to such a state, named `TOPIC_ID:PARTITION:INDEX`.
+    ShareStateDelta = 10_001,
 }
 
 impl RecordType {
-    const SHARE: [Self; 4] = [
+    const SHARE: [Self; 5] = [
         Self::ShareMember,
         Self::ShareEpoch,
         Self::ShareCurrent,
         Self::ShareState,
+        Self::ShareStateDelta,
     ];
     const STREAMS: [Self; 6] = [
         Self::StreamsEpoch,

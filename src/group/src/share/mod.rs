@@ -3,14 +3,22 @@
 //! The members of a share group read the same partitions together, and acknowledge records
 //! individually. This module handles membership and assignment, starting at
 //! [`Groups::share_heartbeat`]. A heartbeat with member epoch 0 joins, and one with -1 leaves. Any
-//! change of subscriptions or topics raises the group epoch, and each member's assignment is
-//! recomputed in its own next heartbeat.
+//! change of subscriptions or topics raises the group epoch. The `assignor` then balances the
+//! partitions, and `assignment` hands them over in the members' heartbeats.
 //!
 //! The `state` module stores which records of each partition are finished; to *initialize* a
 //! partition is to create that state. `window` is the state machine with which a partition's leader
 //! locks and delivers records.
 
+mod assignment;
+#[cfg(test)]
+mod assignment_tests;
+mod assignor;
+mod deltas;
+mod runs;
 mod state;
+#[cfg(test)]
+mod state_tests;
 mod window;
 #[cfg(test)]
 mod window_tests;
@@ -26,6 +34,9 @@ use tailwater_codec::messages::{
 use tailwater_coordinator::{RecordError, Topics};
 use uuid::Uuid;
 
+use self::assignment::{Coverage, MemberProgress};
+pub use self::deltas::StateWrite;
+use self::state::DeltaKey;
 pub use self::state::{OffsetsChange, ShareOffset, ShareState, StateOperation, StateRequest};
 pub use self::window::{Acquisition, DeadLetter, DeliveryRules, DeliveryWindow, HolderId};
 use crate::groups::Groups;
@@ -36,8 +47,8 @@ use crate::modern::{
 use crate::step::Step;
 use crate::{CommitOffsets, GroupError, Identity, TopicIdPartition, state_log};
 
-/// The most topic names in the subscriptions of all members together. Assigning a member visits
-/// them.
+/// The most topic names in the subscriptions of all members together. A change of the group
+/// visits them.
 const SUBSCRIPTIONS_MAX: usize = 20_000;
 /// Kafka's limit on the length of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
@@ -68,15 +79,7 @@ struct Member {
     /// The member's metadata, whose topic names are sorted and unique.
     metadata: MemberValue,
     current: CurrentValue,
-}
-
-/// A member's position among the subscribers of one topic.
-#[derive(Default)]
-struct SubscriberPosition {
-    /// The number of subscribers with a lower member ID.
-    rank: i32,
-    /// The number of subscribers, including this member.
-    subscribers: usize,
+    progress: MemberProgress,
 }
 
 /// A share group: its members, and the delivery state of the partitions that it reads.
@@ -84,8 +87,11 @@ struct SubscriberPosition {
 pub(crate) struct ShareGroup {
     base: Membership,
     members: BTreeMap<Arc<str>, Member>,
-    /// The stored state of each partition, by topic ID and partition index.
+    coverage: Coverage,
+    /// The snapshot of each partition's state, by topic ID and partition index.
     partitions: BTreeMap<TopicIdPartition, ShareState>,
+    /// The changes to those states since their snapshots.
+    deltas: BTreeMap<DeltaKey, ShareState>,
     /// The metadata version for which the subscribed topics have been initialized and hashed.
     metadata_version: Option<u64>,
 }
@@ -185,17 +191,19 @@ impl ShareGroup {
         }
 
         // Extend the session, and bring the member's assignment up to date.
-        self.base.touch(step, id, None);
+        self.extend_session(step, id);
+        let mut has_new_assignment = false;
         if !step.inputs.is_disk_full {
             self.follow_topics(step, has_changed)?;
-            self.assign(step, id);
+            has_new_assignment = self.assign(step, id, epoch);
         }
 
         let current = &self.members[id].current;
+        let needs_assignment = is_full_request || has_new_assignment || current.epoch != epoch;
         Ok(ShareGroupHeartbeatResponse {
             member_epoch: current.epoch,
             heartbeat_interval_ms: self.base.setting(step, "heartbeat.interval.ms"),
-            assignment: (is_full_request || current.epoch != epoch).then(|| ShareAssignment {
+            assignment: needs_assignment.then(|| ShareAssignment {
                 topic_partitions: current.assigned.clone(),
             }),
             ..response
@@ -272,60 +280,6 @@ impl ShareGroup {
         Ok(())
     }
 
-    /// Brings a member to the group's epoch and computes its assignment. Nothing has to be revoked
-    /// first, because records are locked individually.
-    ///
-    /// Each topic's partitions go round-robin to its subscribers in member ID order: with 5
-    /// partitions, two subscribers get {0, 2, 4} and {1, 3}. If there are more subscribers than
-    /// partitions, the subscribers go round-robin to the partitions: with 2 partitions, three
-    /// subscribers get {0}, {1} and {0}.
-    fn assign(&mut self, step: &mut Step<'_>, id: &Arc<str>) {
-        let member = &self.members[id];
-        let epoch = self.base.epoch.epoch;
-        if member.current.epoch == epoch {
-            return;
-        }
-
-        // Find the member's position among the subscribers of each of its topics.
-        let names = member.metadata.topic_names.iter();
-        let mut positions: BTreeMap<_, _> = names
-            .map(|name| (name, SubscriberPosition::default()))
-            .collect();
-        for (other_id, other) in &self.members {
-            for name in &other.metadata.topic_names {
-                if let Some(position) = positions.get_mut(name) {
-                    position.subscribers += 1;
-                    if other_id < id {
-                        position.rank += 1;
-                    }
-                }
-            }
-        }
-
-        let assigned = positions.into_iter().filter_map(|(name, position)| {
-            let topic = step.topics.by_name(name)?;
-            let first = position.rank % topic.partitions;
-            Some(TopicIdPartitions {
-                topic_id: topic.id,
-                partitions: (first..topic.partitions)
-                    .step_by(position.subscribers)
-                    .collect(),
-            })
-        });
-
-        let current = CurrentValue {
-            epoch,
-            previous_epoch: member.current.epoch,
-            state: MEMBER_STATE_STABLE,
-            assigned: assigned.collect(),
-        };
-
-        self.base
-            .store
-            .put(step, RecordType::ShareCurrent, id, &current);
-        self.members.entry(id.clone()).or_default().current = current;
-    }
-
     /// Returns the group's ShareGroupDescribe entry.
     pub(crate) fn describe(&self, topics: &dyn Topics) -> DescribedShareGroup {
         let named = |topic: &TopicIdPartitions| {
@@ -335,20 +289,20 @@ impl ShareGroup {
                 partitions: topic.partitions.clone(),
             })
         };
-        let members = self
-            .members
-            .iter()
-            .map(|(id, Member { metadata, current })| DescribedShareMember {
+        let members = self.members.iter().map(|(id, member)| {
+            let assigned = member.current.assigned.iter();
+            DescribedShareMember {
                 member_id: id.clone(),
-                rack_id: metadata.rack_id.clone(),
-                member_epoch: current.epoch,
-                client_id: metadata.client_id.clone(),
-                client_host: metadata.client_host.clone(),
-                subscribed_topic_names: metadata.topic_names.clone(),
+                rack_id: member.metadata.rack_id.clone(),
+                member_epoch: member.current.epoch,
+                client_id: member.metadata.client_id.clone(),
+                client_host: member.metadata.client_host.clone(),
+                subscribed_topic_names: member.metadata.topic_names.clone(),
                 assignment: DescribedShareAssignment {
-                    topic_partitions: current.assigned.iter().filter_map(named).collect(),
+                    topic_partitions: assigned.filter_map(named).collect(),
                 },
-            });
+            }
+        });
 
         DescribedShareGroup {
             group_state: self.state().into(),
@@ -377,7 +331,8 @@ impl ModernGroup for ShareGroup {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         match (record_type, value) {
-            (RecordType::ShareState, _) => self.replay_state(
+            (RecordType::ShareState | RecordType::ShareStateDelta, _) => self.replay_state(
+                record_type,
                 name,
                 value.map(|value| decode(record_type, value)).transpose()?,
             ),
@@ -395,9 +350,7 @@ impl ModernGroup for ShareGroup {
     }
 
     fn loaded(&mut self, step: &mut Step<'_>) {
-        for id in self.members.keys() {
-            self.base.touch(step, id, None);
-        }
+        self.resume_assignments(step);
     }
 
     fn remove_member(&mut self, step: &mut Step<'_>, member: &Arc<str>) {

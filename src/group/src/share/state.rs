@@ -2,9 +2,9 @@
 //! coordinator.
 //!
 //! A partition's leader reads the [`ShareState`] when it starts to serve the group, and writes it
-//! back as records are acknowledged. Both go through [`ShareGroup::access_state`]. Each log record
-//! holds a partition's whole state. An offset is *finished* once it is acknowledged or archived,
-//! and so will not be delivered again.
+//! back as records are acknowledged. Both go through [`ShareGroup::access_state`]. The log has a
+//! snapshot of each state, and the `deltas` since then. An offset is *finished* once it is
+//! acknowledged or archived, and so will not be delivered again.
 //!
 //! Invariant: a write is accepted only for the current state epoch, and only if no later read or
 //! write has been accepted. Operations are ordered by leader epoch and then by the leader's
@@ -12,6 +12,7 @@
 //! from epoch 7 fails.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use tailwater_codec::kafka::flexible::Field as _;
@@ -20,6 +21,7 @@ use tailwater_coordinator::{TopicInfo, Topics};
 use uuid::Uuid;
 
 use super::ShareGroup;
+use super::deltas::DELTAS_MAX;
 use super::window::{ACKNOWLEDGED, ARCHIVED, AVAILABLE, DeliveryWindow};
 use crate::modern::{RecordType, require};
 use crate::step::Step;
@@ -150,6 +152,8 @@ pub enum StateOperation {
     Read(i32, i64),
     /// Replaces the state, unless the writer has been fenced.
     Write(ShareState),
+    /// Applies the changes since the writer's previous write, unless the writer has been fenced.
+    WriteDelta(ShareState),
     /// Replaces the state, unless it has a higher state epoch.
     Initialize(ShareState),
     /// Deletes the state.
@@ -187,6 +191,60 @@ fn name_of(partition: TopicIdPartition) -> String {
     format!("{}:{}", partition.topic_id, partition.index)
 }
 
+/// The identity of a delta's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DeltaKey {
+    partition: TopicIdPartition,
+    /// The delta's position after the partition's snapshot, from 0.
+    index: usize,
+}
+
+impl DeltaKey {
+    /// Returns the keys of all deltas of a partition.
+    fn all_of(partition: TopicIdPartition) -> RangeInclusive<Self> {
+        let key = |index| Self { partition, index };
+        key(0)..=key(usize::MAX)
+    }
+
+    fn name(self) -> String {
+        format!("{}:{}", name_of(self.partition), self.index)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let (partition, index) = name.rsplit_once(':')?;
+        Some(Self {
+            partition: parse_partition(partition)?,
+            index: index.parse().ok()?,
+        })
+    }
+}
+
+/// Parses the result of [`name_of`].
+fn parse_partition(name: &str) -> Option<TopicIdPartition> {
+    let (topic, index) = name.split_once(':')?;
+    Some(TopicIdPartition::new(
+        topic.parse().ok()?,
+        index.parse().ok()?,
+    ))
+}
+
+/// Applies a replayed record or its tombstone to a map. A malformed name or an invalid state is
+/// ignored.
+fn replay_into<K: Ord>(
+    all: &mut BTreeMap<K, ShareState>,
+    key: Option<K>,
+    state: Option<ShareState>,
+) {
+    let Some(key) = key else {
+        return;
+    };
+    match state {
+        Some(state) if state.is_valid() => _ = all.insert(key, state),
+        Some(_) => {}
+        None => _ = all.remove(&key),
+    }
+}
+
 /// Returns a state epoch that differs from those of earlier states, including the states of a
 /// deleted group with the same ID. The epoch is taken from the log end offset, which every write
 /// advances.
@@ -195,37 +253,86 @@ fn new_state_epoch(step: &Step<'_>) -> i32 {
 }
 
 impl ShareGroup {
-    /// Applies a replayed state record or its tombstone. A malformed name or an invalid state is
-    /// ignored.
-    pub(super) fn replay_state(&mut self, name: &str, state: Option<ShareState>) {
-        let Some((topic, index)) = name.split_once(':') else {
-            return;
-        };
-        let Ok(topic) = topic.parse() else {
-            return;
-        };
-        let Ok(index) = index.parse() else {
-            return;
-        };
-
-        match state {
-            Some(state) if state.is_valid() => {
-                self.partitions
-                    .insert(TopicIdPartition::new(topic, index), state);
-            }
-            Some(_) => {}
-            None => {
-                self.partitions.remove(&TopicIdPartition::new(topic, index));
-            }
+    /// Applies a replayed snapshot or delta, or its tombstone.
+    pub(super) fn replay_state(
+        &mut self,
+        record_type: RecordType,
+        name: &str,
+        state: Option<ShareState>,
+    ) {
+        if record_type == RecordType::ShareStateDelta {
+            replay_into(&mut self.deltas, DeltaKey::parse(name), state);
+        } else {
+            replay_into(&mut self.partitions, parse_partition(name), state);
         }
     }
 
-    /// Stores and writes a partition's state.
+    /// Returns the deltas that follow a partition's snapshot, in order.
+    fn deltas_of(
+        &self,
+        partition: TopicIdPartition,
+    ) -> impl DoubleEndedIterator<Item = &ShareState> {
+        let snapshot = &self.partitions[&partition];
+        let stored = self.deltas.range(DeltaKey::all_of(partition));
+        stored
+            .map(|(_, delta)| delta)
+            .filter(move |delta| delta.follows(snapshot))
+    }
+
+    /// Returns the current state of a partition that has one.
+    fn state_of(&self, partition: TopicIdPartition) -> ShareState {
+        let deltas = Vec::from_iter(self.deltas_of(partition));
+        self.partitions[&partition].with_deltas(&deltas)
+    }
+
+    /// Stores and writes a snapshot of a partition's state, which replaces the deltas.
     fn put(&mut self, step: &mut Step<'_>, partition: TopicIdPartition, state: ShareState) {
         self.base
             .store
             .put(step, RecordType::ShareState, &name_of(partition), &state);
         self.partitions.insert(partition, state);
+        self.remove_deltas(step, partition);
+    }
+
+    /// Stores and writes a delta.
+    ///
+    /// # Errors
+    /// Fails if the delta does not follow the stored snapshot, or there is no room for it. The
+    /// writer then sends a snapshot.
+    fn put_delta(
+        &mut self,
+        step: &mut Step<'_>,
+        partition: TopicIdPartition,
+        delta: &ShareState,
+    ) -> Result<(), GroupError> {
+        let last = self.deltas.range(DeltaKey::all_of(partition)).next_back();
+        let index = last.map_or(0, |(key, _)| key.index + 1);
+        require(
+            delta.follows(&self.partitions[&partition]) && index < DELTAS_MAX,
+            "The state needs a snapshot before further changes.",
+        )?;
+
+        let key = DeltaKey { partition, index };
+        let name = key.name();
+        let bytes = self.base.store.cost(name.len(), delta.encoded(0).len());
+        step.memory_budget.reserve_growth(bytes)?;
+
+        self.base
+            .store
+            .put(step, RecordType::ShareStateDelta, &name, delta);
+        self.deltas.insert(key, delta.clone());
+        Ok(())
+    }
+
+    fn remove_deltas(&mut self, step: &mut Step<'_>, partition: TopicIdPartition) {
+        for (key, _) in self
+            .deltas
+            .extract_if(DeltaKey::all_of(partition), |_, _| true)
+        {
+            self.base
+                .store
+                .remove(step, RecordType::ShareStateDelta, &key.name());
+        }
     }
 
     /// Deletes the state of the partitions that satisfy `is_removed`.
@@ -234,13 +341,14 @@ impl ShareGroup {
         step: &mut Step<'_>,
         is_removed: impl Fn(&TopicIdPartition) -> bool,
     ) {
-        for (partition, _) in self
+        let removed = self
             .partitions
-            .extract_if(.., |partition, _| is_removed(partition))
-        {
+            .extract_if(.., |partition, _| is_removed(partition));
+        for (partition, _) in Vec::from_iter(removed) {
             self.base
                 .store
                 .remove(step, RecordType::ShareState, &name_of(partition));
+            self.remove_deltas(step, partition);
 
             // Make the next heartbeat initialize the partitions that are still subscribed.
             self.metadata_version = None;
@@ -313,7 +421,9 @@ impl ShareGroup {
         request: &StateRequest,
     ) -> Result<ShareState, GroupError> {
         let partition = request.partition;
-        if let StateOperation::Write(state) | StateOperation::Initialize(state) = &request.operation
+        if let StateOperation::Write(state)
+        | StateOperation::WriteDelta(state)
+        | StateOperation::Initialize(state) = &request.operation
         {
             require(
                 state.is_valid(),
@@ -336,47 +446,56 @@ impl ShareGroup {
             .partitions
             .get(&partition)
             .ok_or(GroupError::UnknownTopicOrPartition)?;
+        let latest = self.deltas_of(partition).next_back().unwrap_or(stored);
         let check_order = |leader_epoch: i32, sequence: i64| {
-            if (leader_epoch, sequence) < (stored.leader_epoch, stored.sequence) {
+            if (leader_epoch, sequence) < (latest.leader_epoch, latest.sequence) {
                 return Err(GroupError::FencedLeaderEpoch);
             }
             Ok(())
         };
 
         match request.operation {
-            StateOperation::Inspect => return Ok(stored.clone()),
+            StateOperation::Inspect => return Ok(self.state_of(partition)),
             // Store the reader's epoch and sequence number, which fences all earlier writers.
             StateOperation::Read(leader_epoch, sequence) => {
                 check_order(leader_epoch, sequence)?;
                 let state = ShareState {
                     leader_epoch,
                     sequence,
-                    ..stored.clone()
+                    ..self.state_of(partition)
                 };
                 self.put(step, partition, state.clone());
                 return Ok(state);
             }
-            StateOperation::Write(ref state) if state.state_epoch != stored.state_epoch => {
+            StateOperation::Write(ref state) | StateOperation::WriteDelta(ref state)
+                if state.state_epoch != stored.state_epoch =>
+            {
                 return Err(GroupError::FencedStateEpoch);
+            }
+            StateOperation::WriteDelta(ref delta) => {
+                check_order(delta.leader_epoch, delta.sequence)?;
+                self.put_delta(step, partition, delta)?;
             }
             StateOperation::Write(ref state) => {
                 check_order(state.leader_epoch, state.sequence)?;
 
-                // Only the batches vary in size, so reserve memory for any additional ones.
-                let cost = |state: &ShareState| {
-                    self.base.store.cost(
-                        0,
-                        state.batches.len() * StateBatch::default().encoded(0).len(),
-                    )
-                };
                 step.memory_budget
-                    .reserve_growth(cost(state).saturating_sub(cost(stored)))?;
+                    .reserve_growth(self.snapshot_growth(partition, state))?;
                 self.put(step, partition, state.clone());
             }
             StateOperation::Initialize(ref state) => self.put(step, partition, state.clone()),
             StateOperation::Delete => self.remove_where(step, |other| *other == partition),
         }
         Ok(ShareState::default())
+    }
+
+    /// Returns the memory that a partition needs in addition if `snapshot` replaces its records.
+    /// Only the batches vary in size.
+    fn snapshot_growth(&self, partition: TopicIdPartition, snapshot: &ShareState) -> u64 {
+        let batch_bytes = StateBatch::default().encoded(0).len();
+        let cost = |state: &ShareState| self.base.store.cost(0, state.batches.len() * batch_bytes);
+        let deltas: u64 = self.deltas_of(partition).map(cost).sum();
+        cost(snapshot).saturating_sub(cost(&self.partitions[&partition]) + deltas)
     }
 
     /// Applies a change to an empty group's offsets, and returns the offsets from before the
@@ -426,19 +545,21 @@ impl ShareGroup {
     pub(crate) fn offsets(&self, topics: &dyn Topics) -> Vec<ShareOffset> {
         let existing = self
             .partitions
-            .iter()
-            .filter(|(partition, _)| topics.name_of(partition.topic_id).is_some());
-        existing
-            .map(|(partition, state)| ShareOffset {
-                partition: *partition,
+            .keys()
+            .filter(|partition| topics.name_of(partition.topic_id).is_some());
+        let summary = |&partition: &TopicIdPartition| {
+            let state = self.state_of(partition);
+            ShareOffset {
+                partition,
                 start_offset: state.start_offset,
                 leader_epoch: state.leader_epoch,
                 finished: state.finished(),
                 dead_letters: state
                     .count(|state| !matches!(state, AVAILABLE | ACKNOWLEDGED | ARCHIVED)),
                 redeliveries: state.redeliveries,
-            })
-            .collect()
+            }
+        };
+        existing.map(summary).collect()
     }
 }
 

@@ -18,12 +18,13 @@
 //! Invariants: the runs cover `start..end` without gaps, and the first run is unfinished. A record
 //! has at most one holder, and never leaves the finished state.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use tailwater_codec::messages::{AcknowledgementBatch, AcquiredRecords, StateBatch};
 
+use super::deltas::{ChangeTracker, StateWrite};
+use super::runs::{Awaited, Lock, OffsetRun, Runs, State};
 use crate::modern::require;
 use crate::{GroupError, ShareState};
 
@@ -73,8 +74,9 @@ pub struct Acquisition {
     pub holder: HolderId,
     /// The records that the fetch still wants, in all partitions.
     pub records_left: i64,
-    /// Whether `records_left` also applies within a batch (KIP-1206).
-    pub is_strict: bool,
+    /// How far the fetch may exceed `records_left` to complete a batch. 0 makes the limit strict
+    /// (KIP-1206).
+    pub excess_records_max: i64,
     /// Whether the fetch's records stay available beyond the delivery limit, however their locks
     /// end.
     pub waives_limit: bool,
@@ -119,37 +121,25 @@ pub struct DeadLetter {
     pub is_rejected: bool,
 }
 
-/// A session's lock on delivered records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Lock {
-    holder: HolderId,
-    deadline: Duration,
-    waives_limit: bool,
-}
-
-/// The delivery state of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// The record can be delivered.
-    Available,
-    /// The record has been delivered, and its acknowledgement is pending.
-    Held(Lock),
-    /// The record waits for the dead-letter topic.
-    Archiving { is_rejected: bool },
-    /// The record will not be delivered again.
-    Finished,
-}
-
-/// Consecutive offsets with the same state.
-#[derive(Debug, Clone, Copy)]
-struct OffsetRun {
-    /// The offset after the run.
-    end: i64,
-    state: State,
-    deliveries: i16,
-}
-
 impl OffsetRun {
+    /// Returns the stored form of the run from `first_offset` on. Locks are not stored, so a held
+    /// record is stored as available, without counting its current delivery.
+    fn to_batch(self, first_offset: i64) -> StateBatch {
+        let (delivery_state, delivery_count) = match self.state {
+            State::Available => (AVAILABLE, self.deliveries),
+            State::Held(..) => (AVAILABLE, self.deliveries - 1),
+            State::Archiving { is_rejected: true } => (ARCHIVING_REJECTED, self.deliveries),
+            State::Archiving { .. } => (ARCHIVING_EXHAUSTED, self.deliveries),
+            State::Finished => (ACKNOWLEDGED, 0),
+        };
+        StateBatch {
+            first_offset,
+            last_offset: self.end - 1,
+            delivery_state,
+            delivery_count,
+        }
+    }
+
     /// Stops delivering the records, and queues them for the dead-letter topic if there is one.
     fn archive(&mut self, is_rejected: bool, rules: &DeliveryRules) {
         self.state = if rules.has_dead_letter_topic {
@@ -198,14 +188,14 @@ impl OffsetRun {
 /// The offsets from the first unfinished one to the last that was delivered.
 #[derive(Debug, Default)]
 pub struct DeliveryWindow {
-    /// The runs, by first offset.
-    runs: BTreeMap<i64, OffsetRun>,
+    runs: Runs,
     /// The offset after the last run.
     end: i64,
     /// The number of offsets in the runs that are not finished.
     unfinished: i64,
     redeliveries: i64,
     version: u64,
+    changes: ChangeTracker,
 }
 
 impl DeliveryWindow {
@@ -239,34 +229,44 @@ impl DeliveryWindow {
         }
     }
 
-    /// Returns the state to store, without its epochs. Locks are not stored, so a held record is
-    /// stored as available, without counting its current delivery.
+    /// Returns the whole state to store, without its epochs.
     pub fn to_state(&self) -> ShareState {
-        let batches = self.runs.iter().map(|(&first_offset, run)| {
-            let (delivery_state, delivery_count) = match run.state {
-                State::Available => (AVAILABLE, run.deliveries),
-                State::Held(..) => (AVAILABLE, run.deliveries - 1),
-                State::Archiving { is_rejected: true } => (ARCHIVING_REJECTED, run.deliveries),
-                State::Archiving { .. } => (ARCHIVING_EXHAUSTED, run.deliveries),
-                State::Finished => (ACKNOWLEDGED, 0),
-            };
-            StateBatch {
-                first_offset,
-                last_offset: run.end - 1,
-                delivery_state,
-                delivery_count,
-            }
-        });
+        self.state_in(std::slice::from_ref(&(0..self.end)))
+    }
 
-        // Offsets that were never delivered are the default, and need no batch.
-        let batches = batches
-            .filter(|batch| batch.delivery_state != AVAILABLE || batch.delivery_count != 0)
-            .collect();
+    /// Returns the state to store, with only the batches in the ascending `ranges`.
+    fn state_in(&self, ranges: &[Range<i64>]) -> ShareState {
+        let mut batches = Vec::new();
+        for offsets in ranges {
+            for (first, mut run) in self.runs.overlapping(offsets) {
+                run.end = run.end.min(offsets.end);
+                let batch = run.to_batch(first.max(offsets.start));
+                // Offsets that were never delivered are the default, and need no batch.
+                if batch.delivery_state != AVAILABLE || batch.delivery_count != 0 {
+                    batches.push(batch);
+                }
+            }
+        }
+
         ShareState {
             batches,
             redeliveries: self.redeliveries,
             ..ShareState::new(0, self.start())
         }
+    }
+
+    /// Returns what to store next, without its epochs. If that write fails, the caller must call
+    /// [`require_snapshot`](Self::require_snapshot).
+    pub fn next_write(&mut self) -> StateWrite {
+        match self.changes.take(self.runs.len()) {
+            Some(changed) => StateWrite::Delta(self.state_in(&changed)),
+            None => StateWrite::Snapshot(self.to_state()),
+        }
+    }
+
+    /// Makes the next write a snapshot.
+    pub fn require_snapshot(&mut self) {
+        self.changes.require_snapshot();
     }
 
     /// Returns a number that grows with each change that must be stored.
@@ -282,29 +282,30 @@ impl DeliveryWindow {
 
     /// Returns the first unfinished offset.
     pub fn start(&self) -> i64 {
-        self.runs.keys().next().copied().unwrap_or(self.end)
+        self.runs.first_offset().unwrap_or(self.end)
     }
 
     /// Returns the estimated memory of the runs, in bytes.
     pub fn bytes(&self) -> usize {
-        2 * size_of::<(i64, OffsetRun)>() * self.runs.len()
+        self.runs.bytes()
     }
 
     /// Returns the number of locked records.
     pub fn held(&self) -> i64 {
-        self.runs
-            .iter()
-            .filter(|(_, run)| matches!(run.state, State::Held(..)))
-            .map(|(first, run)| run.end - first)
-            .sum()
+        self.runs.held()
+    }
+
+    /// Returns the number of records that `holder` has locked.
+    pub fn held_by(&self, holder: HolderId) -> i64 {
+        self.runs.held_by(holder)
     }
 
     /// Returns the first offset that can be acquired once the log has it, or `None` at the limit of
     /// locks.
     pub fn next_available(&self, rules: &DeliveryRules) -> Option<i64> {
-        let mut runs = self.runs.iter();
-        match runs.find(|(_, run)| run.state == State::Available) {
-            Some((first, _)) => Some(*first),
+        let mut available = self.runs.awaiting(Awaited::Delivery, Awaited::Delivery);
+        match available.next() {
+            Some((first, _)) => Some(first),
             None if self.unfinished < rules.locks_max => Some(self.end),
             None => None,
         }
@@ -317,6 +318,7 @@ impl DeliveryWindow {
         }
 
         let released = self
+            .runs
             .overlapping(&offsets)
             .find(|(_, run)| run.state == State::Available);
         let first = released
@@ -327,18 +329,24 @@ impl DeliveryWindow {
 
     /// Returns when the next lock expires.
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.runs
-            .values()
-            .filter_map(|run| match run.state {
-                State::Held(lock) => Some(lock.deadline),
-                _ => None,
-            })
-            .min()
+        match self.locked_until(Duration::MAX).next()?.1.state {
+            State::Held(lock) => Some(lock.deadline),
+            _ => None,
+        }
+    }
+
+    /// Returns the locked runs whose deadline is at most `time`, the earliest first.
+    fn locked_until(&self, time: Duration) -> impl Iterator<Item = (i64, OffsetRun)> {
+        let earliest = Awaited::Acknowledgement(Duration::ZERO);
+        self.runs.awaiting(earliest, Awaited::Acknowledgement(time))
     }
 
     /// Returns the records that wait for the dead-letter topic, in order.
     pub fn dead_letters(&self) -> impl Iterator<Item = DeadLetter> {
-        let archiving = self.runs.iter().filter_map(|(&first, &run)| {
+        let runs = self
+            .runs
+            .awaiting(Awaited::DeadLetterTopic, Awaited::DeadLetterTopic);
+        let archiving = runs.filter_map(|(first, run)| {
             let State::Archiving { is_rejected } = run.state else {
                 return None;
             };
@@ -390,17 +398,18 @@ impl DeliveryWindow {
             state: State::Available,
             deliveries: 0,
         };
-        let runs = self.overlapping(&batch).chain([(self.end, undelivered)]);
+        let runs = self
+            .runs
+            .overlapping(&batch)
+            .chain([(self.end, undelivered)]);
         let candidates: Vec<_> = runs
             .filter(|(_, run)| run.state == State::Available)
             .collect();
 
         for (first, run) in candidates {
             let first = first.max(batch.start);
-            let mut count = run.end.min(batch.end) - first;
-            if fetch.is_strict {
-                count = count.min(fetch.records_left);
-            }
+            let count_max = fetch.records_left + fetch.excess_records_max;
+            let count = (run.end.min(batch.end) - first).min(count_max);
             if count <= 0 {
                 continue;
             }
@@ -489,47 +498,39 @@ impl DeliveryWindow {
     /// Checks that `holder` has locked all of `offsets` that are not below the start offset.
     fn check_held(&self, holder: HolderId, offsets: Range<i64>) -> Result<(), GroupError> {
         require(
-            offsets.end <= self.end || self.runs.is_empty(),
+            offsets.end <= self.end || self.runs.len() == 0,
             "The range ends after the last delivered record.",
         )?;
 
         let is_held =
             |run: OffsetRun| matches!(run.state, State::Held(lock) if lock.holder == holder);
-        if offsets.end > self.end || !self.overlapping(&offsets).all(|(_, run)| is_held(run)) {
+        if offsets.end > self.end || !self.runs.overlapping(&offsets).all(|(_, run)| is_held(run)) {
             return Err(GroupError::InvalidRecordState);
         }
         Ok(())
     }
 
-    /// Releases the locks for whose holder and deadline `has_ended` is true.
-    pub fn release(
-        &mut self,
-        rules: &DeliveryRules,
-        has_ended: impl Fn(HolderId, Duration) -> bool,
-    ) {
-        let ended = self.runs.iter().filter(|(_, run)| match run.state {
-            State::Held(lock) => has_ended(lock.holder, lock.deadline),
-            _ => false,
-        });
-        let ended: Vec<_> = ended.map(|(first, run)| *first..run.end).collect();
+    /// Releases the locks of the holders for which `has_ended` is true.
+    pub fn release(&mut self, rules: &DeliveryRules, has_ended: impl Fn(HolderId) -> bool) {
+        let ended = self
+            .locked_until(Duration::MAX)
+            .filter(|(_, run)| matches!(run.state, State::Held(lock) if has_ended(lock.holder)));
+        let ended = ended.map(|(first, run)| first..run.end).collect();
+        self.release_ranges(ended, rules);
+    }
 
-        for offsets in ended {
+    /// Releases the locks whose deadline is at most `now`.
+    pub fn expire(&mut self, now: Duration, rules: &DeliveryRules) {
+        let expired = self.locked_until(now);
+        let expired = expired.map(|(first, run)| first..run.end).collect();
+        self.release_ranges(expired, rules);
+    }
+
+    fn release_ranges(&mut self, ranges: Vec<Range<i64>>, rules: &DeliveryRules) {
+        for offsets in ranges {
             self.update(offsets, |run| run.release(rules));
             self.touch();
         }
-    }
-
-    /// Returns the runs that overlap `offsets`, each with its first offset.
-    fn overlapping(&self, offsets: &Range<i64>) -> impl Iterator<Item = (i64, OffsetRun)> {
-        let from = self
-            .runs
-            .range(..=offsets.start)
-            .next_back()
-            .map_or(offsets.start, |(first, _)| *first);
-        self.runs
-            .range(from..offsets.end)
-            .filter(|(_, run)| run.end > offsets.start)
-            .map(|(first, run)| (*first, *run))
     }
 
     /// Applies `change` to the unfinished offsets in a range, and restores the invariants.
@@ -552,51 +553,44 @@ impl DeliveryWindow {
             self.unfinished += offsets.end - self.end;
             self.end = offsets.end;
         }
-        self.split_at(offsets.start);
-        self.split_at(offsets.end);
+        self.runs.split_at(offsets.start);
+        self.runs.split_at(offsets.end);
 
         // Take out each run of the range, change it, and put it back. The run after the range is
         // visited too, because it may now merge with the last changed run.
         let mut at = offsets.start;
         while at <= offsets.end
-            && let Some(mut run) = self.runs.remove(&at)
+            && let Some(mut run) = self.runs.remove(at)
         {
             if at < offsets.end && run.state != State::Finished {
+                let stored = run.to_batch(at);
                 change(&mut run);
+                if run.to_batch(at) != stored {
+                    self.changes.record(at..run.end, self.runs.len());
+                }
                 if run.state == State::Finished {
                     run.deliveries = 0;
                     self.unfinished -= run.end - at;
                 }
             }
 
-            match self.runs.range_mut(..at).next_back() {
+            match self.runs.before(at) {
                 // Merge the run into an equal predecessor.
-                Some((_, last)) if last.state == run.state && last.deliveries == run.deliveries => {
-                    last.end = run.end;
+                Some((first, last))
+                    if last.state == run.state && last.deliveries == run.deliveries =>
+                {
+                    self.runs.set_end(first, run.end);
                 }
                 // Drop a finished first run, which advances the start offset.
                 None if run.state == State::Finished => {}
-                _ => {
-                    self.runs.insert(at, run);
-                }
+                _ => self.runs.insert(at, run),
             }
             at = run.end;
         }
 
-        if self.runs.is_empty() {
-            // Clearing an empty map frees its last node.
-            self.runs.clear();
-        }
-    }
-
-    /// Splits the run that contains `offset`, so that a run starts there.
-    fn split_at(&mut self, offset: i64) {
-        if let Some((_, run)) = self.runs.range_mut(..offset).next_back()
-            && run.end > offset
-        {
-            let rest = *run;
-            run.end = offset;
-            self.runs.insert(offset, rest);
+        if self.runs.len() == 0 {
+            // Free the last node of each tree.
+            self.runs = Runs::default();
         }
     }
 }

@@ -20,7 +20,7 @@ fn acquisition(holder: u64, records: i64, is_strict: bool) -> Acquisition {
     Acquisition {
         holder: HolderId(holder),
         records_left: records,
-        is_strict,
+        excess_records_max: if is_strict { 0 } else { LOG_END },
         waives_limit: true,
         batch_size: 10,
         has_records: false,
@@ -59,7 +59,7 @@ fn record_that_crashes_its_consumers_is_the_only_dead_letter() {
         && !offsets.is_empty()
     {
         if offsets.contains(&11) {
-            window.release(&RULES, |_, _| true)
+            window.release(&RULES, |_| true)
         } else {
             assert!(offsets.iter().all(|it| acknowledge(&mut window, 0, *it, 1)))
         }
@@ -85,7 +85,7 @@ fn waived_delivery_limit_neither_archives_nor_throttles() {
         window.acquire(0..8, &mut acquisition(0, 8, true), Duration::ZERO, &rules);
         assert_eq!(window.held(), 8);
         assert!(acknowledge(&mut window, 0, 3, 4));
-        window.release(&rules, |_, _| true);
+        window.release(&rules, |_| true);
         assert!(window.to_state().is_valid());
     }
     let mut ordinary = Acquisition {
@@ -93,7 +93,7 @@ fn waived_delivery_limit_neither_archives_nor_throttles() {
         ..acquisition(1, 8, true)
     };
     window.acquire(0..8, &mut ordinary, Duration::ZERO, &rules);
-    window.release(&rules, |_, _| true);
+    window.release(&rules, |_| true);
     assert_eq!(window.start(), 1);
 }
 
@@ -133,7 +133,7 @@ fn check_history(steps: Vec<(i32, u64, i64, i8)>) {
                 held.clear();
             }
             1 => {
-                window.release(&RULES, |it, _| it.0 == holder);
+                window.release(&RULES, |other| other.0 == holder);
                 held.retain(|_, it| *it != holder);
             }
             2..7 => {
@@ -156,6 +156,8 @@ fn check_history(steps: Vec<(i32, u64, i64, i8)>) {
             );
             window.archive(letter.offset);
         }
+        let own = held.values().filter(|other| **other == holder).count();
+        assert_eq!(window.held_by(HolderId(holder)), own as i64);
         let state = window.to_state();
         assert!(state.is_valid() && window.held() <= RULES.locks_max);
         assert_eq!(

@@ -95,7 +95,7 @@ pub(crate) fn handle(
 /// maximum that is supported. On a standalone broker, it is also the finalized level.
 const FEATURES: [(&str, i16); 4] = [
     ("group.version", 1),
-    (SHARE_FEATURE, 1),
+    (SHARE_FEATURE, 2),
     (STREAMS_FEATURE, 1),
     ("transaction.version", 2),
 ];

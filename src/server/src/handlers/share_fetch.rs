@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use tailwater_broker::response_memory::ResponseReservation;
-use tailwater_broker::share::ShareOutcome;
+use tailwater_broker::share::{HELD_RECORDS_MAX, ShareOutcome};
 use tailwater_codec::messages::{
     AcknowledgedPartition, AcknowledgedTopic, LeaderEndpoint, LeaderIdAndEpoch,
     ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
@@ -17,11 +17,12 @@ use tailwater_group::GroupError;
 use tailwater_metadata::SHARE_FEATURE;
 use tailwater_metadata::error_code::{FENCED_LEADER_EPOCH, NOT_LEADER_OR_FOLLOWER};
 use tailwater_security::{Operation, QuotaKey};
+use tailwater_wire::prevalidate::{ACKNOWLEDGED_RECORD_BYTES_MAX, SHARE_PARTITION_BYTES_MAX};
 use tailwater_wire::{Flexible, Response, TopicRef};
 
 use super::common::{current_leader, endpoints};
 use super::groups::{ErrorFields, SHARE_GROUP_ID_BYTES_MAX, admit, error_fields};
-use crate::constants::FETCH_WAIT_MAX;
+use crate::constants::{FETCH_WAIT_MAX, WORKING_BYTES_LIMIT, WORKING_BYTES_PER_PARTITION};
 use crate::net::connection::Reply;
 use crate::observability::request_stages::Stages;
 use crate::request::RequestContext;
@@ -30,6 +31,16 @@ use crate::shard::Shard;
 
 /// The longest member ID, in bytes: the length of a UUID in text form.
 const MEMBER_ID_BYTES_MAX: usize = 36;
+
+// One request can acknowledge everything that its session holds, however the client divides it into
+// batches. It has room for as many records again, because a slow client also acknowledges records
+// whose locks have expired.
+const _: () = {
+    let records = 2 * HELD_RECORDS_MAX as usize;
+    let ids_bytes = 16 * (SHARE_GROUP_ID_BYTES_MAX + MEMBER_ID_BYTES_MAX);
+    assert!(ids_bytes + records * ACKNOWLEDGED_RECORD_BYTES_MAX <= *WORKING_BYTES_LIMIT.start());
+    assert!(SHARE_PARTITION_BYTES_MAX <= WORKING_BYTES_PER_PARTITION);
+};
 
 /// Handles ShareFetch.
 ///

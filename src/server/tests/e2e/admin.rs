@@ -54,7 +54,7 @@ fn api_versions_lists_what_is_served() {
                     features,
                     [
                         ("group.version", 1),
-                        ("share.version", 1),
+                        ("share.version", 2),
                         ("streams.version", 1),
                         ("transaction.version", 2),
                         ("metadata.version", 25)

@@ -27,6 +27,7 @@ mod scenario_mutants;
 mod schema_validation;
 mod shards;
 mod share_groups;
+mod share_members;
 mod steady_producer;
 mod wal_bypass;
 mod write_caching;

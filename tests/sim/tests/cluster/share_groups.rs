@@ -1,10 +1,17 @@
 //! Deliveries of a share group across changes of the leader.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
 use tailwater_client::AcknowledgeType::{Accept, Release};
 use tailwater_client::ShareGap;
 use tailwater_metadata::config::ResourceKind;
+use tailwater_record::BatchBuilder;
 use tailwater_shards::sleep;
-use tailwater_sim::cluster::{KafkaClient, ShareSession, SimCluster};
+use tailwater_sim::cluster::{
+    CoordinatorKey, KafkaClient, RequestError, ShareSession, SimCluster, WAIT_MAX, build_batch,
+};
 
 use crate::coordinators::move_coordinators_to_a;
 use crate::scenario::*;
@@ -158,4 +165,157 @@ fn gap_outlasts_a_change_of_leader_until_it_is_reported() {
         member.request.reported_gaps = Some(vec![first_record]);
         assert_eq!(member.fetch(client, B).await.unwrap().len(), 1);
     });
+}
+
+/// Starts the cluster of [`start_with_group`] with `count` records.
+fn start_with_records(count: usize) -> SimCluster {
+    let mut cluster = start_with_group("3000");
+    cluster.run(async move |client| {
+        let batch = build_batch(BatchBuilder::new(), vec![("key", "value"); count - 2]);
+        client.produce(A, PARTITION, -1, None, batch).await.unwrap();
+    });
+    cluster
+}
+
+/// Fetches `count` records, and accepts every other one.
+async fn hold_scattered(client: &mut KafkaClient, member: &mut ShareSession, count: i32) {
+    member.request.share_acquire_mode = 1;
+    member.request.max_records = count;
+    assert_eq!(member.fetch(client, A).await.unwrap().len(), count as usize);
+    let odd = (1..count.into()).step_by(2).map(|offset| (offset, Accept));
+    member
+        .acknowledge(client, A, &Vec::from_iter(odd))
+        .await
+        .unwrap();
+}
+
+#[test]
+fn accepting_a_record_writes_the_same_however_many_are_held() {
+    // These are enough for a snapshot to replace the deltas at both sizes.
+    const ACCEPTED: usize = 350;
+    let offsets_bytes = |cluster: &mut SimCluster| -> usize {
+        let batches = cluster.read_replica(C, "__consumer_offsets", 0).unwrap();
+        batches.iter().map(|batch| batch.bytes.len()).sum()
+    };
+
+    for held in [100, 1000] {
+        let mut cluster = start_with_records(2 * held + ACCEPTED);
+        let mut client = cluster.client();
+        // The locks last as long as the connection.
+        let _connection = cluster.run(async move |_| {
+            let mut holder = join(&mut client, "holder").await;
+            hold_scattered(&mut client, &mut holder, 2 * held as i32).await;
+            client
+        });
+
+        let before = offsets_bytes(&mut cluster);
+        cluster.run(async |client| {
+            let mut member = join(client, "member").await;
+            for record in member.fetch(client, A).await.unwrap() {
+                let outcomes = [(record.offset, Accept)];
+                member.acknowledge(client, A, &outcomes).await.unwrap();
+            }
+        });
+        let each = (offsets_bytes(&mut cluster) - before) / ACCEPTED;
+        println!("{held} records held: {each} bytes for each accepted record");
+        cluster.require((100..400).contains(&each), "the writes are small");
+    }
+}
+
+/// What a test knows about the records that were scattered over the window.
+#[derive(Default)]
+struct Scattered {
+    /// The offsets that must be delivered again.
+    unfinished: BTreeSet<i64>,
+    /// The offsets whose acceptance has failed, and so may have taken effect.
+    uncertain: BTreeSet<i64>,
+}
+
+impl Scattered {
+    /// Checks that a new member gets exactly the unfinished records, and returns the member with
+    /// its leader.
+    async fn fetch_all(&self, client: &mut KafkaClient) -> Result<Holder, RequestError> {
+        let leader = client.find_leader(TOPIC, 0).await?.node;
+        let coordinator = client
+            .find_coordinator(CoordinatorKey::Group(TOPIC))
+            .await?;
+        let mut session = ShareSession::join(client, coordinator, PARTITION, "member").await?;
+        session.request.waive_delivery_limit = Some(true);
+
+        let mut received = BTreeSet::new();
+        while !received.is_superset(&self.unfinished) {
+            let records = session.fetch(client, leader).await?;
+            received.extend(records.iter().map(|record| record.offset));
+        }
+        assert_eq!(&received - &self.uncertain, self.unfinished);
+        Ok(Holder { session, leader })
+    }
+}
+
+/// A member that holds all unfinished records.
+struct Holder {
+    session: ShareSession,
+    leader: i32,
+}
+
+#[test]
+fn deltas_survive_failures_of_the_leader_and_the_coordinator() {
+    // The topic whose leader is killed, or `None` for a power loss on all nodes.
+    const FAULTS: [Option<&str>; 3] = [Some(TOPIC), Some("__consumer_offsets"), None];
+    const DELAYS_MS: [u64; 4] = [5, 20, 50, 500];
+
+    let mut cluster = start_with_records(400);
+    cluster.run(async |client| {
+        let mut member = join(client, "member").await;
+        hold_scattered(client, &mut member, 400).await;
+    });
+    let mut known = Scattered {
+        unfinished: (0..400).step_by(2).collect(),
+        ..Scattered::default()
+    };
+
+    // Each round accepts records one by one, and a fault interrupts it. The last round only checks.
+    for (number, accepted) in [20, 20, 20, 20, 20, 20, 0].into_iter().enumerate() {
+        let has_records = Rc::new(Cell::new(false));
+        let has_started = has_records.clone();
+        let round = cluster.spawn(async move |client| {
+            let fetch_all = async |client: &mut KafkaClient| known.fetch_all(client).await;
+            let Holder {
+                mut session,
+                leader,
+            } = client.retry(WAIT_MAX, fetch_all).await.unwrap();
+            has_started.set(true);
+
+            let chosen = known.unfinished.iter().copied().skip(1).step_by(3);
+            for offset in Vec::from_iter(chosen.take(accepted)) {
+                known.unfinished.remove(&offset);
+                let outcomes = [(offset, Accept)];
+                if session
+                    .acknowledge(client, leader, &outcomes)
+                    .await
+                    .is_err()
+                {
+                    known.uncertain.insert(offset);
+                    break;
+                }
+            }
+            known
+        });
+        cluster.wait_until("the member has all records", WAIT_MAX, |_| {
+            has_records.get()
+        });
+        let phase = (seed() as usize).wrapping_add(number);
+        cluster.run_for(ms(DELAYS_MS[phase % DELAYS_MS.len()]));
+
+        match FAULTS[number % FAULTS.len()] {
+            Some(topic) => {
+                let node = cluster.wait_for_leader(topic, 0, &[]);
+                cluster.kill(node);
+            }
+            None => cluster.power_off_all(),
+        }
+        known = cluster.join(&round);
+        cluster.end_faults();
+        cluster.wait_until_in_sync();
+    }
 }
