@@ -186,7 +186,10 @@ fn audit_log_that_cannot_be_written_fails_startup() {
 #[test]
 fn risky_oauth_settings_log_warnings() {
     let setup = Setup::new(
-        "sasl.enabled.mechanisms=OAUTHBEARER\nsasl.oauthbearer.jwks.endpoint.url=http://127.0.0.1:1/jwks",
+        "sasl.enabled.mechanisms=OAUTHBEARER
+         sasl.oauthbearer.jwks.endpoint.url=http://127.0.0.1:1/jwks
+         sasl.oauthbearer.expected.issuer=https://idp
+         sasl.oauthbearer.allow.unverified.audience=true",
     );
     setup.options.start_on(SASL).stop_cleanly();
     let log = setup.log();

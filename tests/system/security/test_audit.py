@@ -37,6 +37,8 @@ def broker(request, deploy):
         settings = {
             "sasl.enabled.mechanisms": "SCRAM-SHA-256,PLAIN,OAUTHBEARER",
             "sasl.oauthbearer.jwks.endpoint.url": f"file://{jwks}",
+            "sasl.oauthbearer.expected.audience": "kafka",
+            "sasl.oauthbearer.expected.issuer": "https://idp",
         }
         yield broker.enable_acls().configure(settings)
 

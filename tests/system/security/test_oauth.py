@@ -109,13 +109,13 @@ def token_cases(now):
     accepted = [
         {}, {"iss": "anyone"}, {"sub": " alice "}, {"exp": now + 7200.5}, {"nbf": now - 60}, {"iat": now + 3600},
         {"scope": "a b"}, {"scope": ["a", "b"]}, {"scope": 7}, {"raw": ',"aud":null'},
+        *({"aud": aud} for aud in ("payroll-app", ["payroll-app"], [], "", 7)),
         *({"header": {"kid": kid}} for kid in (None, "bare", "unknown-alg", "leading-zero", "padded", "standard-base64", "verifies")),
         *({"header": {"alg": alg}} for alg in ("RS384", "RS512", "PS256")),
         *({"header": {"alg": "ES256", "kid": kid}} for kid in ("ec", "ec-short", "ec-long")),
         {"header": {"alg": "EdDSA", "kid": "ed"}}, {"header": {"typ": "at+jwt", "custom": {"a": 1}}},
     ]  # fmt: skip
     rejected = [
-        *({"aud": aud} for aud in ("payroll-app", ["payroll-app"], [], "", 7)),
         *({"sub": sub} for sub in (None, "", " ", "\t\n", 7, ["alice"])),
         *({"exp": exp} for exp in (None, now - 600, str(now + 7200), -1)),
         *({"iat": iat} for iat in (None, "1", -1, now + 9000)),
@@ -169,6 +169,8 @@ def broker(unstarted_broker, provider):
         "listener.security.protocol.map": f"PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}",
         "sasl.enabled.mechanisms": "OAUTHBEARER",
         "sasl.oauthbearer.jwks.endpoint.url": f"file://{provider.jwks}",
+        "sasl.oauthbearer.allow.unverified.audience": "true",
+        "sasl.oauthbearer.allow.unverified.issuer": "true",
         "connection.failed.authentication.delay.ms": 0,
         "delegation.token.secret.key": os.urandom(16).hex(),
     }
@@ -196,7 +198,7 @@ def broker(unstarted_broker, provider):
 
 @pytest.fixture
 def address(broker):
-    """The listener with the default settings."""
+    """The listener that expects no audience and no issuer."""
     return broker.listeners["DEFAULTS"]
 
 

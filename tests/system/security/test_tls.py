@@ -360,6 +360,8 @@ def serve_with_jwks(work, endpoint, truststore):
     options = f'ssl.truststore.location="{truststore}" ssl.truststore.password="{STORE_PASSWORD}"'
     settings = [
         "sasl.enabled.mechanisms=OAUTHBEARER",
+        "sasl.oauthbearer.expected.audience=kafka",
+        "sasl.oauthbearer.expected.issuer=https://idp",
         f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
     ]
     module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"

@@ -443,6 +443,30 @@ fn sasl(listener_settings: &ListenerSettings<'_>, uses_tls: bool) -> Result<Sasl
     })
 }
 
+/// Checks that the operator allows OAUTHBEARER without an expected `audience` or `issuer`, as in
+/// Kafka. The broker would otherwise accept tokens that were issued for other services.
+fn check_unverified_claim(
+    listener_settings: &ListenerSettings<'_>,
+    claim: &str,
+) -> Result<(), SettingsError> {
+    let expected_key = format!("sasl.oauthbearer.expected.{claim}");
+    let allow_key = format!("sasl.oauthbearer.allow.unverified.{claim}");
+    let is_allowed = listener_settings
+        .of_mechanism("OAUTHBEARER", &allow_key)
+        .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    if !is_allowed {
+        let reason = format!(
+            "enables OAUTHBEARER and needs the {claim} of its tokens; to accept any {claim}, set \
+             {allow_key}=true"
+        );
+        return Err(listener_settings.reject(&expected_key, reason));
+    }
+
+    let reason = format!("is not set, so tokens are accepted whatever their {claim} is");
+    listener_settings.settings.warn(&expected_key, &reason);
+    Ok(())
+}
+
 /// Builds a listener's OAUTHBEARER configuration: where the signing keys come from, and which
 /// claims a token needs.
 fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsError> {
@@ -493,11 +517,13 @@ fn oauth(listener_settings: &ListenerSettings<'_>) -> Result<OAuth, SettingsErro
             &oauth_jaas_options(listener_settings)?,
         )
         .map_err(|reason| listener_settings.reject("oauthbearer.sasl.jaas.config", reason))?;
-    } else if expected.audience.is_empty() {
-        let reason = "is not set, so every token with an `aud` claim is rejected";
-        listener_settings
-            .settings
-            .warn("sasl.oauthbearer.expected.audience", reason);
+    } else {
+        if expected.audience.is_empty() {
+            check_unverified_claim(listener_settings, "audience")?;
+        }
+        if expected.issuer.is_none() {
+            check_unverified_claim(listener_settings, "issuer")?;
+        }
     }
 
     if keys_url

@@ -263,6 +263,8 @@ fn per_listener_settings_override_global_ones() {
 #[test]
 fn unsupported_security_settings_are_rejected() {
     let secret = "user_alice=\"wonderland\"";
+    let oauth = "listeners=SASL_PLAINTEXT://localhost:1\nsasl.enabled.mechanisms=OAUTHBEARER\n\
+                 sasl.oauthbearer.jwks.endpoint.url=https://idp/keys";
     for (text, expected_message) in [
         ("listeners=SSL://h:1", "needs a certificate"),
         (
@@ -272,6 +274,11 @@ fn unsupported_security_settings_are_rejected() {
         (
             "listeners=SASL_PLAINTEXT://localhost:1\nsasl.enabled.mechanisms=OAUTHBEARER",
             "JWKS",
+        ),
+        (oauth, "sasl.oauthbearer.allow.unverified.audience=true"),
+        (
+            &format!("{oauth}\nsasl.oauthbearer.expected.audience=kafka"),
+            "sasl.oauthbearer.allow.unverified.issuer=true",
         ),
         (
             &format!(

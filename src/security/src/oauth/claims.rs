@@ -97,16 +97,15 @@ pub(super) fn validate_unsigned(
     })
 }
 
-/// Requires one of the expected audiences. If no audience is configured, a token that names an
-/// audience is invalid, because it may be meant for another service.
+/// Requires one of the expected audiences, if there are any.
 fn validate_audience(claims: &Fields, expected: &[String]) -> Result<(), InvalidToken> {
-    let Some(audience) = claims.get("aud") else {
-        return require(expected.is_empty(), "the token has no aud claim");
-    };
-    require(
-        !expected.is_empty(),
-        "the token has an aud claim, but sasl.oauthbearer.expected.audience is not set",
-    )?;
+    if expected.is_empty() {
+        return Ok(());
+    }
+
+    let audience = claims
+        .get("aud")
+        .ok_or(InvalidToken("the token has no aud claim"))?;
     let audience = strings(audience).unwrap_or_default();
     require(
         expected

@@ -39,7 +39,7 @@ pub enum JwksError {
 pub struct Expected {
     /// `sasl.oauthbearer.expected.issuer`. If unset, any issuer is accepted.
     pub issuer: Option<String>,
-    /// `sasl.oauthbearer.expected.audience`. If empty, a signed token must not have an audience.
+    /// `sasl.oauthbearer.expected.audience`. If empty, any audience is accepted.
     pub audience: Vec<String>,
     /// The allowed difference between the provider's clock and the broker's.
     pub clock_skew_ms: u64,

@@ -81,11 +81,14 @@ fn accepts_a_token_from_nbf_until_exp_with_the_clock_skew() {
 }
 
 #[test]
-fn rejects_an_audience_when_none_is_expected() {
+fn rejects_an_audience_that_is_not_expected() {
     let provider = Provider::new();
     let mut claims = claims();
     claims["aud"] = json!("payroll-app");
-    let validator = provider.validator(expected());
+    let validator = provider.validator(Expected {
+        audience: vec!["kafka".to_owned()],
+        ..expected()
+    });
     let error = validator.verify(&provider.token(&claims), NOW_MS);
     assert!(error.unwrap_err().0.contains("expected.audience"));
 }
