@@ -245,6 +245,21 @@ fn broker_defaults_never_compact_a_tiered_topic() {
 }
 
 #[test]
+fn copy_lag_is_limited_by_local_retention() {
+    let configs = format!("{TIERED} local.retention.ms=7 local.retention.bytes=9");
+    let with_lag = |lag| Fixture::with_topic(BUCKET, &format!("{configs} {lag}"));
+    for lag in ["remote.copy.lag.ms=8", "remote.copy.lag.bytes=10"] {
+        assert_rejected(with_lag(lag).map(drop), lag);
+    }
+
+    let mut fixture = with_lag("remote.copy.lag.ms=-1").unwrap();
+    let config = &fixture.0.state().image().topic("t").unwrap().config;
+    assert_eq!((config.copy_lag_ms, config.copy_lag_bytes), (7, 9));
+    let beyond_retention = "log.remote.copy.lag.ms=604800001";
+    assert_rejected(fixture.set_default(beyond_retention), beyond_retention);
+}
+
+#[test]
 fn local_retention_follows_the_broker_default_or_total_retention() {
     let mut fixture = Fixture::with_topic(BUCKET, &format!("{TIERED} retention.bytes=9")).unwrap();
     assert_rejected(

@@ -201,7 +201,7 @@ pub enum RecordError {
         /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// A record exceeds the size limit for buffering it in memory.
+    /// A record of a compressed batch exceeds the topic's limit, or the limit for buffering it.
     #[error("record {index} of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     RecordTooLarge {
         /// The zero-based index of the record in the batch.

@@ -98,14 +98,7 @@ impl<'a> RecordStream<'a> {
 
         let index = self.index;
         self.index += 1;
-        let len = take_length(&mut self.bytes, index)?;
-        if len > self.record_bytes_max {
-            return Err(RecordError::RecordTooLarge {
-                index,
-                bytes: len as u64,
-                bytes_max: self.record_bytes_max as u64,
-            });
-        }
+        let len = take_length_within(&mut self.bytes, index, self.record_bytes_max)?;
 
         // Borrow a record that lies within the current chunk.
         if self.bytes.buffered().len() >= len {
@@ -164,6 +157,24 @@ pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<us
     usize::try_from(len).map_err(|_| malformed(RecordDefect::NegativeLength))
 }
 
+/// Reads a record's length prefix, and rejects a length above `bytes_max`.
+#[inline]
+fn take_length_within(
+    bytes: &mut Decompressor<'_>,
+    index: u32,
+    bytes_max: usize,
+) -> Result<usize, RecordError> {
+    let len = take_length(bytes, index)?;
+    if len > bytes_max {
+        return Err(RecordError::RecordTooLarge {
+            index,
+            bytes: len as u64,
+            bytes_max: bytes_max as u64,
+        });
+    }
+    Ok(len)
+}
+
 /// Checks that no bytes follow the last record.
 pub(crate) fn expect_end(
     bytes: &mut Decompressor<'_>,
@@ -204,17 +215,18 @@ pub(crate) struct RecordSummary {
 }
 
 /// Parses the next record without buffering it. Only the current chunk is in memory, however many
-/// chunks the record spans.
+/// chunks the record spans. A record whose body exceeds `bytes_max` is an error.
 pub(crate) fn scan_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
+    bytes_max: usize,
 ) -> Result<RecordSummary, RecordError> {
-    if let Some(record) = scan_within_chunk(bytes, index)? {
+    if let Some(record) = scan_within_chunk(bytes, index, bytes_max)? {
         return Ok(record);
     }
 
     // The record spans chunks.
-    let len = take_length(bytes, index)?;
+    let len = take_length_within(bytes, index, bytes_max)?;
     summarize(&mut Streamed { bytes, left: len }).map_err(|failure| record_error(failure, index))
 }
 
@@ -224,17 +236,18 @@ pub(crate) fn scan_record(
 pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     bytes: &mut Decompressor<'_>,
     index: u32,
+    bytes_max: usize,
     pause: impl Fn() -> F,
 ) -> Result<RecordSummary, RecordError> {
     if bytes.has_finished_step() {
         pause().await;
     }
-    if let Some(record) = scan_within_chunk(bytes, index)? {
+    if let Some(record) = scan_within_chunk(bytes, index, bytes_max)? {
         return Ok(record);
     }
 
     // The record spans chunks. The parser cannot pause, so collect the whole body first.
-    let len = take_length(bytes, index)?;
+    let len = take_length_within(bytes, index, bytes_max)?;
     let mut body = Vec::new();
     while body.len() < len {
         if bytes.has_finished_step() {
@@ -254,17 +267,20 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     summarize(&mut body.as_slice()).map_err(|failure| record_error(failure, index))
 }
 
-/// Parses the next record if it lies within the current chunk. Otherwise returns `None` and
-/// consumes nothing.
+/// Parses the next record if it lies within the current chunk and within `bytes_max`. Otherwise
+/// returns `None` and consumes nothing.
 #[inline]
 fn scan_within_chunk(
     bytes: &mut Decompressor<'_>,
     index: u32,
+    bytes_max: usize,
 ) -> Result<Option<RecordSummary>, RecordError> {
     let chunk = bytes.fill()?;
     let mut rest = chunk;
-    let Some((mut body, rest)) =
-        take_varint(&mut rest).and_then(|len| rest.split_at_checked(len as usize))
+    let Some((mut body, rest)) = take_varint(&mut rest)
+        .map(|len| len as usize)
+        .filter(|len| *len <= bytes_max)
+        .and_then(|len| rest.split_at_checked(len))
     else {
         return Ok(None);
     };

@@ -36,6 +36,8 @@ pub struct ValidationRules {
     pub walk: ValidationMode,
     /// `max.message.bytes`: the whole batch, header included.
     pub batch_bytes_max: usize,
+    /// `max.decompressed.message.bytes`: one record of a compressed batch, without its length.
+    pub compressed_record_bytes_max: Option<u32>,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
     /// `message.timestamp.before.max.ms`, not negative.
@@ -58,6 +60,7 @@ impl Default for ValidationRules {
         ValidationRules {
             walk: ValidationMode::Records,
             batch_bytes_max: 1_048_588,
+            compressed_record_bytes_max: None,
             timestamp_type: TimestampType::CreateTime,
             timestamp_before_max_ms: i64::MAX,
             timestamp_after_max_ms: 3_600_000,
@@ -124,7 +127,7 @@ pub fn validate(
         ValidationMode::Records => {
             let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
             for index in 0..record_count {
-                let record = scan_record(&mut walk.bytes, index)?;
+                let record = scan_record(&mut walk.bytes, index, walk.record_bytes_max)?;
                 walk.check(index, record)?;
             }
             walk.finish(record_count)?
@@ -158,7 +161,8 @@ pub async fn validate_in_steps<F: Future<Output = ()>>(
 
     let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
     for index in 0..record_count {
-        let record = scan_record_in_steps(&mut walk.bytes, index, &pause).await?;
+        let record =
+            scan_record_in_steps(&mut walk.bytes, index, walk.record_bytes_max, &pause).await?;
         walk.check(index, record)?;
         if (index + 1).is_multiple_of(STEP_RECORDS_MAX) {
             pause().await;
@@ -334,6 +338,7 @@ struct RecordWalk<'a> {
     header: &'a BatchHeader,
     rules: &'a ValidationRules,
     timestamps: &'a TimestampRange,
+    record_bytes_max: usize,
     problems: RecordProblems,
     max: MaxTimestamp,
 }
@@ -359,6 +364,10 @@ impl<'a> RecordWalk<'a> {
             header,
             rules,
             timestamps,
+            record_bytes_max: match rules.compressed_record_bytes_max {
+                Some(bytes_max) if header.codec() != Codec::None => bytes_max as usize,
+                _ => usize::MAX,
+            },
             problems: RecordProblems::default(),
             max: MaxTimestamp {
                 timestamp: NO_TIMESTAMP,

@@ -71,9 +71,9 @@ pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, MetadataDecodeError, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, CompactionPause, Durability, EpochEnd, EpochStart,
-    LocalRetention, Log, LogObserver, Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep,
-    TimestampHit, UploadBacklog,
+    AbortedTransaction, Appended, BatchSummary, CompactionPause, CopyLag, Durability, EpochEnd,
+    EpochStart, LocalRetention, Log, LogObserver, Prefetch, Read, RecoveredProducers,
+    RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{

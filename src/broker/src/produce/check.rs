@@ -126,15 +126,18 @@ impl BatchCheck<'_> {
 
 /// Translates a topic's configuration into the rules of the record validator.
 fn topic_rules(config: &TopicConfig, zstd_allowed: bool, limits: Limits) -> ValidationRules {
+    // A compacted topic always has its records validated, even if it asks for header checks only.
+    // Compaction must be able to read every key, or it would keep the batch forever. A limit on the
+    // size of records needs the records too.
+    let needs_records = config.compact || config.compressed_record_bytes_max.is_some();
     ValidationRules {
-        // A compacted topic always has its records validated, even if it asks for header checks
-        // only. Compaction must be able to read every key, or it would keep the batch forever.
-        walk: if config.validate_records || config.compact {
+        walk: if config.validate_records || needs_records {
             ValidationMode::Records
         } else {
             ValidationMode::HeaderOnly
         },
         batch_bytes_max: usize::try_from(config.max_message_bytes).expect("config minimum is 0"),
+        compressed_record_bytes_max: config.compressed_record_bytes_max,
         timestamp_type: if config.log_append_time {
             TimestampType::LogAppendTime
         } else {
@@ -174,7 +177,12 @@ fn rejection(
     partition: i32,
     rules: &ValidationRules,
 ) -> CheckFailure {
-    let error_message = error.to_string();
+    let error_message = match error {
+        RecordError::RecordTooLarge { .. } if rules.compressed_record_bytes_max.is_some() => {
+            format!("{error}; send smaller records, or raise max.decompressed.message.bytes")
+        }
+        _ => error.to_string(),
+    };
     let problem = match error.kind() {
         ErrorKind::CorruptMessage => BrokerError::CorruptMessage(error_message),
         ErrorKind::UnsupportedCompressionType => {

@@ -1,5 +1,5 @@
 //! Registry of broker configuration keys, built from the tables in this directory: all keys of
-//! Kafka 4.3, and the broker defaults of Tailwater's own topic keys.
+//! Kafka 4.4, and the broker defaults of Tailwater's own topic keys.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -1,6 +1,6 @@
 //! Broker configuration keys for replica placement and leader election.
 //!
-//! Names, types and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except for
+//! Names, types and valid values follow Apache Kafka 4.4.0 (Apache License 2.0), except for
 //! `broker.maintenance`.
 
 use super::broker_keys::{BrokerKey, dynamic, read_only};

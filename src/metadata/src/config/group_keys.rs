@@ -1,6 +1,6 @@
 //! Broker configuration keys for groups and committed offsets.
 //!
-//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except
+//! Names, types, defaults and valid values follow Apache Kafka 4.4.0 (Apache License 2.0), except
 //! where noted.
 
 use super::broker_keys::{BrokerKey, read_only};

@@ -10,7 +10,7 @@ use super::key::{ANY, INT, Key, LONG, STRING, at_least};
 
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 
-/// The keys. Their names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache
+/// The keys. Their names, types, defaults and valid values follow Apache Kafka 4.4.0 (Apache
 /// License 2.0).
 pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
     throttle_key(

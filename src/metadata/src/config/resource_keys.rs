@@ -44,6 +44,7 @@ pub const CLIENT_SELECTORS: [&str; 6] = [
 const SESSION: &str = "A member is removed after this many milliseconds without a heartbeat.";
 const HEARTBEAT: &str = "Milliseconds between a member's heartbeats.";
 const IMMEDIATE: &str = "Has no effect: assignments are computed without a delay.";
+const INLINE: &str = "Has no effect: assignments are computed on the coordinator's own thread.";
 
 const GROUP_KEYS: &[Key] = &[
     Key::no_effect(
@@ -52,6 +53,13 @@ const GROUP_KEYS: &[Key] = &[
         "1000",
         at_least(0),
         IMMEDIATE,
+    ),
+    Key::no_effect(
+        "consumer.assignor.offload.enable",
+        BOOLEAN,
+        "true",
+        ANY,
+        INLINE,
     ),
     Key::works_null(
         "consumer.heartbeat.interval.ms",
@@ -82,6 +90,13 @@ const GROUP_KEYS: &[Key] = &[
         "1000",
         at_least(0),
         IMMEDIATE,
+    ),
+    Key::no_effect(
+        "share.assignor.offload.enable",
+        BOOLEAN,
+        "true",
+        ANY,
+        INLINE,
     ),
     Key::works(
         "share.auto.offset.reset",
@@ -131,6 +146,13 @@ const GROUP_KEYS: &[Key] = &[
         "1000",
         at_least(0),
         IMMEDIATE,
+    ),
+    Key::no_effect(
+        "streams.assignor.offload.enable",
+        BOOLEAN,
+        "true",
+        ANY,
+        INLINE,
     ),
     Key::works_null("streams.heartbeat.interval.ms", INT, at_least(1), HEARTBEAT),
     Key::works_null(

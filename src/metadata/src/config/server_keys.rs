@@ -1,7 +1,7 @@
 //! General broker configuration keys that are implemented or that accept only their default. Group,
 //! transaction and topic keys have their own tables.
 //!
-//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0).
+//! Names, types, defaults and valid values follow Apache Kafka 4.4.0 (Apache License 2.0).
 
 use super::broker_keys::{BrokerKey, dynamic, read_only};
 use super::key::*;

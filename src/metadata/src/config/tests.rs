@@ -38,13 +38,12 @@ fn every_key_accepts_its_own_default() {
 }
 
 #[test]
-fn has_all_kafka_topic_keys_plus_ten() {
+fn topic_keys_are_sorted_and_have_dynamic_broker_defaults() {
     let names: Vec<_> = topic_keys::TOPIC_KEYS
         .iter()
         .map(|key| key.key.name)
         .collect();
     assert!(names.is_sorted());
-    assert_eq!(names.len(), 33 + 4 + 6);
     for key in topic_keys::TOPIC_KEYS {
         if let Some(broker) = &key.broker {
             let known = broker_keys::broker_key(broker.name).unwrap();
@@ -53,8 +52,9 @@ fn has_all_kafka_topic_keys_plus_ten() {
     }
 }
 
+/// `tests/system/differential/test_keys.py` checks that none of Kafka's keys is missing.
 #[test]
-fn has_all_kafka_broker_keys_once_plus_fourteen() {
+fn every_broker_key_is_defined_once() {
     let coordinators = group_keys::GROUP_KEYS.len() + transaction_keys::TRANSACTION_KEYS.len();
     let tables =
         server_keys::SERVER_KEYS.len() + controller_keys::CONTROLLER_KEYS.len() + coordinators;
@@ -64,10 +64,6 @@ fn has_all_kafka_broker_keys_once_plus_fourteen() {
     let rows = tables + of_topics + text_tables::text_tables().count();
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
-    assert_eq!(keys().filter(|key| key.listed).count(), 340 + 14);
-    // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2
-    // of Kafka's authorizer and 5 of Tailwater's.
-    assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 5);
 }
 
 #[test]
@@ -84,6 +80,9 @@ fn default_topic_config_matches_kafka() {
         remote_delete_on_disable: false,
         local_retention_ms: 604_800_000,
         local_retention_bytes: -1,
+        copy_lag_ms: 0,
+        copy_lag_bytes: -1,
+        compressed_record_bytes_max: None,
         dirty_ratio_min: 0.5,
         delete_retention_ms: 86_400_000,
         compaction_lag_min_ms: 0,

@@ -174,6 +174,16 @@ enum TieringError {
         local: i64,
         total: i64,
     },
+    #[error(
+        "{prefix}remote.copy.lag.{unit}={lag} exceeds the local retention of {local} {unit}. Lower \
+         it, or raise {prefix}local.retention.{unit}."
+    )]
+    ExcessiveCopyLag {
+        prefix: &'static str,
+        unit: &'static str,
+        lag: i64,
+        local: i64,
+    },
 }
 
 /// Checks the requirements of a tiered topic.
@@ -196,7 +206,10 @@ fn check_tiered_topic(
 
     // Without uploads, local retention is all the retention there is, so the two must be equal.
     if config.remote_copy_disable {
-        for Retention { unit, local, total } in retentions(&config) {
+        for Retention {
+            unit, local, total, ..
+        } in retentions(&config)
+        {
             if local != total {
                 return Err(TieringError::UnequalRetention { unit });
             }
@@ -212,6 +225,8 @@ struct Retention {
     unit: &'static str,
     local: i64,
     total: i64,
+    /// How long the upload of a segment is delayed.
+    lag: i64,
 }
 
 fn retentions(config: &TopicConfig) -> [Retention; 2] {
@@ -220,19 +235,35 @@ fn retentions(config: &TopicConfig) -> [Retention; 2] {
             unit: "bytes",
             local: config.local_retention_bytes,
             total: config.retention_bytes,
+            lag: config.copy_lag_bytes,
         },
         Retention {
             unit: "ms",
             local: config.local_retention_ms,
             total: config.retention_ms,
+            lag: config.copy_lag_ms,
         },
     ]
 }
 
-/// Checks that local retention is within total retention. `prefix` precedes the key names in the
-/// message.
+/// Checks that the copy lag is within local retention, and local retention within total retention.
+/// `prefix` precedes the key names in the message.
 fn check_local_retention(config: &TopicConfig, prefix: &'static str) -> Result<(), TieringError> {
-    for Retention { unit, local, total } in retentions(config) {
+    for Retention {
+        unit,
+        local,
+        total,
+        lag,
+    } in retentions(config)
+    {
+        if local >= 0 && lag > local {
+            return Err(TieringError::ExcessiveCopyLag {
+                prefix,
+                unit,
+                lag,
+                local,
+            });
+        }
         if total < 0 || (0..=total).contains(&local) {
             continue;
         }
@@ -259,7 +290,8 @@ impl BrokerSettings {
         self.static_value(REMOTE_STORAGE_SYSTEM_CONFIG) == Some("true")
     }
 
-    /// Checks that the default local retention is within the default total retention.
+    /// Checks that the default local retention is within the default total retention, and the
+    /// default copy lag within the local retention.
     ///
     /// # Errors
     /// `InvalidRequest`, which is Kafka's code for an invalid broker value.

@@ -15,6 +15,10 @@ const DISKLESS_SEGMENT_BYTES_MAX: i32 = 64 << 20;
 const DISKLESS_LOCAL_RETENTION_MS: i64 = 600_000;
 /// The value of `local.retention.*` that means the same as the total retention.
 const SAME_AS_TOTAL_RETENTION: i64 = -2;
+/// The value of `remote.copy.lag.*` that means the same as the local retention.
+const SAME_AS_LOCAL_RETENTION: i64 = -1;
+/// The default of `max.decompressed.message.bytes`, which no record can exceed.
+const RECORD_BYTES_UNLIMITED: i32 = 2_147_483_639;
 
 /// A topic's effective configuration: its overrides applied on top of the broker's defaults.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,12 +61,20 @@ pub struct TopicConfig {
     pub local_retention_ms: i64,
     /// `local.retention.bytes`, or `retention_bytes` if that key is -2. Negative means unlimited.
     pub local_retention_bytes: i64,
+    /// `remote.copy.lag.ms`, or `local_retention_ms` if that key is -1. Negative means unlimited.
+    pub copy_lag_ms: i64,
+    /// `remote.copy.lag.bytes`, or `local_retention_bytes` if that key is -1. Negative means
+    /// unlimited.
+    pub copy_lag_bytes: i64,
     /// `segment.bytes`: the size at which a segment is rolled.
     pub segment_bytes: i32,
     /// `segment.ms`: the age at which a segment is rolled.
     pub segment_ms: i64,
     /// `max.message.bytes`, clamped to the largest batch that this broker accepts.
     pub max_message_bytes: i32,
+    /// `max.decompressed.message.bytes`: the largest record in a compressed batch, if there is a
+    /// limit.
+    pub compressed_record_bytes_max: Option<u32>,
     /// `max.partition.bytes`: the local size at which a partition rejects records, if there is a
     /// limit.
     pub partition_bytes_max: Option<u64>,
@@ -141,6 +153,9 @@ impl TopicConfig {
         let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
         let remote_storage_enable = super::tiering::is_tiered(overrides);
+        let local_retention_ms = resolver.local_retention_ms();
+        let local_retention_bytes =
+            resolver.local_retention("local.retention.bytes", "retention.bytes");
 
         Self {
             delete: has_policy("delete"),
@@ -152,9 +167,10 @@ impl TopicConfig {
             is_diskless: resolver.is_diskless(),
             remote_copy_disable: resolver.text("remote.log.copy.disable") == "true",
             remote_delete_on_disable: resolver.text("remote.log.delete.on.disable") == "true",
-            local_retention_ms: resolver.local_retention_ms(),
-            local_retention_bytes: resolver
-                .local_retention("local.retention.bytes", "retention.bytes"),
+            local_retention_ms,
+            local_retention_bytes,
+            copy_lag_ms: resolver.copy_lag("remote.copy.lag.ms", local_retention_ms),
+            copy_lag_bytes: resolver.copy_lag("remote.copy.lag.bytes", local_retention_bytes),
             dirty_ratio_min: resolver
                 .text("min.cleanable.dirty.ratio")
                 .parse()
@@ -169,6 +185,7 @@ impl TopicConfig {
             max_message_bytes: resolver
                 .int("max.message.bytes")
                 .min(settings.batch_bytes_max),
+            compressed_record_bytes_max: resolver.compressed_record_bytes_max(),
             partition_bytes_max: resolver.limit(super::PARTITION_LIMIT_CONFIG),
             log_append_time: resolver.text("message.timestamp.type") == "LogAppendTime",
             timestamp_before_max_ms: resolver.number("message.timestamp.before.max.ms"),
@@ -271,6 +288,21 @@ impl Resolver<'_> {
             SAME_AS_TOTAL_RETENTION => self.number(total),
             value => value,
         }
+    }
+
+    /// Returns the value of a `remote.copy.lag.*` key. A diskless topic has no lag, because a new
+    /// leader must replay all records that are not in an uploaded segment.
+    fn copy_lag(&self, name: &str, local_retention: i64) -> i64 {
+        match self.number(name) {
+            _ if self.is_diskless() => 0,
+            SAME_AS_LOCAL_RETENTION => local_retention,
+            lag => lag,
+        }
+    }
+
+    fn compressed_record_bytes_max(&self) -> Option<u32> {
+        let bytes = self.int("max.decompressed.message.bytes");
+        (bytes < RECORD_BYTES_UNLIMITED).then_some(bytes.unsigned_abs())
     }
 
     fn number(&self, name: &str) -> i64 {

@@ -1,7 +1,7 @@
-//! Topic configuration keys (those of Kafka 4.3, four of Confluent's and some of Tailwater's own),
+//! Topic configuration keys (those of Kafka 4.4, four of Confluent's and some of Tailwater's own),
 //! each with the broker key that provides its default.
 //!
-//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except
+//! Names, types, defaults and valid values follow Apache Kafka 4.4.0 (Apache License 2.0), except
 //! `flush.ms`, which applies only to `write.caching`.
 
 use super::key::*;
@@ -266,6 +266,15 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.cleaner.max.compaction.lag.ms"),
     Key::works(
+        "max.decompressed.message.bytes",
+        INT,
+        "2147483639",
+        between(1, 2_147_483_639),
+        "Produce fails with INVALID_RECORD for a compressed batch with a record of more bytes than \
+         this. Records that are already stored are not affected.",
+    )
+    .default_from("max.decompressed.message.bytes"),
+    Key::works(
         "max.message.bytes",
         INT,
         "1048588",
@@ -354,6 +363,24 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
          Kafka configuration.",
     )
     .default_from("log.record.validation"),
+    Key::works(
+        "remote.copy.lag.bytes",
+        LONG,
+        "-1",
+        at_least(-1),
+        "A closed segment of a tiered topic is uploaded once this many bytes follow it, or \
+         earlier by remote.copy.lag.ms. -1 means the local retention size.",
+    )
+    .default_from("log.remote.copy.lag.bytes"),
+    Key::works(
+        "remote.copy.lag.ms",
+        LONG,
+        "0",
+        at_least(-1),
+        "A closed segment of a tiered topic is uploaded once its newest record is this many \
+         milliseconds old, or earlier by remote.copy.lag.bytes. -1 means the local retention time.",
+    )
+    .default_from("log.remote.copy.lag.ms"),
     Key::works(
         "remote.log.copy.disable",
         BOOLEAN,

@@ -184,13 +184,14 @@ impl LeaderTiering {
     }
 
     /// Returns the offsets from the end of the remote records to the end of a closed segment, if
-    /// they are stable. The start can be inside a local segment, because replicas roll at different
-    /// offsets.
+    /// they are stable and due. The start can be inside a local segment, because replicas roll at
+    /// different offsets.
     fn next_upload(&self) -> Option<Range<i64>> {
         let partition = &self.partition;
         let writer = self.writer.as_ref().filter(|writer| writer.is_usable())?;
         let from = writer.manifest().end_offset();
-        let upto = partition.log().upload_backlog(from)?.first_end_offset;
+        let backlog = partition.log().upload_backlog(from)?;
+        let upto = backlog.first_end_offset;
         let stable_end = mutant::mutate(
             Mutant::UploadAboveStableOffset,
             partition.last_stable_offset().0,
@@ -202,7 +203,8 @@ impl LeaderTiering {
         // the new log start offset.
         let has_first_record = from >= partition.log_start();
         let is_stable = upto <= stable_end;
-        (is_copying && has_first_record && is_stable).then_some(from..upto)
+        let is_due = partition.upload_due_ms(backlog).is_some();
+        (is_copying && has_first_record && is_stable && is_due).then_some(from..upto)
     }
 
     /// Returns the writer, after starting a session if necessary. Returns `None` if tiering is

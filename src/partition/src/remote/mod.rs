@@ -49,7 +49,8 @@ mod upload;
 
 use tailwater_shards::wall_clock_ms;
 use tailwater_storage::{
-    EpochStart, LocalRetention, ReadError, RemoteSummary, StorageError, Timeline,
+    CopyLag, EpochStart, LocalRetention, ReadError, RemoteSummary, StorageError, Timeline,
+    UploadBacklog,
 };
 use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
@@ -220,9 +221,8 @@ impl Partition {
         let end_offset = summary.end_offset.max(self.log_start());
         let uploads = self.is_leader() && self.tiering_mode() == TieringMode::Copy;
         let backlog = self.log().upload_backlog(end_offset).filter(|_| uploads);
-        let lag_ms = backlog.map_or(0, |backlog| {
-            wall_clock_ms().saturating_sub(backlog.since_ms)
-        });
+        let due_ms = backlog.and_then(|backlog| self.upload_due_ms(backlog));
+        let lag_ms = due_ms.map_or(0, |due_ms| wall_clock_ms().saturating_sub(due_ms));
 
         Some(RemoteStats {
             bytes: summary.bytes,
@@ -286,6 +286,17 @@ impl Partition {
         } else {
             TieringMode::Retain
         }
+    }
+
+    /// Returns since when the first segment of `backlog` has been due for its upload, in Unix ms,
+    /// or `None` while the topic's `remote.copy.lag.*` delays it.
+    fn upload_due_ms(&self, backlog: UploadBacklog) -> Option<i64> {
+        let topic = self.topic();
+        let lag = CopyLag {
+            ms: topic.config.copy_lag_ms,
+            bytes: topic.config.copy_lag_bytes,
+        };
+        self.log().upload_due_ms(backlog, lag, wall_clock_ms())
     }
 
     fn local_retention(&self) -> LocalRetention {

@@ -53,6 +53,31 @@ fn with_records(records: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn only_records_of_compressed_batches_have_their_own_size_limit() {
+    // The larger record spans several chunks of the decompressor.
+    for (value_bytes, record_bytes) in [(10, 16), (1_000_000, 1_000_008)] {
+        for codec in Codec::ALL {
+            let bytes = BatchBuilder::new()
+                .compression(Compression::of(codec))
+                .record(value(&vec![0; value_bytes]))
+                .build();
+            let rules = |bytes_max| ValidationRules {
+                compressed_record_bytes_max: Some(bytes_max),
+                ..ValidationRules::default()
+            };
+            check_with(&bytes, &rules(record_bytes)).unwrap();
+
+            let expected = (codec != Codec::None).then(|| RecordError::RecordTooLarge {
+                index: 0,
+                bytes: record_bytes.into(),
+                bytes_max: (record_bytes - 1).into(),
+            });
+            assert_eq!(check_with(&bytes, &rules(record_bytes - 1)).err(), expected);
+        }
+    }
+}
+
+#[test]
 fn valid_batch_needs_no_rewrite() {
     let valid = check(&batch().build()).unwrap();
     assert_eq!(valid.record_count, 2);

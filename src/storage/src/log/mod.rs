@@ -86,7 +86,7 @@ pub(crate) use self::read_ahead::ReadAhead;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredExternal, RecoveredLog};
 pub(crate) use self::remote::RemoteCheckpoint;
 use self::remote::RemoteState;
-pub use self::remote::{LocalRetention, RemoteSummary, UploadBacklog};
+pub use self::remote::{CopyLag, LocalRetention, RemoteSummary, UploadBacklog};
 pub use self::scan::ScanStep;
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;

@@ -74,6 +74,16 @@ impl LocalRetention {
     }
 }
 
+/// How long the upload of a closed segment is delayed (KIP-1241). The segment is due as soon as
+/// either limit is reached. A negative limit is never reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CopyLag {
+    /// The age of the segment's newest record.
+    pub ms: i64,
+    /// The size of the segments that follow it.
+    pub bytes: i64,
+}
+
 /// The closed segments that end above some offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UploadBacklog {
@@ -232,6 +242,42 @@ impl Log {
             bytes: first.len + closed.map(|bounded| bounded.segment.len).sum::<u64>(),
             since_ms: next.map_or(first.modified_ms, |next| next.created_ms),
         })
+    }
+
+    /// Returns the approximate time in Unix ms since which the first segment of `backlog` has been
+    /// due for its upload, or `None` if `lag` still delays it.
+    #[must_use]
+    pub fn upload_due_ms(&self, backlog: UploadBacklog, lag: CopyLag, now_ms: i64) -> Option<i64> {
+        if lag.ms == 0 || lag.bytes == 0 {
+            return Some(backlog.since_ms);
+        }
+
+        // A timestamp in the future must not postpone the upload, so such a segment is due at once.
+        let newest_ms = self.segment_newest_ms(backlog.first_end_offset - 1)?;
+        let due_by_age_ms = if newest_ms > now_ms {
+            backlog.since_ms
+        } else {
+            newest_ms.saturating_add(lag.ms)
+        };
+        let due_by_age_ms = (lag.ms > 0 && due_by_age_ms <= now_ms).then_some(due_by_age_ms);
+
+        // The size was reached at the latest by the last append to the segment that completes it.
+        let due_by_size_ms = u64::try_from(lag.bytes).ok().and_then(|mut missing_bytes| {
+            let segments = self.inner.segments.borrow();
+            for segment in segments.iter() {
+                if segment.base < backlog.first_end_offset {
+                    continue;
+                }
+                if segment.len >= missing_bytes {
+                    return Some(segment.modified_ms);
+                }
+                missing_bytes -= segment.len;
+            }
+            None
+        });
+
+        let due_ms = due_by_age_ms.into_iter().chain(due_by_size_ms).min()?;
+        Some(due_ms.max(backlog.since_ms))
     }
 
     /// Returns the size of the local segments that start at or above `offset`.

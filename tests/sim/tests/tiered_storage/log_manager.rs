@@ -49,6 +49,34 @@ fn idle_partition_makes_no_requests() {
 }
 
 #[test]
+fn copy_lag_delays_uploads_by_age_or_by_size() {
+    let mut tiered = quiet_broker(50);
+    tiered.create(&[("local.retention.ms", "-2"), ("remote.copy.lag.ms", "5000")]);
+    let stats = |tiered: &Tiered| {
+        let stats = tiered.inspect(BROKER, Partition::remote_stats);
+        stats.flatten().unwrap()
+    };
+
+    // A delayed segment does not count as late.
+    tiered.write_segments(2);
+    tiered.run_for(ms(3_000));
+    let delayed = stats(&tiered);
+    assert_eq!((uploads(&tiered), delayed.upload_lag_ms), (0, 0));
+    assert!(delayed.upload_lag_bytes > 0);
+    tiered.run_for(ms(3_000));
+    assert_eq!(stats(&tiered).end_offset, 6);
+
+    // With a size limit, a segment is due once others follow it, and the last one by its age.
+    tiered.set_config(&[("remote.copy.lag.bytes", "1")]);
+    tiered.write_segments(3);
+    tiered.run_for(ms(1_000));
+    assert_eq!(stats(&tiered).end_offset, 12);
+    tiered.run_for(ms(5_000));
+    assert_eq!(stats(&tiered).end_offset, 15);
+    tiered.check_log();
+}
+
+#[test]
 fn backlogs_of_more_partitions_than_permits_are_uploaded_in_turns_within_one_interval() {
     let mut tiered = quiet_broker(10_000);
     tiered.create_topic(TOPIC, &[&[BROKER][..]; 40], &TIERED);
