@@ -278,8 +278,8 @@ pub(crate) async fn expire(
     Response::ExpireDelegationToken(response)
 }
 
-/// Handles DescribeDelegationToken: returns the tokens of the requested owners that the client may
-/// see, with their HMACs.
+/// Handles DescribeDelegationToken: returns the tokens of the requested principals that the client
+/// may see, with their HMACs.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
@@ -314,9 +314,14 @@ pub(crate) async fn describe(
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let is_wanted = |token: &&Arc<Token>| {
-        let is_requested = owners
-            .as_ref()
-            .is_none_or(|owners| owners.contains(&*token.owner));
+        // As in Kafka, the filter selects a token by its requester and its renewers too.
+        let is_requested = owners.as_ref().is_none_or(|owners| {
+            let mut principals = token
+                .renewers
+                .iter()
+                .chain([&token.owner, &token.requester]);
+            principals.any(|principal| owners.contains(&**principal))
+        });
         is_requested
             && (token.is_owner_or_renewer(&requester)
                 || token.requester == requester
