@@ -41,6 +41,8 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
     match request {
         Request::Produce(_)
         | Request::Fetch(_)
+        | Request::ApiVersions(_)
+        | Request::TxnOffsetCommit(_)
         | Request::WriteTxnMarkers(_)
         | Request::ClusterRpc(_)
         | Request::UnsupportedApiVersions => None,
@@ -59,7 +61,6 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
         Request::OffsetDelete(request) => by_codec(request, version),
         Request::ConsumerGroupHeartbeat(request) => by_codec(request, version),
         Request::ConsumerGroupDescribe(request) => by_codec(request, version),
-        Request::ApiVersions(request) => by_codec(request, version),
         Request::CreateTopics(request) => by_codec(request, version),
         Request::DeleteTopics(request) => by_codec(request, version),
         Request::DeleteRecords(request) => by_codec(request, version),
@@ -68,7 +69,6 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
         Request::AddPartitionsToTxn(request) => by_codec(request, version),
         Request::AddOffsetsToTxn(request) => by_codec(request, version),
         Request::EndTxn(request) => by_codec(request, version),
-        Request::TxnOffsetCommit(request) => by_codec(request, version),
         Request::DescribeProducers(request) => by_codec(request, version),
         Request::DescribeTransactions(request) => by_codec(request, version),
         Request::ListTransactions(request) => by_codec(request, version),
@@ -95,6 +95,7 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
         Request::DescribeQuorum(request) => by_codec(request, version),
         Request::UpdateFeatures(request) => by_codec(request, version),
         Request::UnregisterBroker(request) => by_codec(request, version),
+        Request::UnregisterController(request) => by_codec(request, version),
         Request::AddRaftVoter(request) => by_codec(request, version),
         Request::RemoveRaftVoter(request) => by_codec(request, version),
         Request::CreatePartitions(request) => by_codec(request, version),

@@ -192,11 +192,11 @@ impl GroupError {
         }
     }
 
-    /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit, because
-    /// producers do not handle member epoch errors.
+    /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit of a producer
+    /// that does not handle member epoch errors.
     pub(crate) fn for_transaction(self, commit: &CommitOffsets) -> GroupError {
         match self {
-            GroupError::StaleMemberEpoch if commit.transaction.is_some() => {
+            GroupError::StaleMemberEpoch if commit.is_from_older_producer() => {
                 GroupError::IllegalGeneration
             }
             error => error,

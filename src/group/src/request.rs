@@ -196,13 +196,21 @@ pub struct CommitOffsets {
     pub instance: Option<Arc<str>>,
     /// The retention time (versions 2 to 4), or `None` for the broker's default.
     pub retention_ms: Option<i64>,
-    /// Whether the request version supports member epochs (version 9 and later), as
-    /// consumer-protocol members require.
+    /// Whether the request version supports member epochs: OffsetCommit from version 9, which
+    /// consumer-protocol members require, and TxnOffsetCommit from version 6.
     pub supports_member_epochs: bool,
     /// The transaction, if the offsets take effect only when it commits.
     pub transaction: Option<CommitTransaction>,
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
+}
+
+impl CommitOffsets {
+    /// Returns whether the commit is transactional, and its sender understands ILLEGAL_GENERATION
+    /// but neither STALE_MEMBER_EPOCH nor GROUP_ID_NOT_FOUND (KIP-1319).
+    pub(crate) fn is_from_older_producer(&self) -> bool {
+        self.transaction.is_some() && !self.supports_member_epochs
+    }
 }
 
 /// The transaction that an offset commit belongs to.

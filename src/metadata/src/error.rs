@@ -141,6 +141,9 @@ pub enum MetadataError {
     /// Stored metadata cannot be decoded. This aborts startup.
     #[error("the stored metadata cannot be read: {0}")]
     StoredMetadata(String),
+    /// No member of the quorum has this ID.
+    #[error("Node {0} is neither a voter nor an observer of this cluster's quorum.")]
+    ControllerIdNotRegistered(i32),
 }
 
 impl From<DecodeError> for MetadataError {
@@ -188,6 +191,7 @@ impl MetadataError {
             Self::InvalidFeatureUpdate(_) => code::INVALID_UPDATE_VERSION,
             Self::DuplicateVoter(_) => code::DUPLICATE_VOTER,
             Self::VoterNotFound(_) => code::VOTER_NOT_FOUND,
+            Self::ControllerIdNotRegistered(_) => code::CONTROLLER_ID_NOT_REGISTERED,
             Self::VoterChangeTimedOut(_) => code::REQUEST_TIMED_OUT,
             Self::ProducerIdsExhausted | Self::StoredMetadata(_) => code::UNKNOWN_SERVER_ERROR,
         }

@@ -166,3 +166,7 @@ pub const INVALID_REGISTRATION: i16 = 119;
 pub const DUPLICATE_VOTER: i16 = 126;
 /// The node is not a voter.
 pub const VOTER_NOT_FOUND: i16 = 127;
+/// The client has reached another broker than it expected, and must use its bootstrap servers.
+pub const REBOOTSTRAP_REQUIRED: i16 = 129;
+/// No controller has this ID.
+pub const CONTROLLER_ID_NOT_REGISTERED: i16 = 136;

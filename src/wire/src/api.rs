@@ -12,7 +12,7 @@
 //! | `measured by` | a function that computes the size of the encoded response |
 //! | `throttled never` | the response has no `throttle_time_ms` field |
 //!
-//! The versions are those of Kafka 4.3.0. This module does not depend on the semantics of any API.
+//! The versions are those of Kafka 4.4.0. This module does not depend on the semantics of any API.
 
 use bytes::Bytes;
 
@@ -53,7 +53,7 @@ pub struct Api {
     pub advertised: Versions,
     /// The versions that the broker decodes. Differs from `advertised` only for Produce: librdkafka
     /// misbehaves if the advertised minimum is above 0, so versions 0-2 are advertised but
-    /// rejected, as in Kafka 4.3.0.
+    /// rejected, as in Kafka 4.4.0.
     pub served: Versions,
     /// The first version whose messages have compact lengths and tagged fields.
     pub flexible_from: i16,
@@ -227,7 +227,10 @@ api_table! {
     DescribeGroups(DescribeGroupsRequest, DescribeGroupsResponse) = 15: 0-6, flexible from 5;
     ListGroups(ListGroupsRequest, ListGroupsResponse) = 16: 0-5, flexible from 3;
     SaslHandshake(SaslHandshakeRequest, SaslHandshakeResponse) = 17: 0-1, flexible from 2, throttled never;
-    ApiVersions(ApiVersionsRequest, ApiVersionsResponse) = 18: 0-4, flexible from 3;
+    ApiVersions(ApiVersionsRequest, ApiVersionsResponse) = 18: 0-5, flexible from 3,
+        read by m::ApiVersionsRequest::decode,
+        written by newest::encode,
+        measured by newest::measure;
     CreateTopics(CreateTopicsRequest, CreateTopicsResponse) = 19: 2-7, flexible from 5;
     DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) = 20: 1-6, flexible from 4;
     DeleteRecords(DeleteRecordsRequest, DeleteRecordsResponse) = 21: 0-2, flexible from 2;
@@ -238,7 +241,10 @@ api_table! {
     EndTxn(EndTxnRequest, EndTxnResponse) = 26: 0-5, flexible from 3;
     WriteTxnMarkers(WriteTxnMarkersRequest, WriteTxnMarkersResponse) = 27: 1-2, flexible from 1,
         read by markers::write_txn_markers, written by newest::encode, measured by newest::measure, throttled never;
-    TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-5, flexible from 3;
+    TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-6, flexible from 3,
+        read by m::TxnOffsetCommitRequest::decode,
+        written by |response: m::TxnOffsetCommitResponse, header| Ok(response.encode(header)),
+        measured by |response: &m::TxnOffsetCommitResponse, _| Ok(response.buffer_bytes());
     DescribeAcls(DescribeAclsRequest, DescribeAclsResponse) = 29: 1-3, flexible from 2;
     CreateAcls(CreateAclsRequest, CreateAclsResponse) = 30: 1-3, flexible from 2;
     DeleteAcls(DeleteAclsRequest, DeleteAclsResponse) = 31: 1-3, flexible from 2;
@@ -255,7 +261,10 @@ api_table! {
     RenewDelegationToken(RenewDelegationTokenRequest, RenewDelegationTokenResponse) = 39: 1-2, flexible from 2;
     ExpireDelegationToken(ExpireDelegationTokenRequest, ExpireDelegationTokenResponse) = 40: 1-2, flexible from 2;
     DescribeDelegationToken(DescribeDelegationTokenRequest, DescribeDelegationTokenResponse) = 41: 1-3, flexible from 2;
-    DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) = 42: 0-2, flexible from 2;
+    DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) = 42: 0-3, flexible from 2,
+        read by newest::decode,
+        written by |response: m::DeleteGroupsResponse, header| Ok(response.encode(header)),
+        measured by |response: &m::DeleteGroupsResponse, _| Ok(response.buffer_bytes());
     ElectLeaders(ElectLeadersRequest, ElectLeadersResponse) = 43: 0-2, flexible from 2;
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) = 44: 0-1, flexible from 1;
     AlterPartitionReassignments(AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse) = 45: 0-1, flexible from 0;
@@ -298,6 +307,7 @@ api_table! {
     DescribeShareGroupOffsets(DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse) = 90: 0-1, flexible from 0;
     AlterShareGroupOffsets(AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse) = 91: 0-0, flexible from 0;
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse) = 92: 0-0, flexible from 0;
+    UnregisterController(UnregisterControllerRequest, UnregisterControllerResponse) = 94: 0-0, flexible from 0;
 }
 
 impl ApiKey {
@@ -330,7 +340,7 @@ impl TryFrom<i16> for ApiKey {
 mod tests {
     use super::*;
 
-    /// The (API key, minimum version, maximum version) that Kafka 4.3.0 advertises by default.
+    /// The (API key, minimum version, maximum version) that Kafka 4.4.0 advertises by default.
     const KAFKA: &[(i16, i16, i16)] = &[
         (0, 0, 13),
         (1, 4, 18),
@@ -346,7 +356,7 @@ mod tests {
         (15, 0, 6),
         (16, 0, 5),
         (17, 0, 1),
-        (18, 0, 4),
+        (18, 0, 5),
         (19, 2, 7),
         (20, 1, 6),
         (21, 0, 2),
@@ -356,7 +366,7 @@ mod tests {
         (25, 0, 4),
         (26, 0, 5),
         (27, 1, 2),
-        (28, 0, 5),
+        (28, 0, 6),
         (29, 1, 3),
         (30, 1, 3),
         (31, 1, 3),
@@ -370,7 +380,7 @@ mod tests {
         (39, 1, 2),
         (40, 1, 2),
         (41, 1, 3),
-        (42, 0, 2),
+        (42, 0, 3),
         (43, 0, 2),
         (44, 0, 1),
         (45, 0, 1),
@@ -409,6 +419,7 @@ mod tests {
         (90, 0, 1),
         (91, 0, 0),
         (92, 0, 0),
+        (94, 0, 0),
     ];
 
     #[test]
@@ -449,7 +460,7 @@ mod tests {
     #[test]
     fn header_versions_match_kafka_protocol() {
         for api in ApiKey::ALL {
-            // It lacks the APIs of streams groups.
+            // It lacks the newest APIs, such as those of streams groups.
             let Ok(codec) = kafka_protocol::messages::ApiKey::try_from(api.key()) else {
                 continue;
             };

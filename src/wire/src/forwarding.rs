@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::messages::{ApiVersionsRequest, ApiVersionsResponse};
+use crate::client_messages::{ApiVersionsRequest, ApiVersionsResponse};
 
 /// The tag of the field. In a request, the value is the client's address as text. In a response, it
 /// is the [`AclHosts`]: addresses separated by spaces, or `*`.
@@ -90,10 +90,9 @@ pub fn forwarding_request(client: IpAddr) -> ApiVersionsRequest {
         .with_unknown_tagged_field(FORWARDING_TAG.into(), client.to_string().into())
 }
 
-/// Returns the client's address, if the request has a valid one.
-pub fn forwarded_for(request: &ApiVersionsRequest) -> Option<IpAddr> {
-    let field = request.unknown_tagged_fields.get(&FORWARDING_TAG.into())?;
-    str::from_utf8(field).ok()?.parse().ok()
+/// Returns the client's address from the value of a request's field, if the value is valid.
+pub(crate) fn parse_client(value: &[u8]) -> Option<IpAddr> {
+    str::from_utf8(value).ok()?.parse().ok()
 }
 
 #[cfg(test)]

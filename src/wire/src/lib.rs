@@ -13,7 +13,7 @@
 //! Record bytes are never copied, in requests or in responses.
 //!
 //! The decoder tolerates the same irregularities as Kafka's (trailing bytes, any negative length as
-//! null, invalid UTF-8), because Kafka 4.3.0 responds to such requests instead of closing the
+//! null, invalid UTF-8), because Kafka 4.4.0 responds to such requests instead of closing the
 //! connection.
 
 #![deny(clippy::indexing_slicing)]
@@ -23,6 +23,7 @@ pub mod api;
 pub mod api_versions;
 pub mod cluster_rpc;
 pub mod credential_check;
+pub mod delete_groups;
 mod downgrade;
 pub mod error;
 pub mod fetch;
@@ -41,6 +42,7 @@ pub mod remote_status;
 mod request;
 pub mod response;
 pub mod token_owner;
+pub mod txn_offset_commit;
 
 #[cfg(test)]
 mod testing;
@@ -61,9 +63,12 @@ pub mod messages {
     pub use crate::client_messages::*;
     pub use tailwater_codec::messages as own;
 
+    pub use crate::api_versions::ApiVersionsRequest;
+    pub use crate::delete_groups::DeleteGroupsResponse;
     pub use crate::fetch::{FetchRequest, FetchResponse};
     pub use crate::markers::WriteTxnMarkersRequest;
     pub use crate::produce::{ProduceRequest, ProduceResponse};
+    pub use crate::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 }
 
 /// The message types that clients use: those of `kafka-protocol`, and the ones that it lacks.
@@ -81,6 +86,7 @@ mod client_messages {
         ShareFetchRequest, ShareFetchResponse, ShareGroupDescribeRequest,
         ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
         StreamsGroupDescribeRequest, StreamsGroupDescribeResponse, StreamsGroupHeartbeatRequest,
-        StreamsGroupHeartbeatResponse, WriteShareGroupStateRequest, WriteShareGroupStateResponse,
+        StreamsGroupHeartbeatResponse, UnregisterControllerRequest, UnregisterControllerResponse,
+        WriteShareGroupStateRequest, WriteShareGroupStateResponse,
     };
 }

@@ -112,7 +112,10 @@ fn encode_error(header: &RequestHeader, error: &dyn std::fmt::Display) -> WireEr
 
 /// The maximum size of the length prefix and response header: length, correlation ID and empty
 /// tagged fields.
-const HEADER_BYTES_MAX: usize = 9;
+pub(crate) const HEADER_BYTES_MAX: usize = 9;
+
+/// The maximum size of the length of a string or an array, in either encoding.
+pub(crate) const LENGTH_BYTES_MAX: usize = 5;
 
 /// Fills in a response's length prefix. `total_bytes` includes the prefix itself.
 pub(crate) fn set_length(buffer: &mut [u8], total_bytes: usize) {
@@ -189,6 +192,7 @@ mod tests {
             ApiKey::DescribeQuorum => Response::DescribeQuorum(Default::default()),
             ApiKey::UpdateFeatures => Response::UpdateFeatures(Default::default()),
             ApiKey::UnregisterBroker => Response::UnregisterBroker(Default::default()),
+            ApiKey::UnregisterController => Response::UnregisterController(Default::default()),
             ApiKey::AddRaftVoter => Response::AddRaftVoter(Default::default()),
             ApiKey::RemoveRaftVoter => Response::RemoveRaftVoter(Default::default()),
             ApiKey::CreatePartitions => Response::CreatePartitions(Default::default()),

@@ -32,6 +32,7 @@ REQUIRED_ACLS = {
     76: [(GROUP, READ), (TOPIC, DESCRIBE)], 77: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)], 78: [(GROUP, READ), (TOPIC, READ)], 79: [(GROUP, READ), (TOPIC, READ)],
     **dict.fromkeys(range(83, 88), [(CLUSTER, ACTION)]), 88: [(GROUP, READ), (TOPIC, DESCRIBE)], 89: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)],
     90: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)], 91: [(GROUP, READ), (TOPIC, READ)], 92: [(GROUP, DELETE), (TOPIC, READ)],
+    94: [(CLUSTER, ALTER)],
 }  # fmt: skip
 # SASL requests need no ACLs, and the delegation token APIs are tested by `tokens`.
 SKIPPED_APIS = {17, 36, 38, 39, 40, 41}
@@ -144,7 +145,18 @@ def tokens(superuser, address):
                     response["error_code"],
                     len(response.get("tokens", [])),
                 )
-    return responses
+
+    # The filter selects a token by its owner, its requester or a renewer.
+    renewers = [{"principal_type": "User", "principal_name": "renewer"}]
+    renewable = users["somebody"].call(38, 3, {**new, "renewers": renewers})
+
+    def selects(name):
+        owners = [{"principal_type": "User", "principal_name": name}]
+        found = users["owner"].call(41, 3, {"owners": owners})["tokens"]
+        return any(token["token_id"] == renewable["token_id"] for token in found)
+
+    wait_until(f"{superuser.name} has the token with a renewer", lambda: selects("owner"))
+    return responses | {f"the filter {name}": selects(name) for name in ("somebody", "renewer", "nobody")}
 
 
 def throttled(superuser, address):

@@ -22,6 +22,7 @@ CODEC_VARIANTS, UNREADABLE = "d-packed", "d-unreadable"  # codec variants; varia
 NO_TIMESTAMPS = "d-timeless"  # two records without a timestamp, and one with
 RECREATED = "d-again"  # a topic that was deleted and re-created
 COMPACTED = "d-compacted"  # a cleanup.policy=compact topic
+LIMITED = "d-limited"  # a topic whose compressed records may have 9 bytes, as that in NONE_ZSTD has
 
 
 def halve(body):
@@ -61,6 +62,7 @@ def produce_topic(v):
 KEYLESS = record(0, 0, b"k0", b"a") + record(1, 0, None, b"b")
 GARBAGE = b"\x7f\x01\x02 not records at all"
 NONE_ZSTD = zstd(record(0, 0, b"k0", b"a"))  # one record in an uncompressed zstd frame
+LONGER_ZSTD = zstd(record(0, 0, b"k0", b"ab"))
 
 
 def codec_cases():
@@ -105,6 +107,9 @@ PRODUCE = [
     Case("unknown codec", produce(produce_topic, batch([b"a"], T0, attributes=7))),
     Case("invalid gzip data", produce(produce_topic, batch([b"a"], T0, attributes=1, records=GARBAGE))),
     good("zstd", produce(produce_topic, batch([b"a"], T0, attributes=4, records=NONE_ZSTD))),
+    good("a compressed record at the limit", produce(LIMITED, batch([b"a"], T0, attributes=4, records=NONE_ZSTD))),
+    Case("a compressed record above the limit", produce(LIMITED, batch([b"a"], T0, attributes=4, records=LONGER_ZSTD))),
+    good("an uncompressed record above the limit", produce(LIMITED, batch([b"ab"], T0))),
     good("to a zstd topic", produce(ZSTD, batch([b"a"], T0))),
     good("to a compacted topic", produce(COMPACTED, batch([b"a", b"b"], T0))),
     good(
@@ -316,7 +321,7 @@ NO_EFFECT_CONFIGS = [
     ("file.delete.delay.ms", "0"), ("compression.lz4.level", "5"), ("min.insync.replicas", "2"),
     ("leader.replication.throttled.replicas", "0:1,1:1"), ("follower.replication.throttled.replicas", "*"),
     ("local.retention.ms", "5"), ("local.retention.bytes", "5"), ("remote.log.copy.disable", "true"),
-    ("remote.log.delete.on.disable", "true"),
+    ("remote.log.delete.on.disable", "true"), ("remote.copy.lag.ms", "7"), ("remote.copy.lag.bytes", "7"),
 ]  # fmt: skip
 # The broker configs without effect are also compared, except those that these tests set when starting Kafka.
 STARTED_WITH = (
@@ -660,12 +665,32 @@ TOPIC_PARTITIONS = [
     Case("an invalid name", topic_partitions(["no/slash"])),
 ]
 
+
+def software(name="diff", version="1.0"):
+    return lambda v, ctx: {"client_software_name": name, "client_software_version": version, "node_id": -1}
+
+
+def expecting(**changes):
+    """Builds an ApiVersions request that names the broker which receives it (KIP-1242), with these changes."""
+
+    def value(v, ctx):
+        # Both brokers advertise themselves as the controller.
+        metadata = ctx.call(3, 12, {"topics": []})
+        own = {"cluster_id": metadata["cluster_id"], "node_id": metadata["controller_id"]}
+        return {**software()(v, ctx), **own, **changes}
+
+    return value
+
+
 VERSIONS = [
-    good("a valid software name", lambda v, ctx: {"client_software_name": "diff", "client_software_version": "1.0"}),
-    Case(
-        "a bad name", lambda v, ctx: {"client_software_name": "a b", "client_software_version": "1"}, versions=(3, 99)
-    ),
-    Case("an empty name", lambda v, ctx: {"client_software_name": "", "client_software_version": ""}, versions=(3, 99)),
+    good("a valid software name", software()),
+    Case("a bad name", software("a b", "1"), versions=(3, 99)),
+    Case("an empty name", software("", ""), versions=(3, 99)),
+    good("the expected broker", expecting(), versions=(5, 99)),
+    Case("another cluster", expecting(cluster_id="AAAAAAAAAAAAAAAAAAAAAQ"), versions=(5, 99)),
+    Case("another node", expecting(node_id=7), versions=(5, 99)),
+    Case("a cluster without a node", expecting(node_id=-1), versions=(5, 99)),
+    Case("a node without a cluster", expecting(cluster_id=None), versions=(5, 99)),
 ]
 
 CASES = {
@@ -696,9 +721,12 @@ def set_up(ctx):
     )
     ctx.call(19, 5, create(ZSTD, configs=[("compression.type", "zstd")])(5, ctx))
     ctx.call(19, 5, create(COMPACTED, configs=[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "5")])(5, ctx))
+    ctx.call(19, 5, create(LIMITED, configs=[("max.decompressed.message.bytes", "9")])(5, ctx))
     ctx.call(19, 5, create(RECREATED)(5, ctx))
     ctx.call(19, 5, create("d-hints", configs=NO_EFFECT_CONFIGS)(5, ctx))
-    ctx.wait_for_leaders([name for name, _ in topics] + ["d-configured", "d-hints", ZSTD, COMPACTED, RECREATED])
+    ctx.wait_for_leaders(
+        [name for name, _ in topics] + ["d-configured", "d-hints", ZSTD, COMPACTED, LIMITED, RECREATED]
+    )
     ctx.stale = ctx.id(RECREATED)
     delete_topic(ctx, RECREATED)
     ctx.ids.pop(RECREATED, None)

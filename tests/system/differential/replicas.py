@@ -117,6 +117,12 @@ UNREGISTER = [
     Case("a negative broker", lambda v, ctx: {"broker_id": -1}),
 ]
 
+UNREGISTER_CONTROLLER = [
+    good("an unknown controller", lambda v, ctx: {"controller_id": 7}),
+    Case("a negative controller", lambda v, ctx: {"controller_id": -1}),
+    Case("a voter", lambda v, ctx: {"controller_id": 1}),
+]
+
 
 def voter(node, cluster_id=None):
     listeners = [{"name": "CONTROLLER", "host": "127.0.0.1", "port": 1}]
@@ -145,6 +151,7 @@ CASES = {
     64: UNREGISTER,
     80: VOTERS,
     81: VOTERS,
+    94: UNREGISTER_CONTROLLER,
 }
 
 

@@ -150,7 +150,10 @@ def fenced(producer, request):
 GROUP = "d-txn-offsets-{}"
 
 
-def commit_request(identity, group, topics=(("d-log", 0),), generation=-1, member="", metadata="note"):
+def commit_request(ctx, identity, group, topics=(("d-log", 0),), generation=-1, member="", metadata="note"):
+    def topic_id(name):
+        return cases.UNKNOWN_TOPIC_ID if name == "d-nowhere" else ctx.id(name)
+
     def part(partition):
         return {
             "partition_index": partition,
@@ -159,8 +162,14 @@ def commit_request(identity, group, topics=(("d-log", 0),), generation=-1, membe
             "committed_metadata": metadata,
         }
 
-    topics = [{"name": name, "partitions": [part(partition)]} for name, partition in topics]
-    return {**identity, "group_id": group, "generation_id": generation, "member_id": member, "topics": topics}
+    topics = [{"name": name, "topic_id": topic_id(name), "partitions": [part(partition)]} for name, partition in topics]
+    return {
+        **identity,
+        "group_id": group,
+        "generation_id_or_member_epoch": generation,
+        "member_id": member,
+        "topics": topics,
+    }
 
 
 def with_group(state, group=GROUP):
@@ -177,7 +186,7 @@ def with_group(state, group=GROUP):
 
 
 def txn_commit(**more):
-    return lambda v, p: commit_request(p.identity(), **{"group": GROUP.format(p.name), **more})
+    return lambda v, p: commit_request(p.ctx, p.identity(), **{"group": GROUP.format(p.name), **more})
 
 
 def member_commit(generation=None, member=None):
@@ -189,7 +198,20 @@ def member_commit(generation=None, member=None):
             "generation": known[0] if generation is None else generation,
             "member": known[1] if member is None else member,
         }
-        return commit_request(p.identity(), groups.STABLE_GROUP, **own)
+        return commit_request(p.ctx, p.identity(), groups.STABLE_GROUP, **own)
+
+    return value
+
+
+def epoch_commit(ahead):
+    """Builds a commit by a new member of a consumer group (KIP-848), with an epoch that is `ahead` of its own."""
+
+    def value(v, p):
+        group = GROUP.format(p.name)
+        joined = p.ctx.call(68, 1, groups.new_member(group)(1, p.ctx))
+        return commit_request(
+            p.ctx, p.identity(), group, generation=joined["member_epoch"] + ahead, member=joined["member_id"]
+        )
 
     return value
 
@@ -200,13 +222,18 @@ TXN_COMMIT = [
     COMMIT_API.case("an added group", with_group(opened), txn_commit(), good),
     COMMIT_API.case("an added group, two topics", with_group(begun), txn_commit(topics=[("d-log", 0), ("d-two", 1)]), good),
     *COMMIT_API.in_states(txn_commit(), "a group that was not added: {}"),
-    *COMMIT_API.wrong(lambda v, identity: commit_request(identity, "d-txn-strange"), with_group(opened)),
+    *[
+        COMMIT_API.case(name, with_group(opened), lambda v, p, who=who: commit_request(p.ctx, p.identity(**who), "d-txn-strange"))
+        for name, who in WRONG.items()
+    ],
     COMMIT_API.case("an unknown topic", with_group(opened), txn_commit(topics=[("d-nowhere", 0)])),
     COMMIT_API.case("an unknown topic beside a known one", with_group(opened), txn_commit(topics=[("d-log", 0), ("d-nowhere", 0)])),
     COMMIT_API.case("an unknown partition", with_group(opened), txn_commit(topics=[("d-log", 9)])),
     COMMIT_API.case("metadata too long", with_group(opened), txn_commit(metadata="x" * 4097)),
     COMMIT_API.case("no metadata", with_group(opened), txn_commit(metadata=None), good),
     COMMIT_API.case("an unknown member", with_group(opened), txn_commit(generation=1, member="nobody"), versions=KNOWS_MEMBERS),
+    COMMIT_API.case("the member epoch", with_group(opened), epoch_commit(0), good, versions=KNOWS_MEMBERS),
+    COMMIT_API.case("a wrong member epoch", with_group(opened), epoch_commit(9), versions=KNOWS_MEMBERS),
     COMMIT_API.case("a generation without a member ID", with_group(opened), txn_commit(generation=4), versions=KNOWS_MEMBERS),
     *[
         COMMIT_API.case(f"a group with a member: {name}", with_group(begun, groups.STABLE_GROUP), request, versions=KNOWS_MEMBERS)
@@ -359,7 +386,7 @@ def committing(ends):
         group = GROUP.format(name)
         ctx.call(8, 9, groups.commit_request(ctx, group, offset=2))
         ctx.call(8, 9, groups.commit_request(ctx, group, topic="d-two", offset=1))
-        response = ctx.call(28, 5 if new else 3, commit_request(producer.identity(), group))
+        response = ctx.call(28, 5 if new else 3, commit_request(ctx, producer.identity(), group))
         assert response["topics"][0]["partitions"][0]["error_code"] == 0, response
         return producer if ends is None else producer.end(ends)
 
@@ -380,7 +407,7 @@ def recreating(ends):
         cases.create_topic(ctx, RECREATED, 1)
         producer = with_group(begun)(ctx, name, new)
         response = ctx.call(
-            28, 5 if new else 3, commit_request(producer.identity(), GROUP.format(name), [(RECREATED, 0)])
+            28, 5 if new else 3, commit_request(ctx, producer.identity(), GROUP.format(name), [(RECREATED, 0)])
         )
         assert response["topics"][0]["partitions"][0]["error_code"] == 0, response
         cases.delete_topic(ctx, RECREATED)

@@ -86,7 +86,7 @@ def definitions(path=Path(__file__).with_name("messages.txt")):
     """Returns {api key: {"name", "advertised", "request": {version: schema}, "response": {...}}}."""
     apis, current = {}, None
     for line in path.read_text(encoding="utf-8").splitlines():
-        head = re.match(r"## (\d+) (\w+) · .*a 4\.3\.0 broker advertises (\d+)-(\d+)", line)
+        head = re.match(r"## (\d+) (\w+) · .* broker advertises (\d+)-(\d+)", line)
         if head:
             key, name, first, last = head.groups()
             current = {"name": name, "advertised": (int(first), int(last)), "request": {}, "response": {}}

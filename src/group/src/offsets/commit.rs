@@ -87,7 +87,7 @@ impl Groups {
             None if commit.generation_or_epoch < 0 => self
                 .check_can_create(step, &commit.group)
                 .map_err(GroupError::for_commit),
-            None if commit.transaction.is_some() => Err(GroupError::IllegalGeneration),
+            None if commit.is_from_older_producer() => Err(GroupError::IllegalGeneration),
             None => Err(not_found(&commit.group)),
         }
     }

@@ -211,7 +211,9 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     if let Some(roles) = text(settings, "process.roles")
         && !items(roles).any(|role| role == "broker")
     {
-        let reason = "controller-only nodes are not supported: the roles must include broker";
+        let reason = "controller-only nodes are not supported, because every node is a broker; use \
+                      broker,controller, and set cordoned.log.dirs=* on a running node to keep \
+                      partitions off it";
         return Err(settings.reject("process.roles", reason));
     }
 

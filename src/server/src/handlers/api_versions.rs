@@ -4,13 +4,17 @@
 //! The response depends on the listener: other nodes of the cluster see only the few APIs that they
 //! use. The handler also records the client's software name for telemetry, and reads a private
 //! tagged field with which a proxying service names the address of its own client.
+//!
+//! An address can pass to another broker, or to another cluster, while a client still has it in its
+//! metadata. A client may therefore name the broker that it expects, and is told to start again
+//! from its bootstrap servers if it has reached another one (KIP-1242).
 
-use tailwater_metadata::error_code::INVALID_REQUEST;
+use tailwater_metadata::error_code::{INVALID_REQUEST, REBOOTSTRAP_REQUIRED};
 use tailwater_metadata::{
     KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataImage, SHARE_FEATURE, STREAMS_FEATURE,
     supported_features,
 };
-use tailwater_wire::forwarding::{AclHosts, forwarded_for};
+use tailwater_wire::forwarding::AclHosts;
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{ApiKey, Encoded, RequestHeader, Response, StrBytes, api_versions};
@@ -42,15 +46,15 @@ pub(crate) fn handle(
         &request.client_software_name,
         &request.client_software_version,
     ];
-    let is_invalid = context.header.version >= CLIENT_SOFTWARE_FROM
+    let has_invalid_name = context.header.version >= CLIENT_SOFTWARE_FROM
         && names.into_iter().any(|name| !is_software_name(name));
     let truncated =
         names.map(|name| name[..name.floor_char_boundary(SOFTWARE_NAME_BYTES_MAX)].to_owned());
     context.session.telemetry.software.replace(truncated);
-    if is_invalid {
-        return Response::ApiVersions(
-            ApiVersionsResponse::default().with_error_code(INVALID_REQUEST),
-        );
+
+    // A client names either both the cluster and the node that it expects, or neither.
+    if has_invalid_name || request.cluster_id.is_some() != request.node_id.is_some() {
+        return rejection(INVALID_REQUEST);
     }
 
     // The request came from another node, on the port for traffic between nodes.
@@ -59,6 +63,9 @@ pub(crate) fn handle(
     }
 
     let image = shard.broker.image();
+    if !is_expected_broker(shard, &image, &request) {
+        return rejection(REBOOTSTRAP_REQUIRED);
+    }
     let mut response = features(context.header.version, &image);
 
     // Hide the telemetry APIs while there are no subscriptions. A client that sees the APIs calls
@@ -75,7 +82,7 @@ pub(crate) fn handle(
     // A service that makes requests for its own clients may name such a client's address. From now
     // on, the ACLs must allow a request from both that address and the connection's address. The
     // response lists the hosts that the principal's ACLs name.
-    if let Some(client) = forwarded_for(&request) {
+    if let Some(client) = request.forwarded_for {
         let hosts = context.authorizer(shard).forward_for(client);
         // Only an authenticated client may learn those hosts. Metadata stands for any API that
         // needs authentication.
@@ -88,6 +95,20 @@ pub(crate) fn handle(
         response = hosts.add_to(response);
     }
     Response::ApiVersions(response)
+}
+
+fn rejection(error_code: i16) -> Response {
+    Response::ApiVersions(ApiVersionsResponse::default().with_error_code(error_code))
+}
+
+/// Returns whether this is the broker that the client expects, if the client names one. With
+/// `--shard-direct` the process has one broker ID for each shard, and every shard serves them all.
+fn is_expected_broker(shard: &Shard, image: &MetadataImage, request: &ApiVersionsRequest) -> bool {
+    let (Some(cluster_id), Some(node_id)) = (&request.cluster_id, request.node_id) else {
+        return true;
+    };
+    let is_own_id = shard.identity.nodes().iter().any(|node| node.id == node_id);
+    is_own_id && *cluster_id == shard.advertised_cluster_id(image)
 }
 
 /// The features that clients check, with their levels: the consumer, share and streams protocols,

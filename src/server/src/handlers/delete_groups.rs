@@ -6,10 +6,10 @@ use tailwater_group::{GroupError, Reply, Request};
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
-use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
-use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
+use tailwater_wire::delete_groups::GroupResult;
+use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 
-use super::groups::{code_of, request_each, unexpected_response};
+use super::groups::{error_fields, request_each, unexpected_response};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -38,16 +38,23 @@ pub(crate) async fn handle(
             Ok(other) => unexpected_response(&other),
             Err(error) => Err(error),
         };
-        DeletableGroupResult::default()
-            .with_group_id(id)
-            .with_error_code(code_of(&result))
+        group_result(id, &result)
     });
 
-    let denied = denied.into_iter().map(|id| {
-        DeletableGroupResult::default()
-            .with_group_id(id)
-            .with_error_code(GroupError::Denied.code())
-    });
-    let results = results.chain(denied).collect_yielding().await;
-    Response::DeleteGroups(DeleteGroupsResponse::default().with_results(results))
+    let denied = denied
+        .into_iter()
+        .map(|id| group_result(id, &Err(GroupError::Denied)));
+    Response::DeleteGroups(DeleteGroupsResponse {
+        throttle_time_ms: 0,
+        results: results.chain(denied).collect_yielding().await,
+    })
+}
+
+fn group_result(id: GroupId, result: &Result<(), GroupError>) -> GroupResult {
+    let error = error_fields(result);
+    GroupResult {
+        group_id: id.0,
+        error_code: error.error_code,
+        error_message: error.error_message,
+    }
 }

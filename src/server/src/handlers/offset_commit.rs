@@ -5,13 +5,9 @@
 //! offsets go to the group's coordinator in one request, and the error codes are merged back into
 //! request order.
 
-use std::sync::Arc;
-
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef};
-use tailwater_metadata::MetadataImage;
 use tailwater_security::Operation;
 use tailwater_shards::YieldBudget;
-use tailwater_wire::Response;
 use tailwater_wire::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
@@ -19,9 +15,10 @@ use tailwater_wire::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use tailwater_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use tailwater_wire::{BorrowedTopicRef, Response};
 
 use super::groups::{code_of, owned, owned_option, unexpected_response};
-use super::offsets_to_commit::OffsetsToCommit;
+use super::offsets_to_commit::{OffsetsToCommit, authorized_name};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -56,14 +53,7 @@ pub(crate) async fn handle(
     let mut work = YieldBudget::default();
     for topic in &request.topics {
         work.spend(1).await;
-        let name = name_of(&image, version, topic);
-        let name = name.and_then(|name| {
-            if authorizer.authorize_topic(Operation::Read, &name) {
-                Ok(name)
-            } else {
-                Err(GroupError::TopicDenied)
-            }
-        });
+        let name = authorized_name(&authorizer, &image, topic_ref(version, topic));
         for partition in &topic.partitions {
             work.spend(1).await;
             offsets.add(&image, &name, |topic| offset(topic, partition));
@@ -116,18 +106,13 @@ async fn call_coordinator(shard: &Shard, version: i16, commit: CommitOffsets) ->
         .collect()
 }
 
-/// Returns the name of a requested topic, looking it up by ID in versions that send IDs.
-fn name_of(
-    image: &MetadataImage,
-    version: i16,
-    topic: &OffsetCommitRequestTopic,
-) -> Result<Arc<str>, GroupError> {
+/// Returns the name or the ID of a requested topic, whichever the version has.
+fn topic_ref(version: i16, topic: &OffsetCommitRequestTopic) -> BorrowedTopicRef<'_> {
     if version < IDS_FROM {
-        return Ok(owned(&topic.name));
+        BorrowedTopicRef::Name(&topic.name)
+    } else {
+        BorrowedTopicRef::Id(topic.topic_id)
     }
-    let known = image.topic_by_id(topic.topic_id);
-    let name = known.map(|topic| topic.name.clone());
-    name.ok_or(GroupError::UnknownTopicId)
 }
 
 fn offset(topic: TopicRef, partition: &OffsetCommitRequestPartition) -> OffsetToCommit {

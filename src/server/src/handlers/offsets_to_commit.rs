@@ -9,6 +9,29 @@ use std::sync::Arc;
 use tailwater_group::{GroupError, OffsetToCommit, TopicRef};
 use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION};
+use tailwater_security::Operation;
+use tailwater_wire::BorrowedTopicRef;
+
+use crate::security::Authorizer;
+
+/// Returns the name of a requested topic, if the client may commit offsets for that topic.
+pub(super) fn authorized_name(
+    authorizer: &Authorizer<'_>,
+    image: &MetadataImage,
+    topic: BorrowedTopicRef<'_>,
+) -> Result<Arc<str>, GroupError> {
+    let name = match topic {
+        BorrowedTopicRef::Name(name) => Arc::from(name),
+        BorrowedTopicRef::Id(id) => {
+            let known = image.topic_by_id(id).ok_or(GroupError::UnknownTopicId)?;
+            Arc::clone(&known.name)
+        }
+    };
+    if !authorizer.authorize_topic(Operation::Read, &name) {
+        return Err(GroupError::TopicDenied);
+    }
+    Ok(name)
+}
 
 /// The offsets of one commit request. The offsets of existing partitions go to the coordinator, and
 /// the results are returned in request order.

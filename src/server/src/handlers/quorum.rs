@@ -1,5 +1,5 @@
 //! Handles DescribeQuorum (KIP-595), AddRaftVoter and RemoveRaftVoter (KIP-853), which show and
-//! change the Raft quorum that replicates the cluster's metadata.
+//! change the Raft quorum that replicates the cluster's metadata, and UnregisterController.
 //!
 //! Each handler authorizes the request and forwards it to the active controller. Changes of the
 //! voters are recorded in the audit log.
@@ -21,9 +21,9 @@ use tailwater_wire::messages::describe_quorum_response::{
 };
 use tailwater_wire::messages::{
     AddRaftVoterRequest, AddRaftVoterResponse, DescribeQuorumRequest, DescribeQuorumResponse,
-    RemoveRaftVoterRequest, RemoveRaftVoterResponse,
+    RemoveRaftVoterRequest, RemoveRaftVoterResponse, UnregisterControllerRequest, own,
 };
-use tailwater_wire::{Response, StrBytes};
+use tailwater_wire::{Flexible, Response, StrBytes};
 
 use super::common::{
     CONTROLLER_WAIT_MAX, authorize_cluster, message, milliseconds, text, topic_name,
@@ -208,6 +208,53 @@ pub(crate) async fn remove_voter(
         .audit_change(code_of(&removed), change);
     let response = RemoveRaftVoterResponse::default().with_error_code(code_of(&removed));
     Response::RemoveRaftVoter(response.with_error_message(message(&removed)))
+}
+
+/// Handles UnregisterController, which Kafka's tools send after they have removed a voter.
+///
+/// Every node is a broker, and has no second registration as a controller. Nothing is therefore
+/// left to remove from a node that has lost its vote, and the request only confirms that.
+pub(crate) async fn unregister_controller(
+    shard: &Shard,
+    context: &RequestContext,
+    request: UnregisterControllerRequest,
+) -> Response {
+    let result = check_observer(shard, context, request.controller_id).await;
+    Response::UnregisterController(Flexible(own::UnregisterControllerResponse {
+        throttle_time_ms: 0,
+        error_code: code_of(&result),
+        error_message: result.err().map(|error| error.to_string().into()),
+    }))
+}
+
+/// Checks that the client may alter the cluster, and that a node is in the quorum without a vote.
+async fn check_observer(
+    shard: &Shard,
+    context: &RequestContext,
+    node_id: i32,
+) -> Result<(), BrokerError> {
+    authorize_cluster(&context.authorizer(shard), Operation::Alter)?;
+    let quorum = shard
+        .broker
+        .call_controller(Describe, CONTROLLER_WAIT_MAX)
+        .await?;
+
+    // A node whose disk was replaced is listed twice, with two directory IDs.
+    let entries = || {
+        let members = quorum.members.iter();
+        members.filter(|member| member.node_id == node_id)
+    };
+    if entries().next().is_none() {
+        return Err(MetadataError::ControllerIdNotRegistered(node_id).into());
+    }
+    if entries().any(|member| member.is_voter) {
+        let reason = format!(
+            "Node {node_id} is a voter. Remove its vote first: `tailwater cluster remove-voter \
+             {node_id}`."
+        );
+        return Err(MetadataError::InvalidRequest(reason).into());
+    }
+    Ok(())
 }
 
 /// Checks that the client may change the voters, and that the request's cluster ID, if any, is this

@@ -15,19 +15,18 @@ use tailwater_metadata::error_code::{
 };
 use tailwater_security::Operation;
 use tailwater_wire::Response;
-use tailwater_wire::messages::txn_offset_commit_request::{
-    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-};
-use tailwater_wire::messages::txn_offset_commit_response::{
-    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
-};
 use tailwater_wire::messages::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use tailwater_wire::txn_offset_commit::{
+    PartitionOffset, PartitionResult, TopicOffsets, TopicResults,
+};
 
 use super::groups::{code_of, owned, owned_option};
-use super::offsets_to_commit::OffsetsToCommit;
+use super::offsets_to_commit::{OffsetsToCommit, authorized_name};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
+/// The first version that may be sent STALE_MEMBER_EPOCH and GROUP_ID_NOT_FOUND (KIP-1319).
+const EPOCHS_FROM: i16 = 6;
 /// The first version in which this request adds the group to the transaction.
 const ADDS_FROM: i16 = 5;
 /// The first version that supports TRANSACTION_ABORTABLE.
@@ -63,11 +62,7 @@ pub(crate) async fn handle(
 
     let mut offsets = OffsetsToCommit::default();
     for topic in &request.topics {
-        let name = if authorizer.authorize_topic(Operation::Read, &topic.name) {
-            Ok(owned(&topic.name))
-        } else {
-            Err(GroupError::TopicDenied)
-        };
+        let name = authorized_name(&authorizer, &image, (&topic.topic).into());
         for partition in &topic.partitions {
             offsets.add(&image, &name, |topic| offset(topic, partition));
         }
@@ -75,23 +70,23 @@ pub(crate) async fn handle(
 
     let commit = |offsets| CommitOffsets {
         group: owned(&request.group_id),
-        generation_or_epoch: request.generation_id,
+        generation_or_epoch: request.generation_or_epoch,
         member: owned(&request.member_id),
         instance: owned_option(request.group_instance_id.as_ref()),
         retention_ms: None,
-        supports_member_epochs: false,
+        supports_member_epochs: version >= EPOCHS_FROM,
         transaction: None,
         offsets,
     };
     let transaction = ProducerTransaction {
-        id: Arc::from(&**request.transactional_id),
+        id: Arc::from(&*request.transactional_id),
         adds: version >= ADDS_FROM,
         can_abort: version >= CAN_ABORT_FROM,
     };
 
     // The broker first checks that the group's partition of `__consumer_offsets` is part of the
     // transaction, or adds that partition if `adds` is set. It then commits the offsets.
-    let producer = ProducerIdAndEpoch::new(request.producer_id.0, request.producer_epoch);
+    let producer = ProducerIdAndEpoch::new(request.producer_id, request.producer_epoch);
     let codes = offsets.commit(async |offsets| {
         let commit = commit(offsets);
         let count = commit.offsets.len();
@@ -107,18 +102,18 @@ pub(crate) async fn handle(
     response(version, request.topics, codes.await)
 }
 
-fn offset(topic: TopicRef, partition: &TxnOffsetCommitRequestPartition) -> OffsetToCommit {
+fn offset(topic: TopicRef, partition: &PartitionOffset) -> OffsetToCommit {
     OffsetToCommit {
         topic,
-        partition: partition.partition_index,
-        offset: partition.committed_offset,
-        leader_epoch: partition.committed_leader_epoch,
-        metadata: owned_option(partition.committed_metadata.as_ref()),
+        partition: partition.partition,
+        offset: partition.offset,
+        leader_epoch: partition.leader_epoch,
+        metadata: owned_option(partition.metadata.as_ref()),
     }
 }
 
 /// Builds the response from one error code for each partition, in request order.
-fn response(version: i16, topics: Vec<TxnOffsetCommitRequestTopic>, codes: Vec<i16>) -> Response {
+fn response(version: i16, topics: Vec<TopicOffsets>, codes: Vec<i16>) -> Response {
     let for_version = |code: i16| match code {
         COORDINATOR_LOAD_IN_PROGRESS if version < LOADING_FROM => COORDINATOR_NOT_AVAILABLE,
         code => code,
@@ -126,15 +121,17 @@ fn response(version: i16, topics: Vec<TxnOffsetCommitRequestTopic>, codes: Vec<i
     let mut codes = codes.into_iter().map(for_version);
 
     let topics = topics.into_iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|partition| {
-            TxnOffsetCommitResponsePartition::default()
-                .with_partition_index(partition.partition_index)
-                .with_error_code(codes.next().expect("each partition has a code"))
+        let partitions = topic.partitions.iter().map(|offset| PartitionResult {
+            partition: offset.partition,
+            error_code: codes.next().expect("each partition has a code"),
         });
-        let partitions = partitions.collect();
-        TxnOffsetCommitResponseTopic::default()
-            .with_name(topic.name)
-            .with_partitions(partitions)
+        TopicResults {
+            partitions: partitions.collect(),
+            topic: topic.topic,
+        }
     });
-    Response::TxnOffsetCommit(TxnOffsetCommitResponse::default().with_topics(topics.collect()))
+    Response::TxnOffsetCommit(TxnOffsetCommitResponse {
+        throttle_time_ms: 0,
+        topics: topics.collect(),
+    })
 }

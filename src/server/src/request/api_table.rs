@@ -195,6 +195,7 @@ api_table! {
         AddRaftVoter: Exclusive, Small, [Alter Cluster] => quorum::add_voter.await;
         RemoveRaftVoter: Exclusive, Small, [Alter Cluster] => quorum::remove_voter.await;
         UnregisterBroker: Exclusive, Small, [Alter Cluster] => unregister_broker::handle.await;
+        UnregisterController: Exclusive, Small, [Alter Cluster] => quorum::unregister_controller.await;
         UpdateFeatures: Exclusive, Small, [Alter Cluster] => update_features::handle.await;
         ShareGroupHeartbeat: Exclusive, Small, [Read Group, Describe Topic]
             => share_groups::heartbeat.await;

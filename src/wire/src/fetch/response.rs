@@ -59,7 +59,7 @@ pub struct FetchPartitionResponse {
     /// The log start offset, or -1 if unknown (version 5+).
     pub log_start_offset: i64,
     /// The aborted transactions whose records a read_committed consumer must discard; `None` is
-    /// encoded as null. Kafka 4.3.0 sends null under read_uncommitted and when a read fails, and an
+    /// encoded as null. Kafka 4.4.0 sends null under read_uncommitted and when a read fails, and an
     /// empty list under read_committed and for an unknown topic.
     pub aborted: Option<Vec<AbortedTransaction>>,
     /// The replica that the consumer should fetch from, or -1 for this broker (version 11+).

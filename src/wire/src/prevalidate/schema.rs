@@ -17,6 +17,7 @@ use crate::markers::WritableTxnMarker;
 use crate::messages as m;
 use crate::messages::own;
 use crate::produce::{PartitionCost, ProduceTopic};
+use crate::txn_offset_commit::{PartitionOffset, TopicOffsets};
 
 /// The wire layout of a field.
 #[derive(Debug)]
@@ -185,8 +186,8 @@ elements! {
     AddPartitionsToTxn "transactions.topics" | "v3_and_below_topics" => m::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
     WriteTxnMarkers "markers" => WritableTxnMarker;
     WriteTxnMarkers "markers.topics" => (StrBytes, Vec<i32>);
-    TxnOffsetCommit "topics" => m::txn_offset_commit_request::TxnOffsetCommitRequestTopic;
-    TxnOffsetCommit "topics.partitions" => m::txn_offset_commit_request::TxnOffsetCommitRequestPartition;
+    TxnOffsetCommit "topics" => TopicOffsets;
+    TxnOffsetCommit "topics.partitions" => PartitionOffset;
     DescribeProducers "topics" => m::describe_producers_request::TopicRequest;
     OffsetCommit "topics" => m::offset_commit_request::OffsetCommitRequestTopic;
     OffsetCommit "topics.partitions" => m::offset_commit_request::OffsetCommitRequestPartition;

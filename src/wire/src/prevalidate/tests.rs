@@ -1,5 +1,5 @@
 //! Tests prevalidation against the API table, `kafka-protocol` and the observed behaviour of Kafka
-//! 4.3.0.
+//! 4.4.0.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
@@ -137,7 +137,7 @@ fn rejects_count_only_if_elements_cannot_fit() {
 
 #[test]
 fn rejects_null_in_non_nullable_field() {
-    // Kafka 4.3.0 also rejects these requests, by closing the connection.
+    // Kafka 4.4.0 also rejects these requests, by closing the connection.
     assert_eq!(
         malformed_reason(ApiKey::Metadata, 0, &[0xff; 4]),
         MalformedReason::UnexpectedNull

@@ -468,6 +468,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::AlterReplicaLogDirs(_)
         | Request::ListPartitionReassignments(_)
         | Request::DescribeQuorum(_)
+        | Request::UnregisterController(_)
         | Request::SaslAuthenticate(_)
         | Request::DescribeDelegationToken(_)
         | Request::DescribeClientQuotas(_)
