@@ -11,12 +11,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tailwater_client::{AclHosts, BackgroundProducer, Client, Config, Tokio};
+use tailwater_fair_share::Priority;
 use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 
 use crate::login::Login;
 use crate::logins::{Logins, UNKNOWN_OWNER};
-use crate::{LoginId, PooledClient, ServiceError, limit_key};
+use crate::{LoginId, PooledClient, ServiceError, limit_key, lock};
 
 /// The authenticated sender of a request, and its access to Kafka. An extension of every request to
 /// a path that is not public.
@@ -56,6 +57,17 @@ impl Caller {
             Some(_) => self.login.principal.clone(),
             None => limit_key(self.address).to_string(),
         }
+    }
+
+    /// Returns whether the caller may use the reserve of a budget. The service itself may, and so
+    /// may an *administrator*: a user who could `Alter` the cluster when the credentials were last
+    /// verified, which happens about once a minute.
+    ///
+    /// Without authentication nobody may. All callers then have the same permissions, and a reserve
+    /// that is open to all would only let one address take the shares of the others.
+    #[must_use]
+    pub fn priority(&self) -> Priority {
+        *lock(&self.login.priority)
     }
 
     /// Returns the owner of what the caller stores: like [`Caller::name`], but a delegation token's

@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, header};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Metric;
 use tailwater_client::Config;
+use tailwater_fair_share::Priority;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
@@ -234,8 +235,10 @@ impl ServiceContext {
         // all zeros.
         let id = LoginId([u8::MAX; 32]);
         let name = logins.service.to_owned();
+        let login = Login::new(id, name, kafka, logins.verify_interval);
+        *lock(&login.priority) = Priority::Reserved;
         Caller {
-            login: Arc::new(Login::new(id, name, kafka, logins.verify_interval)),
+            login: Arc::new(login),
             logins,
             address: IpAddr::from([0_u8; 4]),
         }

@@ -102,6 +102,7 @@ pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
 pub use socket::{ClientStream, Socket};
 pub use state_topic::{create_state_topic, missing_topic_permission};
+pub use tailwater_fair_share::Priority;
 pub use workers::{Cancellation, WorkerPool};
 
 /// Locks `mutex`, also after a panic in another request.

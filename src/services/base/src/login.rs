@@ -10,7 +10,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{BackgroundProducer, PipelineConfig, ProducerConfig};
+use tailwater_client::{BackgroundProducer, Client, PipelineConfig, ProducerConfig, Tokio};
+use tailwater_fair_share::Priority;
+use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
@@ -28,6 +30,8 @@ static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
 /// The time for which a failure to reach the broker is reported without a new attempt.
 const VERIFY_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum time by which the request for a login's priority delays its verification.
+const PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a record is retried.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const PRODUCER_IDLE_MAX: Duration = Duration::from_mins(5);
@@ -60,6 +64,8 @@ pub(crate) struct Login {
     pub(crate) expires_ms: Option<u64>,
     pub(crate) clients: Arc<ClientPool>,
     pub(crate) permissions: Permissions,
+    /// Whether the user was an administrator at the last verification.
+    pub(crate) priority: Mutex<Priority>,
     verify_interval: Duration,
     /// When the broker last accepted the credentials.
     verified: Mutex<Instant>,
@@ -87,6 +93,7 @@ impl Login {
             expires_ms: None,
             clients: ClientPool::new(&CLIENTS_IN_USE),
             permissions: Permissions::default(),
+            priority: Mutex::default(),
             verify_interval,
             verified: Mutex::new(Instant::now()),
             verifying: tokio::sync::Mutex::default(),
@@ -104,6 +111,7 @@ impl Login {
             principal: self.principal.clone(),
             authorization: self.authorization.clone(),
             expires_ms: self.expires_ms,
+            priority: Mutex::new(*lock(&self.priority)),
             verified: Mutex::new(*lock(&self.verified)),
             ..Self::new(id, name, kafka, self.verify_interval)
         }
@@ -159,13 +167,34 @@ impl Login {
             return Err(error.clone());
         }
 
-        let connected = self.kafka.connect().await;
+        let mut connected = self.kafka.connect().await;
+        if let Ok(client) = &mut connected {
+            self.update_priority(client).await;
+        }
+
         let verified = self.observe(connected.map(drop).map_err(ServiceError::unverified));
         match &verified {
             Ok(()) => *lock(&self.verified) = Instant::now(),
             Err(error) => *failure = Some((Instant::now(), error.clone())),
         }
         verified
+    }
+
+    /// Asks the broker, through a `client` with these credentials, whether the user is an
+    /// administrator. Without a response, the priority stays as it is.
+    pub(crate) async fn update_priority(&self, client: &mut Client<Tokio>) {
+        if self.authorization.is_none() {
+            return;
+        }
+
+        let operations = timeout(PRIORITY_TIMEOUT, Box::pin(client.cluster_operations())).await;
+        if let Ok(Ok(operations)) = operations {
+            *lock(&self.priority) = if operations.contains(&Operation::Alter) {
+                Priority::Reserved
+            } else {
+                Priority::Normal
+            };
+        }
     }
 
     /// Completes when the credentials are no longer valid. An unreachable broker revokes nothing.

@@ -386,7 +386,7 @@ impl Logins {
                 kafka.connect().await.map_err(ServiceError::unverified)
             };
             match connected {
-                Ok(client) => {
+                Ok(mut client) => {
                     self.limiter.withdraw(source, &limited_name);
                     self.audit
                         .authentication(&self.actor(&name, source.address), mechanism);
@@ -396,6 +396,7 @@ impl Logins {
                     if is_token {
                         login.principal = client.token_owner().unwrap_or(UNKNOWN_OWNER).to_owned();
                     }
+                    login.update_priority(&mut client).await;
                     return Ok(login);
                 }
                 // The user may have a credential for the next mechanism.
