@@ -121,14 +121,15 @@ def test_limits_concurrent_searches(service, indexes, cleanup):
         return embed_by_counting(handler)
 
     topic = indexes.indexed_topic([], endpoint(service, cleanup, stall))
-    pool, searches = cleanup.enter_context(ThreadPoolExecutor(16)), []
+    pool, searches = cleanup.enter_context(ThreadPoolExecutor(17)), []
     cleanup.callback(release.set)
-    for _ in range(16):
+    # This is one user's share of 32.
+    for _ in range(17):
         searches.append(pool.submit(indexes.offsets, topic, "a", mode="semantic"))
         arrivals.get(timeout=60)
     assert "concurrent searches" in indexes.search(topic).ok(503)["message"]
     release.set()
-    assert [search.result() for search in searches] == [[]] * 16
+    assert [search.result() for search in searches] == [[]] * 17
 
 
 def test_rejects_invalid_settings(broker, service, indexes):

@@ -151,7 +151,7 @@ def test_limits_running_queries_per_user_and_in_total(broker, service, queries, 
 def test_one_user_cannot_take_all_connections(service, queries, alice, cleanup):
     queries.wait_for_metric("postgres_connections", 0)
     with pytest.raises(psycopg.OperationalError, match="connections for one user"):
-        for _ in range(97):
+        for _ in range(121):
             connect(service, cleanup, alice)
     assert connect(service, cleanup, service.root).execute("SELECT 1").fetchall() == [(1,)]
 

@@ -35,7 +35,7 @@ BODY = b"\0\x53\x77\xa1\x02hi"
 
 @pytest.fixture(scope="module")
 def gateway(broker):
-    return AmqpGateway(broker, "--services-memory=256MiB").start()
+    return AmqpGateway(broker, "--services-memory=128MiB").start()
 
 
 @pytest.fixture

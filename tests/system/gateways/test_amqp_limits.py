@@ -8,7 +8,6 @@ import pytest
 from proton import Message
 
 from system.gateways.amqp_support import (
-    AMQP_HEADER,
     ATTACH,
     DETACH,
     FLOW,
@@ -21,6 +20,7 @@ from system.gateways.amqp_support import (
     described,
     detached,
 )
+from system.gateways.api_clients import metric
 
 
 @pytest.fixture
@@ -76,8 +76,10 @@ def test_receiver_that_settles_nothing_blocks_no_other(broker, client, partition
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_queue, per_user", [(False, 4096), (True, 256)], ids=["senders", "queues"])
-def test_links_of_a_user_and_in_total(broker, connect, is_queue, per_user):
+@pytest.mark.parametrize(
+    "is_queue, shares", [(False, [8946, 2322, 1001]), (True, [559, 145, 62])], ids=["senders", "queues"]
+)
+def test_users_with_many_links_leave_some_for_others(broker, connect, is_queue, shares):
     topic = broker.topic()
 
     def attach(user, count, group=0):
@@ -88,18 +90,22 @@ def test_links_of_a_user_and_in_total(broker, connect, is_queue, per_user):
             if None in raw.expect(ATTACH, skipping=[FLOW])[5:7]:
                 return condition_of(raw.expect(DETACH)[2])
 
-    for user in range(1, 5):
-        assert [attach(user, per_user // 4, group) for group in range(4)] == [None] * 4
+    links_per_connection = 64 if is_queue else 1024
+    for user, share in enumerate(shares, 1):
+        for group, first in enumerate(range(0, share, links_per_connection)):
+            assert attach(user, min(links_per_connection, share - first), group) is None
         assert attach(user, 1) == "resource-limit-exceeded"
-    assert attach(5, 1) == "resource-limit-exceeded"
+    assert attach(5, 1) is None
 
 
 @pytest.mark.slow
-def test_connections_of_an_address_and_in_total(connect):
+def test_connections_of_an_address_and_in_total(gateway, connect):
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    for user, count in [(1, 4096), (2, 4096), (3, 10_000 - 2 * 4096)]:
-        for _ in range(count):
+    # A sixteenth of each limit stays free for signing in. The third user's connections evict others.
+    for user in 1, 2:
+        for _ in range(3840):
             connect(user).begin()
-        with contextlib.suppress(ConnectionError):
-            assert connect(user).header != AMQP_HEADER
+    for _ in range(2000):
+        connect(3).begin()
+    gateway.broker.wait("others have made room", lambda: metric(gateway, "amqp", "clients") == 9375)

@@ -1,6 +1,7 @@
 """The limits of the gRPC and GraphQL gateways on connections and users. Without SASL, each address is a user."""
 
 import contextlib
+import itertools
 import json
 import resource
 from socket import create_connection
@@ -16,6 +17,8 @@ from system.harness.web import authority, request
 
 EXHAUSTED = grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]
 GREEDY = "127.0.0.2"
+# What a single user gets of 256 reads or shared fetches, and of 15,000 subscriptions.
+READS_SHARE, SUBSCRIPTIONS_SHARE = 139, 8190
 
 
 @pytest.fixture
@@ -58,26 +61,42 @@ def test_mutations_within_the_budget_keep_their_results(broker, services):
     assert [each["path"] for each in response["errors"]] == [["a200"]] and len(broker.consume(topic)) == 200
 
 
-def test_reads_of_one_user(broker, services, greedy):
+def test_reads_of_one_user(broker, services, greedy, cleanup):
     topic, peer = broker.topic(), greedy()
-    for _ in range(65):
+    for _ in range(READS_SHARE + 1):
         peer.send("Read", framed(pb.ReadRequest(topic=topic, wait_ms=20_000).SerializeToString()))
     assert peer.header() == EXHAUSTED
     Grpc(services)("Read", topic=topic)
     query = '{ records(topic: "%s") { endOffset } }' % topic
-    with Graphql(services).socket(source_address=(GREEDY, 0)) as socket, broker.node.paused():
-        for index in range(65):
-            socket.send("subscribe", id=str(index), payload={"query": query})
-        assert socket.receive()["payload"]["errors"][0]["extensions"]["code"] == "LIMIT_REACHED"
+    first, second = (cleanup.enter_context(Graphql(services).socket(source_address=(GREEDY, 0))) for _ in range(2))
+    with broker.node.paused():
+        # A socket has at most 100 operations. Either socket can have the one that is rejected.
+        for index in range(READS_SHARE + 1):
+            (first, second)[index % 2].send("subscribe", id=str(index), payload={"query": query})
+
+        def rejection():
+            for socket in first, second:
+                with contextlib.suppress(TimeoutError):
+                    return json.loads(socket.connection.recv(timeout=0))
+            return None
+
+        assert (
+            broker.wait("a read is rejected", rejection)["payload"]["errors"][0]["extensions"]["code"]
+            == "LIMIT_REACHED"
+        )
     broker.produce(topic, ["a"])
-    assert [peer.header() for _ in range(64)] == [0] * 64
+    assert [peer.header() for _ in range(READS_SHARE)] == [0] * READS_SHARE
 
 
 @pytest.mark.slow
 def test_subscribed_topics_of_one_user(broker, services, greedy):
-    peer, api, (last, *topics) = greedy(), Graphql(services), [broker.topic() for _ in range(65)]
-    with api.socket(source_address=(GREEDY, 0)) as socket, api.socket() as other:
-        for topic in topics:
+    peer, api, (last, *topics) = greedy(), Graphql(services), [broker.topic() for _ in range(READS_SHARE + 1)]
+    with (
+        api.socket(source_address=(GREEDY, 0)) as first,
+        api.socket(source_address=(GREEDY, 0)) as second,
+        api.socket() as other,
+    ):
+        for topic, socket in zip(topics, itertools.cycle([first, second])):
             subscribe(peer, topic)
             peer.wait(lambda event: isinstance(event, h2.events.DataReceived))
             socket.subscribe(topic, topic=topic)
@@ -92,14 +111,14 @@ def test_subscribed_topics_of_one_user(broker, services, greedy):
 @pytest.mark.slow
 def test_subscriptions_of_one_user(broker, services, greedy):
     topic = broker.topic()
-    for _ in range(40):
+    for _ in range(SUBSCRIPTIONS_SHARE // 210):
         peer = greedy()
-        for _ in range(200):
+        for _ in range(210):
             subscribe(peer, topic)
-        for _ in range(200):
+        for _ in range(210):
             peer.wait(lambda event: isinstance(event, h2.events.DataReceived))
     subscribe(peer, topic)
-    assert peer.header() == EXHAUSTED and metric(services, "grpc", "subscribers") == 8000
+    assert peer.header() == EXHAUSTED and metric(services, "grpc", "subscribers") == SUBSCRIPTIONS_SHARE
     assert next(Grpc(services)("Subscribe", topic=topic)).position
 
 
@@ -156,11 +175,11 @@ def test_graphql_subscriptions_of_one_user(broker, cleanup):
     services = ServicesProcess(broker, ["graphql"], "--services-memory=8GiB").start()
     cleanup.callback(services.kill)
     topic, api = broker.topic(), Graphql(services)
-    for _ in range(80):
+    for _ in range(SUBSCRIPTIONS_SHARE // 90):
         socket = cleanup.enter_context(api.socket(source_address=(GREEDY, 0)))
-        for index in range(100):
+        for index in range(90):
             socket.subscribe(str(index), topic=topic)
-        for _ in range(100):
+        for _ in range(90):
             socket.event()
     with api.socket(source_address=(GREEDY, 0)) as socket, api.socket() as other:
         socket.subscribe(topic=topic)
@@ -169,7 +188,7 @@ def test_graphql_subscriptions_of_one_user(broker, cleanup):
 
 
 def test_graphql_memory_of_one_user(broker, cleanup):
-    services = ServicesProcess(broker, ["grpc", "graphql"], "--services-memory=512MiB").start()
+    services = ServicesProcess(broker, ["grpc", "graphql"], "--services-memory=224MiB").start()
     cleanup.callback(services.kill)
     topic, api = broker.topic(), Graphql(services)
     peer = cleanup.enter_context(contextlib.closing(Http2(authority(services.urls["grpc"]), GREEDY)))
@@ -181,5 +200,5 @@ def test_graphql_memory_of_one_user(broker, cleanup):
     query = '{ records(topic: "%s") { records { value { text } } } }' % topic
     with api.socket(source_address=(GREEDY, 0)) as socket:
         socket.send("subscribe", id="1", payload={"query": query})
-        assert "an eighth of --services-memory" in json.dumps(socket.receive())
+        assert "its share of --services-memory" in json.dumps(socket.receive())
     assert len(api(query)["records"]["records"]) == 1

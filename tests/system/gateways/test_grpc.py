@@ -34,7 +34,7 @@ Code = grpc.StatusCode
 @pytest.fixture(scope="module")
 def services(broker):
     """One principal may reserve 64 MiB."""
-    return ServicesProcess(broker, ["grpc", "http"], "--services-memory=512MiB").start()
+    return ServicesProcess(broker, ["grpc", "http"], "--services-memory=240MiB").start()
 
 
 @pytest.fixture(scope="module")

@@ -349,7 +349,7 @@ def test_one_user_leaves_connections_for_others(broker, cleanup):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     gateway, user = RedisGateway(broker).start(), broker.user(unique("user"))
     cleanup.callback(gateway.kill)
-    for _ in range(3750):
+    for _ in range(4687):
         cleanup.enter_context(gateway.raw(user))
     with gateway.raw() as excess, gateway.raw(broker.root) as other:
         assert "connections" in excess.call(f"AUTH {user.replace(':', ' ')}") and other.call("PING") == "+PONG"

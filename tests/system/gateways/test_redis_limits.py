@@ -1,5 +1,6 @@
 """The Redis gateway's limits on what one user can take. Without authentication, each address is a user."""
 
+import itertools
 import resource
 
 import pytest
@@ -28,28 +29,28 @@ def large(broker):
     return topic
 
 
-def subscribe_to_512_patterns(connection, prefix):
-    connection.send(f"PSUBSCRIBE {' '.join(f'{prefix}-{it}' for it in range(512))}")
-    assert all(connection.reply().startswith("*3 psubscribe") for _ in range(512))
-    return connection
+def subscribe_until_rejected(connection, prefix):
+    """Returns the number of patterns to which a connection could subscribe."""
+    for count in itertools.count():
+        if "distinct patterns" in connection.call(f"PSUBSCRIBE {prefix}-{count}"):
+            return count
 
 
 def test_shared_pattern_counts_for_each_user_while_it_is_subscribed(connect):
-    first, _, second = (subscribe_to_512_patterns(connect(user), "shared") for user in (1, 2, 2))
-    assert "distinct patterns" in second.call("PSUBSCRIBE more")
+    first, second = connect(1), connect(2)
+    assert subscribe_until_rejected(first, "shared") == subscribe_until_rejected(second, "shared") == 2236
     assert first.call("RESET") == "+RESET"
-    subscribe_to_512_patterns(first, "own")
+    assert "distinct patterns" in second.call("PSUBSCRIBE more")
+    assert subscribe_until_rejected(first, "own") == 580
 
 
-def test_patterns_of_all_users_are_limited(connect):
-    for user in range(1, 9):
-        subscribe_to_512_patterns(connect(user), user)
-    assert "distinct patterns" in connect(9).call("PSUBSCRIBE more")
-    assert connect(9).call("PSUBSCRIBE 1-0") == "*3 psubscribe 1-0 :1"
+def test_users_with_many_patterns_leave_some_for_others(connect):
+    counts = [subscribe_until_rejected(connect(user), user) for user in range(1, 10)]
+    assert counts == sorted(counts, reverse=True) and counts[-1] > 20 and sum(counts) < 4096
 
 
 @pytest.mark.slow
-def test_connections_are_limited_for_an_address_and_in_total(connect):
+def test_connections_are_limited_for_an_address_and_in_total(gateway, connect):
     def is_served(user):
         try:
             (connection := connect(user)).send("PING")
@@ -57,13 +58,16 @@ def test_connections_are_limited_for_an_address_and_in_total(connect):
         except ConnectionError:
             return False
 
+    # A sixteenth of each limit stays free for signing in.
     for user in 1, 2:
-        assert all(is_served(user) for _ in range(5000)) and not is_served(user)
-    assert not is_served(3)
+        assert all(is_served(user) for _ in range(4687)) and not is_served(user)
+    assert all(is_served(3) for _ in range(100))
+    gateway.broker.wait("others have made room", lambda: gateway.metric("clients") == 9375)
 
 
 @pytest.mark.parametrize("gateway", [["--services-memory=128MiB"]], indirect=True)
-def test_reply_counts_in_its_users_memory(connect, large):
+def test_reply_counts_in_its_users_memory(broker, connect):
+    broker.produce(large := broker.topic(), [LARGE] * 45)
     connection = connect(1)
     assert "--services-memory" in connection.call(f"XRANGE {large} - +")[:200]
     assert connection.call(f"XRANGE {large} - + COUNT 2").startswith("*2 ")

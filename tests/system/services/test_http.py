@@ -159,7 +159,7 @@ def metric(stack, name):
 
 
 def test_shared_fetches_are_limited(stack):
-    topics, encodings = [stack.topic() for _ in range(8)], ["auto", "text", "base64"]
+    topics, encodings = [stack.topic() for _ in range(16)], ["auto", "text", "base64"]
     urls = [
         f"{stack.api}/v1/topics/{t}/events?key_encoding={k}&value_encoding={v}"
         for t in topics
@@ -167,9 +167,10 @@ def test_shared_fetches_are_limited(stack):
         for v in encodings
     ]
     wait_until("earlier fetches have ended", lambda: metric(stack, "shared_fetches") == 0)
+    # One user gets 139 of the 256 fetches.
     with contextlib.ExitStack() as streams:
-        assert {streams.enter_context(open_request("GET", url)).status for url in urls[:64] + urls[:1]} == {200}
-        request("GET", urls[64]).rejected(42901)
+        assert {streams.enter_context(open_request("GET", url)).status for url in urls[:139] + urls[:1]} == {200}
+        request("GET", urls[139]).rejected(42901)
     wait_until("all is released", lambda: metric(stack, "shared_fetches") == metric(stack, "subscribers") == 0)
 
 

@@ -27,7 +27,8 @@ from system.services.rest_proxy import (
 
 pytestmark = pytest.mark.brokers("standalone", "cluster", "kafka")
 
-INSTANCES_PER_LOGIN_MAX = 128
+# What a single user gets of 512 instances.
+INSTANCES_SHARE = 279
 
 AVRO = json.dumps(
     {
@@ -220,7 +221,7 @@ def test_instance_lifecycle(http_url):
 
 def test_instances_are_limited(http_url):
     with contextlib.ExitStack() as instances:
-        for _ in range(INSTANCES_PER_LOGIN_MAX - 1):
+        for _ in range(INSTANCES_SHARE - 1):
             instances.enter_context(Consumer(http_url))
         for _ in range(2):
             with Consumer(http_url):

@@ -19,14 +19,13 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use axum::http::HeaderMap;
 
 use crate::connections::limit_key;
 use crate::proxies::forwarded_for;
-use crate::{Budget, lock};
+use crate::{Budget, BudgetPermit, lock};
 
 /// After this many failures for one user name from one address within [`FAILURE_WINDOW`], further
 /// attempts are [`GUESS_INTERVAL`] apart.
@@ -91,11 +90,11 @@ struct KeyedMutex(Budget);
 impl KeyedMutex {
     fn new() -> Self {
         // Each key's share is one unit, and the total is too large to be reached.
-        Self(Budget::with_share(u32::MAX as usize, 1))
+        Self(Budget::new(usize::MAX).with_owner_max(1))
     }
 
     /// Waits for the lock on `key`, which is held until the result is dropped.
-    async fn lock(&self, key: &str) -> [OwnedSemaphorePermit; 2] {
+    async fn lock(&self, key: &str) -> BudgetPermit {
         self.0.acquire(key, 1).await
     }
 }

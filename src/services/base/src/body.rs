@@ -13,10 +13,9 @@ use tokio::time::timeout;
 
 use crate::{Quota, QuotaPermit, ServiceError};
 
-/// The memory for request bodies in this process: 256 MiB in total, and 128 MiB for one user.
-/// Further requests get status 503.
-pub(crate) static BUDGET: LazyLock<Quota<String>> =
-    LazyLock::new(|| Quota::new(256 << 20, 128 << 20));
+/// The memory for request bodies in this process. A request beyond its user's share gets status
+/// 503.
+pub(crate) static BUDGET: LazyLock<Quota> = LazyLock::new(|| Quota::new(256 << 20));
 const FULL: ServiceError = ServiceError::Busy("memory for request bodies");
 /// Time for which the body of a rejected request is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,9 +25,9 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn read(
     body: &mut Body,
     bytes_max: usize,
-    budget: &Quota<String>,
+    budget: &Quota,
     user: String,
-) -> Result<(Bytes, QuotaPermit<String>), ServiceError> {
+) -> Result<(Bytes, QuotaPermit), ServiceError> {
     // Reject a declared length above the limit before reading anything. A body without a declared
     // length may grow up to the limit.
     let declared = body.size_hint().exact().map(usize::try_from);
@@ -38,7 +37,7 @@ pub(crate) async fn read(
     }
 
     let mut bytes = Vec::new();
-    let mut permit = budget.try_acquire_many(user, 0).ok_or(FULL)?;
+    let mut permit = budget.empty_permit(user);
     while let Some(chunk) = next_chunk(body).await {
         let chunk = chunk.map_err(|_| ServiceError::BodyMalformed)?;
         let needed = bytes.len() + chunk.len();
@@ -80,7 +79,7 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_bodies_until_earlier_ones_are_released() {
-        let budget = Quota::new(150, 100);
+        let budget = Quota::new(200);
         let read = async |user: &str, bytes| {
             read(
                 &mut Body::from(vec![0; bytes]),
@@ -91,10 +90,9 @@ mod tests {
             .await
         };
         let first = read("a", 60).await.unwrap();
-        assert!(matches!(read("a", 41).await, Err(ServiceError::Busy(_))));
-        assert!(matches!(read("b", 91).await, Err(ServiceError::Busy(_))));
+        assert!(matches!(read("a", 60).await, Err(ServiceError::Busy(_))));
         assert_eq!(read("a", 40).await.unwrap().0.len(), 40);
-        assert_eq!(read("b", 90).await.unwrap().0.len(), 90);
+        assert_eq!(read("b", 60).await.unwrap().0.len(), 60);
         drop(first);
         assert_eq!(read("a", 100).await.unwrap().0.len(), 100);
     }

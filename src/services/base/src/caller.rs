@@ -67,7 +67,10 @@ impl Caller {
     /// that is open to all would only let one address take the shares of the others.
     #[must_use]
     pub fn priority(&self) -> Priority {
-        *lock(&self.login.priority)
+        match *lock(&self.login.administrator) {
+            Some(_) => Priority::Reserved,
+            None => Priority::Normal,
+        }
     }
 
     /// Returns the owner of what the caller stores: like [`Caller::name`], but a delegation token's
@@ -80,7 +83,7 @@ impl Caller {
         }
     }
 
-    /// Returns this caller with a private login, which does not count against the limit on logins.
+    /// Returns this caller with a private login, which does not count against its limit on logins.
     /// Nothing closes its idle clients, so use it only with [`Caller::connect`] and the audit log.
     #[must_use]
     pub fn detach(&self) -> Self {
@@ -120,7 +123,11 @@ impl Caller {
     pub async fn client(&self) -> Result<PooledClient, ServiceError> {
         self.login.check()?;
         let connect = self.login.kafka.connect();
-        let client = self.login.clients.take(connect, ServiceError::Busy);
+        let principal = self.principal();
+        let client = self
+            .login
+            .clients
+            .take(&principal, connect, ServiceError::Busy);
         self.login.observe(Box::pin(client).await)
     }
 
@@ -164,7 +171,7 @@ impl Caller {
         self.login.observe(
             self.login
                 .permissions
-                .topics(&self.login.kafka, topics)
+                .topics(&self.login.kafka, &self.login.principal, topics)
                 .await,
         )
     }

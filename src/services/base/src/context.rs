@@ -15,7 +15,6 @@ use axum::http::{HeaderMap, header};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Metric;
 use tailwater_client::Config;
-use tailwater_fair_share::Priority;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
@@ -29,8 +28,8 @@ use crate::readiness::{NotReady, Readiness};
 use crate::server::Transport;
 use crate::socket::{Socket, SocketHandler};
 use crate::{
-    AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, TrustedProxies, credentials, lock,
-    server, supported_mechanisms,
+    Administrator, AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, TrustedProxies,
+    credentials, lock, server, supported_mechanisms,
 };
 
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(5);
@@ -235,13 +234,13 @@ impl ServiceContext {
         // all zeros.
         let id = LoginId([u8::MAX; 32]);
         let name = logins.service.to_owned();
-        let login = Login::new(id, name, kafka, logins.verify_interval);
-        *lock(&login.priority) = Priority::Reserved;
-        Caller {
-            login: Arc::new(login),
+        let caller = Caller {
+            login: Arc::new(Login::new(id, name, kafka, logins.verify_interval)),
             logins,
             address: IpAddr::from([0_u8; 4]),
-        }
+        };
+        *lock(&caller.login.administrator) = Some(Administrator::new(&caller.principal()));
+        caller
     }
 
     /// Exports a metric as `tailwater_<service>_<name>`. A counter's name gets the suffix `_total`.
@@ -307,8 +306,8 @@ impl ServiceContext {
     /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` or
     /// `DELETE /` are served as by [`Self::serve`], and the same limits apply to both kinds.
     ///
-    /// A handler's future is dropped when its connection is evicted, and half a second after
-    /// `shutdown` completes.
+    /// A handler's future is dropped half a second after `shutdown` completes, and when its
+    /// connection is [evicted](crate::ConnectionPermit::serve) before the client has authenticated.
     pub async fn serve_protocol<F: Future<Output = ()> + Send + 'static>(
         self: Arc<Self>,
         listener: TcpListener,

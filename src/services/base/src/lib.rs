@@ -8,7 +8,8 @@
 //! calls the service's router with a [`Caller`]. A service has no Kafka credentials for its
 //! callers' requests: the broker checks the caller's own.
 //!
-//! Each principal gets a share of the `connections`, the `memory` and the threads of `workers`.
+//! Each principal gets a `share` of the `connections`, the `memory`, the threads of `workers`, and
+//! every other [`Quota`] and [`Budget`].
 //! Work that cannot be bounded runs in a worker `process`.
 //!
 //! ```no_run
@@ -51,7 +52,9 @@ mod connector;
 mod context;
 mod credentials;
 mod error;
+mod holdings;
 mod login;
+mod login_cache;
 mod logins;
 mod memory;
 mod metrics;
@@ -64,6 +67,7 @@ mod proxies;
 mod quota;
 mod readiness;
 mod server;
+mod share;
 mod sign_in_queue;
 mod socket;
 mod state_topic;
@@ -76,7 +80,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use attempts::{SignInAttempts, SignInSource};
 pub use audit::AuditLog;
-pub use budget::{Budget, with_permit};
+pub use budget::{Budget, BudgetPermit, with_permit};
 pub use caller::Caller;
 pub use clients::{ClientDescription, ClientList, ConnectedClient};
 pub use connections::{ConnectionPermit, ConnectionTable, limit_key};
@@ -100,9 +104,10 @@ pub use process::{
 pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
+pub use share::{Administrator, check_share};
 pub use socket::{ClientStream, Socket};
 pub use state_topic::{create_state_topic, missing_topic_permission};
-pub use tailwater_fair_share::Priority;
+pub use tailwater_fair_share::{Priority, Usage};
 pub use workers::{Cancellation, WorkerPool};
 
 /// Locks `mutex`, also after a panic in another request.

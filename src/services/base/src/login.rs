@@ -7,31 +7,26 @@
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use tailwater_client::{BackgroundProducer, Client, PipelineConfig, ProducerConfig, Tokio};
-use tailwater_fair_share::Priority;
-use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
-use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connector::Connector;
 use crate::permissions::Permissions;
 use crate::pool::ClientPool;
-use crate::{ServiceError, lock, now_ms};
+use crate::{Administrator, Budget, ServiceError, lock, now_ms};
 
 /// One permit for each Kafka client that the logins of this process are using.
-static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
+static CLIENTS_IN_USE: LazyLock<Budget> = LazyLock::new(|| Budget::new(512));
 
 /// The interval between verifications, and so the time for which an old password keeps working.
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
 /// The time for which a failure to reach the broker is reported without a new attempt.
 const VERIFY_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum time by which the request for a login's priority delays its verification.
-const PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a record is retried.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const PRODUCER_IDLE_MAX: Duration = Duration::from_mins(5);
@@ -64,8 +59,8 @@ pub(crate) struct Login {
     pub(crate) expires_ms: Option<u64>,
     pub(crate) clients: Arc<ClientPool>,
     pub(crate) permissions: Permissions,
-    /// Whether the user was an administrator at the last verification.
-    pub(crate) priority: Mutex<Priority>,
+    /// Set if the user was an administrator at the last verification.
+    pub(crate) administrator: Mutex<Option<Administrator>>,
     verify_interval: Duration,
     /// When the broker last accepted the credentials.
     verified: Mutex<Instant>,
@@ -93,7 +88,7 @@ impl Login {
             expires_ms: None,
             clients: ClientPool::new(&CLIENTS_IN_USE),
             permissions: Permissions::default(),
-            priority: Mutex::default(),
+            administrator: Mutex::default(),
             verify_interval,
             verified: Mutex::new(Instant::now()),
             verifying: tokio::sync::Mutex::default(),
@@ -111,7 +106,7 @@ impl Login {
             principal: self.principal.clone(),
             authorization: self.authorization.clone(),
             expires_ms: self.expires_ms,
-            priority: Mutex::new(*lock(&self.priority)),
+            administrator: Mutex::new(lock(&self.administrator).clone()),
             verified: Mutex::new(*lock(&self.verified)),
             ..Self::new(id, name, kafka, self.verify_interval)
         }
@@ -169,7 +164,7 @@ impl Login {
 
         let mut connected = self.kafka.connect().await;
         if let Ok(client) = &mut connected {
-            self.update_priority(client).await;
+            self.update_administrator(client).await;
         }
 
         let verified = self.observe(connected.map(drop).map_err(ServiceError::unverified));
@@ -181,19 +176,15 @@ impl Login {
     }
 
     /// Asks the broker, through a `client` with these credentials, whether the user is an
-    /// administrator. Without a response, the priority stays as it is.
-    pub(crate) async fn update_priority(&self, client: &mut Client<Tokio>) {
+    /// administrator. Without a response, nothing changes.
+    pub(crate) async fn update_administrator(&self, client: &mut Client<Tokio>) {
         if self.authorization.is_none() {
             return;
         }
 
-        let operations = timeout(PRIORITY_TIMEOUT, Box::pin(client.cluster_operations())).await;
-        if let Ok(Ok(operations)) = operations {
-            *lock(&self.priority) = if operations.contains(&Operation::Alter) {
-                Priority::Reserved
-            } else {
-                Priority::Normal
-            };
+        if let Some(is_administrator) = Administrator::is_user_of(client).await {
+            *lock(&self.administrator) =
+                is_administrator.then(|| Administrator::new(&self.principal));
         }
     }
 

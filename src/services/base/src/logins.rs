@@ -9,7 +9,7 @@
 //! for its *turn*, a guard that permits it to proceed. A *guess* is a password that has not proved
 //! right. It is counted before the broker responds, and withdrawn if the broker accepts it.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,14 +29,10 @@ use crate::audit::Actor;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
+use crate::login_cache::LoginCache;
 use crate::sign_in_queue::{QueueKind, QueuedAttempt, SignInQueues};
 use crate::{AuditLog, LoginId, ServiceError, SignInAttempts, SignInSource, lock, now_ms};
 
-/// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in
-/// use is evicted.
-const LOGINS_MAX: usize = 1024;
-const LOGINS_PER_PRINCIPAL_MAX: usize = 256;
-const IDLE_MAX: Duration = Duration::from_mins(15);
 /// Maximum remembered names of users that have signed in. At the limit, the oldest is forgotten.
 const KNOWN_NAMES_MAX: usize = 4096;
 /// Maximum remembered rejections. Further credentials count as a new failure each time.
@@ -56,15 +52,9 @@ struct Rejection {
     retry: Instant,
 }
 
-/// A login in the table.
-struct CachedLogin {
-    login: Arc<Login>,
-    last_used: Instant,
-}
-
 #[derive(Default)]
 struct Table {
-    logins: BTreeMap<LoginId, CachedLogin>,
+    logins: LoginCache,
     attempts: HashMap<LoginId, Attempt>,
     rejections: HashMap<LoginId, Rejection>,
     /// The names of users that have signed in, most recent first.
@@ -72,50 +62,20 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the login with this ID if it is still valid, and marks it as used.
-    fn cached(&mut self, id: LoginId) -> Option<Arc<Login>> {
-        let cached = self.logins.get_mut(&id)?;
-        cached.last_used = Instant::now();
-        cached.login.check().ok()?;
-        Some(Arc::clone(&cached.login))
-    }
-
     /// Returns whether this user has a valid login with another password. The right password would
     /// then have been found in the cache, so the cache miss alone tells the client that its guess
     /// is wrong.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
-        let mut logins = self.logins.values().map(|cached| &cached.login);
-        credentials.scheme == Scheme::Basic
-            && logins.any(|login| login.name == credentials.name && login.check().is_ok())
+        credentials.scheme == Scheme::Basic && self.logins.has_name(&credentials.name)
     }
 
-    /// Adds a login. Fails at a limit if all logins that could be evicted are in use.
+    /// Adds a login, and remembers its name. Fails like [`LoginCache::insert`].
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
-        // Make room by evicting the longest-idle login that only the table refers to. A principal
-        // at its own limit loses one of its own logins.
-        let is_own = |cached: &CachedLogin| cached.login.principal == login.principal;
-        let own_count = self.logins.values().filter(|cached| is_own(cached)).count();
-        let is_at_principal_limit = own_count >= LOGINS_PER_PRINCIPAL_MAX;
-        if is_at_principal_limit || self.logins.len() >= LOGINS_MAX {
-            let oldest = self
-                .logins
-                .values()
-                .filter(|cached| Arc::strong_count(&cached.login) == 1)
-                .filter(|cached| !is_at_principal_limit || is_own(cached))
-                .min_by_key(|cached| cached.last_used);
-            let evicted = oldest.ok_or(ServiceError::Busy("logins"))?.login.id;
-            self.logins.remove(&evicted);
-        }
+        self.logins.insert(login)?;
 
         self.known_names.retain(|name| *name != login.name);
         self.known_names.truncate(KNOWN_NAMES_MAX - 1);
         self.known_names.push_front(login.name.clone());
-
-        let cached = CachedLogin {
-            login: Arc::clone(login),
-            last_used: Instant::now(),
-        };
-        self.logins.insert(login.id, cached);
         Ok(())
     }
 }
@@ -193,7 +153,7 @@ impl Logins {
         let id = self.id_of(&[&[scheme as u8], encoded.as_bytes()]);
         let source = SignInSource::new(address, headers);
         let parse = || Credentials::parse(scheme, encoded, &self.mechanisms).inspect_err(malformed);
-        let cached = lock(&self.table).cached(id);
+        let cached = lock(&self.table).logins.get(id);
 
         // Wait for the rate limit. It also applies to cached passwords, because the cache could
         // otherwise be used to test guesses. A cached token is exempt, and so is a connection that
@@ -246,7 +206,7 @@ impl Logins {
         // 255, so the IDs cannot collide.
         let id = self.id_of(&[&[u8::MAX], &shared.id.0, address.to_string().as_bytes()]);
         let mut table = lock(&self.table);
-        if let Some(login) = table.cached(id) {
+        if let Some(login) = table.logins.get(id) {
             return Ok(login);
         }
 
@@ -280,10 +240,8 @@ impl Logins {
             return Ok(attempt.clone());
         }
         // An attempt may have succeeded since the caller looked in the cache.
-        if let Some(CachedLogin { login, .. }) = table.logins.get(&id)
-            && login.check().is_ok()
-        {
-            return Ok(std::future::ready(Ok(Arc::clone(login))).boxed().shared());
+        if let Some(login) = table.logins.get(id) {
+            return Ok(std::future::ready(Ok(login)).boxed().shared());
         }
 
         let rejection = table.rejections.get(&id);
@@ -396,7 +354,7 @@ impl Logins {
                     if is_token {
                         login.principal = client.token_owner().unwrap_or(UNKNOWN_OWNER).to_owned();
                     }
-                    login.update_priority(&mut client).await;
+                    login.update_administrator(&mut client).await;
                     return Ok(login);
                 }
                 // The user may have a credential for the next mechanism.
@@ -421,7 +379,7 @@ impl Logins {
         let now = Instant::now();
         let mut table = lock(&self.table);
         table.attempts.remove(&id);
-        table.logins.remove(&id);
+        table.logins.remove(id);
 
         // The delay before the next retry is the time since the first rejection, so it doubles.
         let has_room =
@@ -463,17 +421,10 @@ impl Logins {
         table
             .rejections
             .retain(|_, rejection| now < rejection.first + FAILURE_WINDOW);
-        table.logins.retain(|_, CachedLogin { login, last_used }| {
-            let is_in_use = Arc::strong_count(login) > 1;
-            login.check().is_ok() && (is_in_use || now < *last_used + IDLE_MAX)
-        });
+        table.logins.expire(now);
         self.count.set(table.logins.len() as i64);
 
-        let logins: Vec<_> = table
-            .logins
-            .values()
-            .map(|cached| Arc::clone(&cached.login))
-            .collect();
+        let logins = table.logins.all();
         drop(table);
         for login in logins.iter().chain([&self.anonymous]) {
             login.expire(now);
@@ -497,36 +448,7 @@ fn limiter_name(scheme: Scheme, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn login(number: usize, name: &str) -> Arc<Login> {
-        let mut id = [0; 32];
-        id[..8].copy_from_slice(&(number as u64).to_be_bytes());
-        Arc::new(Login::new(
-            LoginId(id),
-            name.to_owned(),
-            Connector::new(tailwater_client::Config::new(Vec::new())),
-            VERIFY_INTERVAL,
-        ))
-    }
-
-    #[test]
-    fn evicts_only_unused_logins_and_those_of_a_greedy_name_first() {
-        let mut table = Table::default();
-        table.insert(&login(0, "first")).unwrap();
-        for number in 1..=LOGINS_PER_PRINCIPAL_MAX + 10 {
-            table.insert(&login(number, "greedy")).unwrap();
-        }
-        assert_eq!(table.logins.len(), LOGINS_PER_PRINCIPAL_MAX + 1);
-        assert!(table.logins.contains_key(&login(0, "").id));
-        let held: Vec<_> = (LOGINS_MAX..2 * LOGINS_MAX)
-            .map(|number| login(number, &number.to_string()))
-            .collect();
-        for login in &held {
-            table.insert(login).unwrap();
-        }
-        assert!(table.insert(&login(0, "late")).is_err());
-        assert_eq!(table.logins.len(), LOGINS_MAX);
-    }
+    use crate::login_cache::tests::login;
 
     #[tokio::test]
     async fn guesses_at_a_cached_password_count_before_the_broker_sees_them() {
@@ -550,23 +472,5 @@ mod tests {
             );
         }
         assert!(logins.limiter.is_failing(source, Instant::now()));
-    }
-
-    #[test]
-    fn drops_idle_logins_unless_they_are_in_use() {
-        let logins = Logins::new(
-            "test",
-            Connector::new(tailwater_client::Config::new(Vec::new())),
-            vec!["PLAIN"],
-            AuditLog::default(),
-        );
-        let held = login(1, "streaming");
-        lock(&logins.table).insert(&held).unwrap();
-        lock(&logins.table).insert(&login(2, "idle")).unwrap();
-        logins.expire(Instant::now() + IDLE_MAX);
-        assert_eq!(
-            Vec::from_iter(lock(&logins.table).logins.keys().copied()),
-            [held.id]
-        );
     }
 }

@@ -9,24 +9,33 @@
 //! client is therefore [reserved](reserve_memory). If the process still nears the limit, each
 //! principal gets one request at a time ([`admit_request`]), and background jobs commit early to
 //! empty their buffers.
+//!
+//! Principals share the reserved memory like any [`Quota`]. In addition, a principal that is beyond
+//! its share can take memory from a much larger holder, by evicting the connections whose buffers
+//! that memory is.
 
 use std::collections::BTreeMap;
-use std::sync::{LazyLock, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::connections::Eviction;
+use crate::holdings::Holdings;
+use crate::share::fits_outside_reserve;
 use crate::{Quota, QuotaPermit, ServiceError, lock};
 
 /// The time for which a measurement is used.
 pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The smallest reservation for which a connection can be evicted. Smaller ones are frequent and
+/// mostly brief.
+const EVICTABLE_BYTES_MIN: usize = 16 << 10;
+
 static USAGE: Mutex<MemoryUsage> = Mutex::new(MemoryUsage::new(usize::MAX));
-/// The reserved bytes of each principal.
-static RESERVED: LazyLock<Quota<String>> = LazyLock::new(|| {
-    let limit_bytes = lock(&USAGE).limit_bytes;
-    Quota::new(limit_bytes / 2, limit_bytes / 8)
-});
+static RESERVED: LazyLock<Arc<ReservedMemory>> =
+    LazyLock::new(|| ReservedMemory::new(memory_limit() / 2));
 
 #[derive(Debug)]
 struct MemoryUsage {
@@ -86,6 +95,10 @@ pub fn set_memory_limit(bytes: usize) {
     lock(&USAGE).limit_bytes = bytes;
 }
 
+pub(crate) fn memory_limit() -> usize {
+    lock(&USAGE).limit_bytes
+}
+
 /// Returns whether the services use three quarters of the limit without their workers. Buffers
 /// should then be emptied early.
 #[must_use]
@@ -94,19 +107,130 @@ pub fn is_memory_short() -> bool {
     usage.measure().own_bytes >= usage.limit_bytes / 4 * 3
 }
 
+/// The memory that principals can reserve.
+#[derive(Debug)]
+struct ReservedMemory {
+    bytes: Quota,
+    /// The reservations that end with a connection, by principal.
+    buffers: Mutex<Holdings<String, Arc<Eviction>>>,
+    sequence: AtomicU64,
+}
+
+impl ReservedMemory {
+    fn new(limit_bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            bytes: Quota::new(limit_bytes),
+            buffers: Mutex::new(Holdings::new()),
+            sequence: AtomicU64::new(0),
+        })
+    }
+
+    /// Reserves memory, as a buffer of `connection` if there is one.
+    fn reserve(
+        self: &Arc<Self>,
+        principal: &str,
+        bytes: usize,
+        connection: impl FnOnce() -> Option<Arc<Eviction>>,
+    ) -> Option<MemoryReservation> {
+        let mut permit = self.bytes.empty_permit(principal.to_owned());
+        let is_granted = self.bytes.try_grow(&mut permit, bytes)
+            || permit.grow_if(bytes, |usage, _| {
+                // The evicted connections free their memory a moment later, so the request must
+                // fit beside them.
+                fits_outside_reserve(usage, bytes) && self.evict_for(usage.owned, bytes)
+            });
+        if !is_granted {
+            return None;
+        }
+
+        let mut buffer = None;
+        if bytes >= EVICTABLE_BYTES_MIN
+            && let Some(eviction) = connection()
+        {
+            let principal = principal.to_owned();
+            let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+            lock(&self.buffers).insert(&principal, sequence, bytes, eviction);
+            buffer = Some(Box::new(ConnectionBuffer {
+                memory: Arc::clone(self),
+                principal,
+                sequence,
+            }));
+        }
+        Some(MemoryReservation {
+            permit,
+            _buffer: buffer,
+        })
+    }
+
+    /// Evicts connections with `bytes` of buffers for a principal that holds `owned_bytes`, and
+    /// returns whether it did. The largest holder must have twice what that principal will have, so
+    /// that two similar principals do not evict each other in turn.
+    fn evict_for(&self, owned_bytes: usize, bytes: usize) -> bool {
+        let mut buffers = lock(&self.buffers);
+        let largest = buffers.victim();
+        if largest.is_none_or(|largest| largest.owner_units / 2 < owned_bytes + bytes) {
+            return false;
+        }
+
+        let mut freed_bytes = 0;
+        while freed_bytes < bytes
+            && let Some(victim) = buffers.victim()
+        {
+            buffers.remove(&victim.owner, victim.sequence);
+            victim.value.set();
+            freed_bytes += victim.units;
+        }
+        true
+    }
+}
+
+/// A reservation's entry in [`ReservedMemory::buffers`].
+#[derive(Debug)]
+struct ConnectionBuffer {
+    memory: Arc<ReservedMemory>,
+    principal: String,
+    sequence: u64,
+}
+
+impl Drop for ConnectionBuffer {
+    fn drop(&mut self) {
+        lock(&self.memory.buffers).remove(&self.principal, self.sequence);
+    }
+}
+
 /// Memory that is counted in a principal's share until this is dropped.
-pub type MemoryReservation = QuotaPermit<String>;
+#[derive(Debug)]
+pub struct MemoryReservation {
+    permit: QuotaPermit,
+    _buffer: Option<Box<ConnectionBuffer>>,
+}
+
+impl MemoryReservation {
+    /// Returns the size of this reservation, in bytes.
+    #[must_use]
+    pub fn units(&self) -> usize {
+        self.permit.units()
+    }
+
+    /// Returns the size of all reservations of this one's principal, in bytes.
+    #[must_use]
+    pub fn units_of_owner(&self) -> usize {
+        self.permit.units_of_owner()
+    }
+}
 
 /// Reserves `bytes` that are kept for as long as a client likes, such as a result that it has not
-/// read.
+/// read. All principals share half of the memory limit.
+///
+/// In the task that [serves a connection](crate::ConnectionPermit::serve), the memory counts as that
+/// connection's buffer. The connection is closed if a smaller holder needs the memory.
 ///
 /// # Errors
-/// The principal would have more than an eighth of the memory limit, or all together more than
-/// half.
+/// The principal has used up its share.
 pub fn reserve_memory(principal: &str, bytes: usize) -> Result<MemoryReservation, ServiceError> {
-    let reserved = RESERVED.try_acquire_many(principal.to_owned(), bytes);
+    let reserved = RESERVED.reserve(principal, bytes, Eviction::current);
     reserved.ok_or(ServiceError::Busy(
-        "memory for one user's results and statements (an eighth of --services-memory)",
+        "memory for one user (its share of --services-memory)",
     ))
 }
 
@@ -114,14 +238,11 @@ pub fn reserve_memory(principal: &str, bytes: usize) -> Result<MemoryReservation
 ///
 /// # Errors
 /// Memory is short, and the principal has another request in progress.
-pub fn admit_request(
-    requests: &Quota<String>,
-    principal: &str,
-) -> Result<QuotaPermit<String>, ServiceError> {
+pub fn admit_request(requests: &Quota, principal: &str) -> Result<QuotaPermit, ServiceError> {
     let permit = requests.try_acquire(principal.to_owned());
     match permit {
         // The count includes this request, so 1 means that it is the principal's only request.
-        Some(permit) if permit.units_of_key() == 1 || !is_memory_short() => Ok(permit),
+        Some(permit) if permit.units_of_owner() == 1 || !is_memory_short() => Ok(permit),
         _ => Err(ServiceError::Busy("memory (--services-memory)")),
     }
 }
@@ -182,6 +303,35 @@ impl Drop for WorkerMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_principal_takes_memory_from_the_largest_ones_connections() {
+        const MIB: usize = 1 << 20;
+        let memory = ReservedMemory::new(64 * MIB);
+        let mut connections = Vec::new();
+        let mut reservations = Vec::new();
+        loop {
+            let connection = Arc::<Eviction>::default();
+            let Some(reserved) = memory.reserve("greedy", MIB, || Some(Arc::clone(&connection)))
+            else {
+                break;
+            };
+            connections.push(connection);
+            reservations.push(reserved);
+        }
+        let evicted = || connections.iter().filter(|it| it.is_set()).count();
+
+        // The first request is within the share, the second beyond it, and the third too large.
+        assert!(memory.reserve("small", MIB, || None).is_some());
+        assert_eq!(evicted(), 0);
+        assert!(memory.reserve("small", 15 * MIB, || None).is_some());
+        assert_eq!(evicted(), 15);
+        assert!(memory.reserve("small", 20 * MIB, || None).is_none());
+        assert_eq!(evicted(), 15);
+
+        drop(reservations);
+        assert_eq!(lock(&memory.buffers).total(), 0);
+    }
 
     #[test]
     fn ends_the_largest_worker_of_the_largest_principal() {

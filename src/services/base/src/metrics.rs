@@ -153,6 +153,7 @@ fn template(path: &str, params: &[(&str, &str)]) -> Option<String> {
 }
 
 /// One unit of a gauge, until it is dropped.
+#[derive(Debug)]
 pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {

@@ -6,23 +6,20 @@
 //! client, and look in the cache again when they get it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use tailwater_client::{Client, Tokio};
 use tailwater_security::Operation;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use crate::connector::Connector;
-use crate::{ServiceError, lock};
+use crate::{Quota, QuotaPermit, ServiceError, lock};
 
 /// The time for which a change of ACLs can go unnoticed.
 const AGE_MAX: Duration = Duration::from_secs(5);
-/// Maximum cached topics of one login. Further ones are requested each time.
-const TOPICS_MAX: usize = 32 << 10;
-/// One permit for each cached topic in this process.
-static CACHED: Semaphore = Semaphore::const_new(256 << 10);
+/// One permit for each cached topic in this process. Further topics are requested each time.
+static CACHED: LazyLock<Quota> = LazyLock::new(|| Quota::new(256 << 10));
 const TOPICS_PER_REQUEST_MAX: usize = 500;
 /// Time allowed for one request to the broker, including the wait for earlier ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +49,7 @@ struct UsedClient {
 
 #[derive(Default)]
 pub(crate) struct Permissions {
-    topics: Mutex<HashMap<String, (Entry, SemaphorePermit<'static>)>>,
+    topics: Mutex<HashMap<String, (Entry, QuotaPermit)>>,
     cluster: Mutex<Option<Entry>>,
     /// The client for these requests, and its last use. The lock makes concurrent misses share one
     /// request. The client is not from the pool, because the requests that wait here may hold all
@@ -84,10 +81,12 @@ async fn connected<'a>(
 }
 
 impl Permissions {
-    /// Returns the allowed operations on each of `topics`, in the same order.
+    /// Returns the allowed operations on each of `topics`, in the same order. The cache entries
+    /// count as those of `principal`.
     pub(crate) async fn topics(
         &self,
         kafka: &Connector,
+        principal: &str,
         topics: &[&str],
     ) -> Result<Vec<Vec<Operation>>, ServiceError> {
         let mut all = Vec::with_capacity(topics.len());
@@ -97,7 +96,8 @@ impl Permissions {
             all.extend(match cached {
                 Some(cached) => cached,
                 None => {
-                    let refreshed = timeout(REFRESH_TIMEOUT, Box::pin(self.refresh(kafka, chunk)));
+                    let refresh = Box::pin(self.refresh(kafka, principal, chunk));
+                    let refreshed = timeout(REFRESH_TIMEOUT, refresh);
                     refreshed.await.map_err(|_| TIMED_OUT)??
                 }
             });
@@ -126,6 +126,7 @@ impl Permissions {
     async fn refresh(
         &self,
         kafka: &Connector,
+        principal: &str,
         topics: &[&str],
     ) -> Result<Vec<Vec<Operation>>, ServiceError> {
         let mut slot = self.client.lock().await;
@@ -152,9 +153,7 @@ impl Permissions {
         let mut cache = lock(&self.topics);
         for topic in missing {
             cache.remove(topic);
-            if cache.len() < TOPICS_MAX
-                && let Ok(permit) = CACHED.try_acquire()
-            {
+            if let Some(permit) = CACHED.try_acquire(principal.to_owned()) {
                 let entry = Entry {
                     operations: operations_of(topic),
                     requested,

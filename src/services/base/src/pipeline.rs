@@ -43,7 +43,7 @@ pub(crate) struct Pipeline {
     /// The number of requests in progress for each principal. This quota has no limits and only
     /// counts. While memory is short, [`memory::admit_request`] uses the count to reject a
     /// principal's second concurrent request.
-    requests: Quota<String>,
+    requests: Quota,
 }
 
 impl Pipeline {
@@ -177,6 +177,9 @@ impl Pipeline {
 
         // Authenticate, and serve the built-in paths that need a caller.
         let &Peer(address) = parts.extensions.get().ok_or(ServiceError::Internal)?;
+        let permit = parts.extensions.get::<ConnectionPermit>();
+        let permit = permit.ok_or(ServiceError::Internal)?;
+        permit.set_signing_in();
         let caller = context
             .authenticate_headers(&parts.headers, address, connection)
             .await?;
@@ -190,9 +193,7 @@ impl Pipeline {
         // Count the connection in the caller's share of the connections. Then count the request,
         // which fails if memory is short and the caller has another request in progress.
         let user = caller.principal();
-        if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
-            permit.assign(&caller)?;
-        }
+        permit.assign_to(&user)?;
         let _in_progress = memory::admit_request(&self.requests, &user)?;
         parts.extensions.insert(caller);
 

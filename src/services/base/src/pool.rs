@@ -3,18 +3,18 @@
 //!
 //! Each login (a set of accepted credentials) and each console session owns a [`ClientPool`]. A
 //! request borrows a client with [`ClientPool::take`], and returns it by dropping the
-//! [`PooledClient`]. Semaphores limit the clients in use, for each pool and across pools, and the
-//! idle clients of the process.
+//! [`PooledClient`]. The clients in use are limited for each pool, and the pools' owners share the
+//! limits on all clients in use and on the idle clients of the process.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use tailwater_client::{Client, Error, Tokio};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use crate::lock;
+use crate::{Budget, BudgetPermit, Quota, QuotaPermit, lock};
 
 /// Maximum clients of one pool. Further requests wait for up to [`QUEUE_TIMEOUT`].
 pub(crate) const CLIENTS_MAX: usize = 32;
@@ -24,19 +24,19 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// user keeps access to the console.
 const CLIENT_AGE_MAX: Duration = Duration::from_secs(30);
 /// One permit for each idle client in this process. Further ones are closed after use.
-static IDLE: Semaphore = Semaphore::const_new(256);
+static IDLE: LazyLock<Quota> = LazyLock::new(|| Quota::new(256));
 
 struct IdleClient {
     client: Client<Tokio>,
     opened: Instant,
-    _permit: SemaphorePermit<'static>,
+    _permit: QuotaPermit,
 }
 
 /// Kafka clients that have the same credentials. Each is reused for up to 30 seconds.
 pub struct ClientPool {
     idle: Mutex<Vec<IdleClient>>,
     in_use: Arc<Semaphore>,
-    shared_limit: &'static Semaphore,
+    shared_limit: &'static Budget,
 }
 
 /// A Kafka client that is authenticated as the caller. It returns to its pool when dropped.
@@ -45,14 +45,15 @@ pub struct PooledClient {
     client: Option<Client<Tokio>>,
     opened: Instant,
     pool: Arc<ClientPool>,
-    _permits: (OwnedSemaphorePermit, SemaphorePermit<'static>),
+    owner: String,
+    _permits: (OwnedSemaphorePermit, BudgetPermit),
 }
 
 impl ClientPool {
     /// Creates an empty pool. Each client in use holds a permit of `shared_limit`, which other
     /// pools may share.
     #[must_use]
-    pub fn new(shared_limit: &'static Semaphore) -> Arc<Self> {
+    pub fn new(shared_limit: &'static Budget) -> Arc<Self> {
         Arc::new(Self {
             idle: Mutex::default(),
             in_use: Arc::new(Semaphore::new(CLIENTS_MAX)),
@@ -61,19 +62,20 @@ impl ClientPool {
     }
 
     /// Returns an idle client, or awaits `connect`, which must use the same credentials in every
-    /// call.
+    /// call. The client counts in the share of `owner`.
     ///
     /// # Errors
     /// Fails like `connect`, or with `busy` of the resource's name after waiting 10 seconds at a
     /// limit of clients.
     pub async fn take<E: From<Error>>(
         self: &Arc<Self>,
+        owner: &str,
         connect: impl Future<Output = Result<Client<Tokio>, Error>>,
         busy: fn(&'static str) -> E,
     ) -> Result<PooledClient, E> {
         let permits = async {
             let of_pool = Arc::clone(&self.in_use).acquire_owned().await.ok()?;
-            let shared = self.shared_limit.acquire().await.ok()?;
+            let shared = self.shared_limit.acquire(owner, 1).await;
             Some((of_pool, shared))
         };
         let permits = timeout(QUEUE_TIMEOUT, permits).await.ok().flatten();
@@ -91,6 +93,7 @@ impl ClientPool {
             client: Some(client),
             opened,
             pool: Arc::clone(self),
+            owner: owner.to_owned(),
             _permits: permits,
         })
     }
@@ -123,7 +126,9 @@ impl Drop for PooledClient {
     fn drop(&mut self) {
         // The client can be reused even after a cancelled call, because it replaces the affected
         // connection by itself.
-        if let (Some(client), Ok(permit)) = (self.client.take(), IDLE.try_acquire()) {
+        if let Some(client) = self.client.take()
+            && let Some(permit) = IDLE.try_acquire(std::mem::take(&mut self.owner))
+        {
             lock(&self.pool.idle).push(IdleClient {
                 client,
                 opened: self.opened,
@@ -140,17 +145,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn exhausted_limit_delays_only_the_pools_that_share_it() {
-        static EXHAUSTED: Semaphore = Semaphore::const_new(0);
-        static OTHER: Semaphore = Semaphore::const_new(1);
-        let connects_at_once = |limit| {
+    async fn owner_cannot_multiply_its_share_with_more_pools() {
+        static LIMIT: LazyLock<Budget> = LazyLock::new(|| Budget::new(3));
+        let connects_at_once = |owner| {
             let error = |text: &str| Error::Usage(text.to_owned());
-            let pool = ClientPool::new(limit);
-            pool.take(async { Err(error("no broker")) }, error)
+            let pool = ClientPool::new(&LIMIT);
+            pool.take(owner, async { Err(error("no broker")) }, error)
                 .now_or_never()
                 .is_some()
         };
-        assert!(!connects_at_once(&EXHAUSTED));
-        assert!(connects_at_once(&OTHER));
+        let _in_another_pool = LIMIT.acquire("greedy", 1).await;
+        assert!(!connects_at_once("greedy"));
+        assert!(connects_at_once("other"));
     }
 }

@@ -1,128 +1,167 @@
-//! A limit on concurrent uses of a resource, in total and for each key, such as a user or an
-//! address.
+//! A limit on concurrent uses of a resource, which its owners share fairly. An *owner* is usually a
+//! [principal](crate::Caller::principal), and can also be an address or a job.
 //!
-//! A [`Quota`] is a pair of counters that never waits: [`Quota::try_acquire`] returns `None` at a
-//! limit, and the caller rejects the request. Dropping the [`QuotaPermit`] releases its units. It
-//! is unrelated to Kafka's client quotas.
+//! A [`Quota`] never waits: [`Quota::try_acquire`] returns `None` if the owner has used up its
+//! share, and the caller rejects the request. The fuller the quota is, the smaller that share is:
+//! a single owner can get a little more than half, and the last sixteenth is for administrators
+//! (see `tailwater_fair_share`). Dropping the [`QuotaPermit`] releases its units. It is unrelated
+//! to Kafka's client quotas.
 
-use std::collections::HashMap;
-use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
-use crate::lock;
+use tailwater_fair_share::{FairBudget, Usage};
 
-#[derive(Debug)]
-struct Counts<K> {
-    by_key: HashMap<K, usize>,
-    total: usize,
-}
+use crate::{check_share, lock};
 
-/// Counts the permits that each key holds.
-#[derive(Debug)]
-pub struct Quota<K> {
-    counts: Arc<Mutex<Counts<K>>>,
-    total_max: usize,
-    per_key_max: usize,
+/// Counts the permits that each owner holds. Clones share the counts.
+#[derive(Debug, Clone)]
+pub struct Quota {
+    held: Arc<Mutex<FairBudget<String>>>,
+    owner_max: usize,
 }
 
 /// One use of a [`Quota`], which ends when it is dropped.
 #[derive(Debug)]
-pub struct QuotaPermit<K: Eq + Hash + Clone> {
-    counts: Arc<Mutex<Counts<K>>>,
-    key: K,
+pub struct QuotaPermit {
+    held: Arc<Mutex<FairBudget<String>>>,
+    owner: String,
     units: usize,
 }
 
-impl<K: Eq + Hash + Clone> Quota<K> {
-    /// Creates a quota of `total_max` permits, of which one key may hold `per_key_max`.
+impl Quota {
+    /// Creates a quota of `limit` permits.
     #[must_use]
-    pub fn new(total_max: usize, per_key_max: usize) -> Self {
+    pub fn new(limit: usize) -> Self {
         Self {
-            counts: Arc::new(Mutex::new(Counts {
-                by_key: HashMap::new(),
-                total: 0,
-            })),
-            total_max,
-            per_key_max,
+            held: Arc::new(Mutex::new(FairBudget::new(limit))),
+            owner_max: usize::MAX,
         }
     }
 
     /// Creates a quota that only counts its permits.
     #[must_use]
     pub fn unlimited() -> Self {
-        Self::new(usize::MAX, usize::MAX)
+        Self::new(usize::MAX)
     }
 
-    /// Returns a permit, or `None` at either limit.
-    pub fn try_acquire(&self, key: K) -> Option<QuotaPermit<K>> {
-        self.try_acquire_many(key, 1)
+    /// Limits each owner to `owner_max` permits, however many are free. Fairness does not need
+    /// this. It is for permits that use something else too, such as CPU time.
+    #[must_use]
+    pub fn with_owner_max(self, owner_max: usize) -> Self {
+        Self { owner_max, ..self }
     }
 
-    /// Returns a permit that counts as `units` permits, for example one for each byte, or `None` at
-    /// either limit.
-    pub fn try_acquire_many(&self, key: K, units: usize) -> Option<QuotaPermit<K>> {
-        let mut permit = QuotaPermit {
-            counts: Arc::clone(&self.counts),
-            key,
-            units: 0,
-        };
+    /// Returns a permit, or `None` if the owner has used up its share.
+    pub fn try_acquire(&self, owner: String) -> Option<QuotaPermit> {
+        self.try_acquire_many(owner, 1)
+    }
+
+    /// Returns a permit that counts as `units` permits, for example one for each byte, or `None` if
+    /// that exceeds the owner's share.
+    pub fn try_acquire_many(&self, owner: String, units: usize) -> Option<QuotaPermit> {
+        let mut permit = self.empty_permit(owner);
         self.try_grow(&mut permit, units).then_some(permit)
     }
 
-    /// Adds `units` to a permit of this quota. Returns `false` at either limit.
-    pub(crate) fn try_grow(&self, permit: &mut QuotaPermit<K>, units: usize) -> bool {
-        let mut held = lock(&self.counts);
-        let of_key = held.by_key.get(&permit.key).copied().unwrap_or(0);
-        if units > self.per_key_max - of_key || units > self.total_max - held.total {
-            return false;
+    pub(crate) fn empty_permit(&self, owner: String) -> QuotaPermit {
+        QuotaPermit {
+            held: Arc::clone(&self.held),
+            owner,
+            units: 0,
         }
-        held.by_key.insert(permit.key.clone(), of_key + units);
-        held.total += units;
-        permit.units += units;
-        true
+    }
+
+    /// Adds `units` to a permit of this quota. Returns `false` if that exceeds the owner's share.
+    pub(crate) fn try_grow(&self, permit: &mut QuotaPermit, units: usize) -> bool {
+        permit.grow_if(units, |usage, owner| {
+            units <= self.owner_max - usage.owned && check_share(usage, owner, units).is_ok()
+        })
+    }
+
+    /// Returns the number of permits that `owner` holds.
+    #[must_use]
+    pub fn held_by(&self, owner: &str) -> usize {
+        lock(&self.held).held_by(owner)
     }
 }
 
-impl<K: Eq + Hash + Clone> QuotaPermit<K> {
+impl QuotaPermit {
+    /// Adds `units` if `is_allowed` accepts the owner and its usage, and returns whether it did.
+    pub(crate) fn grow_if(
+        &mut self,
+        units: usize,
+        is_allowed: impl FnOnce(Usage, &str) -> bool,
+    ) -> bool {
+        let mut held = lock(&self.held);
+        if !is_allowed(held.usage(&self.owner), &self.owner) {
+            return false;
+        }
+
+        held.charge(&self.owner, units);
+        self.units += units;
+        true
+    }
+
     /// Returns the number of permits that this one counts as.
     #[must_use]
     pub fn units(&self) -> usize {
         self.units
     }
 
-    /// Returns the number of permits that this one's key holds in all.
+    /// Returns the number of permits that this one's owner holds in all.
     #[must_use]
-    pub fn units_of_key(&self) -> usize {
-        let counts = lock(&self.counts);
-        counts.by_key.get(&self.key).copied().unwrap_or(0)
+    pub fn units_of_owner(&self) -> usize {
+        lock(&self.held).held_by(&self.owner)
     }
 }
 
-impl<K: Eq + Hash + Clone> Drop for QuotaPermit<K> {
+impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        let mut held = lock(&self.counts);
-        held.total -= self.units;
-        if let Some(count) = held.by_key.get_mut(&self.key) {
-            *count -= self.units;
-            if *count == 0 {
-                held.by_key.remove(&self.key);
-            }
-        }
+        lock(&self.held).release(&self.owner, self.units);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Administrator;
+
+    fn fill(quota: &Quota, owner: &str) -> Vec<QuotaPermit> {
+        std::iter::from_fn(|| quota.try_acquire(owner.to_owned())).collect()
+    }
 
     #[test]
-    fn limits_permits_per_key_and_in_total() {
-        let quota = Quota::new(5, 2);
-        let fill = |key: u8| -> Vec<_> { std::iter::from_fn(|| quota.try_acquire(key)).collect() };
-        let held = [0, 1, 2, 3].map(fill);
-        assert_eq!(held.each_ref().map(Vec::len), [2, 2, 1, 0]);
+    fn greedy_owners_leave_room_for_a_newcomer() {
+        let quota = Quota::new(256);
+        let held = Vec::from_iter((0..16).map(|owner| fill(&quota, &owner.to_string())));
+        assert_eq!(held[0].len(), 139);
+        assert!(quota.try_acquire("newcomer".to_owned()).is_some());
+
         drop(held);
-        let counts = lock(&quota.counts);
-        assert!(counts.by_key.is_empty() && counts.total == 0);
+        assert_eq!(*lock(&quota.held), FairBudget::new(256));
+    }
+
+    #[test]
+    fn tiny_quota_keeps_a_permit_for_an_administrator() {
+        let quota = Quota::new(8);
+        let held = ["a", "b", "c", "d", "e"].map(|owner| fill(&quota, owner));
+        assert_eq!(held.each_ref().map(Vec::len), [4, 1, 1, 1, 0]);
+
+        let administrator = Administrator::new("tiny quota");
+        assert_eq!(fill(&quota, "tiny quota").len(), 1);
+        drop(administrator);
+        assert!(fill(&quota, "tiny quota").is_empty());
+    }
+
+    #[test]
+    fn greedy_administrator_gets_no_more_than_a_user() {
+        let quota = Quota::new(256);
+        let _administrator = Administrator::new("greedy administrator");
+        assert_eq!(fill(&quota, "greedy administrator").len(), 139);
+    }
+
+    #[test]
+    fn owner_max_applies_in_an_empty_quota() {
+        assert_eq!(fill(&Quota::new(256).with_owner_max(3), "a").len(), 3);
     }
 }

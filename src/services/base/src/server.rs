@@ -5,9 +5,6 @@
 //! reads a PROXY header, does the TLS handshake and detects the protocol in [`Connection::open`],
 //! and then serves HTTP in [`Connection::serve`]. Only a *gateway*, a service for a protocol such
 //! as MQTT, has a second protocol on its port.
-//!
-//! A connection is *busy* while it serves a request or a stream. At a limit, the table evicts a
-//! connection that is not busy.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -165,12 +162,7 @@ pub(crate) async fn accept<H, F>(
             stopping: stopping.subscribe(),
         };
         let served = Box::pin(connection.open(stream, new_handler()));
-        connections.spawn(async move {
-            tokio::select! {
-                () = served => {}
-                () = permit.evicted() => tracing::debug!(%client, "idle connection evicted"),
-            }
-        });
+        connections.spawn(async move { permit.serve(served).await });
     }
 
     // Stop listening, tell the connections to finish their requests, and wait briefly for them.
@@ -286,16 +278,16 @@ impl Connection {
             request.extensions_mut().insert(Peer(client));
             request.extensions_mut().insert(permit.clone());
 
-            // The connection is busy until the response is ready. It stays busy for a streamed
-            // response or an upgrade.
-            permit.set_busy(true);
+            // A handler assigns the connection to its user. It stays so until the response is
+            // ready, and for a streamed response or an upgrade.
             let permit = permit.clone();
             handler(request)
                 .map(move |response| {
                     let is_stream = response.body().size_hint().exact().is_none();
-                    permit.set_busy(
-                        is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS,
-                    );
+                    let goes_on = is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                    if !goes_on || !permit.is_assigned() {
+                        permit.set_idle();
+                    }
                     Ok(response)
                 })
                 .right_future()

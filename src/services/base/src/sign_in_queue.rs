@@ -8,7 +8,7 @@
 //! header) is limited too.
 //!
 //! The queues have no data structure of their own. A queue is a string key in the quotas and
-//! budgets, and the order is that of the budgets' semaphores.
+//! budgets, and the order is that in which a budget serves its owners.
 
 use std::time::Duration;
 
@@ -27,12 +27,9 @@ const GUESSES_PER_ATTEMPT: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
 /// A queue has room for all connections of its address.
-const ATTEMPTS_MAX: usize = 2048;
+const ATTEMPTS_MAX: usize = 8192;
 const ATTEMPTS_PER_QUEUE_MAX: usize = 512;
 const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
-/// Further places for when all [`ATTEMPTS_MAX`] are taken. A queue gets only as many of these
-/// places as it can run at once, so that a few full queues do not exclude the others.
-const RESERVED_MAX: usize = 1024;
 const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
 /// The queues of one address. They are separate so that guesses through a proxy delay neither the
@@ -52,10 +49,8 @@ pub(crate) enum QueueKind {
 /// The running and waiting attempts of one service.
 pub(crate) struct SignInQueues {
     /// The places of running and waiting attempts, by queue.
-    attempts: Quota<String>,
-    /// The further places of [`RESERVED_MAX`], by queue.
-    reserved: Quota<String>,
-    attempts_by_client: Quota<String>,
+    attempts: Quota,
+    attempts_by_client: Quota,
     /// The running attempts, by queue. An attempt at a guessed name takes one unit, and any other
     /// attempt takes [`GUESSES_PER_ATTEMPT`] units.
     running: Budget,
@@ -67,7 +62,7 @@ pub(crate) struct QueuedAttempt {
     queue: String,
     client: String,
     kind: QueueKind,
-    _permits: (QuotaPermit<String>, Option<QuotaPermit<String>>),
+    _permits: (QuotaPermit, Option<QuotaPermit>),
 }
 
 impl QueuedAttempt {
@@ -78,19 +73,13 @@ impl QueuedAttempt {
 
 impl SignInQueues {
     pub(crate) fn new() -> Self {
-        let running = |total| {
-            Budget::with_share(
-                total * GUESSES_PER_ATTEMPT,
-                RUNNING_PER_QUEUE_MAX * GUESSES_PER_ATTEMPT,
-            )
-        };
-        let all = ATTEMPTS_MAX + RESERVED_MAX;
+        let running =
+            |limit| Budget::new(limit).with_owner_max(RUNNING_PER_QUEUE_MAX * GUESSES_PER_ATTEMPT);
         Self {
-            attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_QUEUE_MAX),
-            reserved: Quota::new(RESERVED_MAX, RUNNING_PER_QUEUE_MAX),
-            attempts_by_client: Quota::new(all, ATTEMPTS_PER_CLIENT_MAX),
-            running: running(RUNNING_MAX),
-            running_by_client: running(all),
+            attempts: Quota::new(ATTEMPTS_MAX).with_owner_max(ATTEMPTS_PER_QUEUE_MAX),
+            attempts_by_client: Quota::unlimited().with_owner_max(ATTEMPTS_PER_CLIENT_MAX),
+            running: running(RUNNING_MAX * GUESSES_PER_ATTEMPT),
+            running_by_client: running(usize::MAX),
         }
     }
 
@@ -112,11 +101,7 @@ impl SignInQueues {
                     .ok_or(BUSY)?,
             );
         }
-        let of_queue = self
-            .attempts
-            .try_acquire(queue.clone())
-            .or_else(|| self.reserved.try_acquire(queue.clone()))
-            .ok_or(BUSY)?;
+        let of_queue = self.attempts.try_acquire(queue.clone()).ok_or(BUSY)?;
 
         Ok(QueuedAttempt {
             queue,

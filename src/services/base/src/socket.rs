@@ -26,8 +26,8 @@ pub struct Socket {
     pub stream: ClientStream,
     /// The client's address, which a trusted proxy may have named.
     pub address: IpAddr,
-    /// The connection's place among those of the listener. Until it is set busy, a new connection
-    /// can evict it.
+    /// The connection's place among those of the listener. Until it is assigned to a user, a new
+    /// connection can evict it.
     pub permit: ConnectionPermit,
 }
 

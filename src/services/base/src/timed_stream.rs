@@ -2,7 +2,8 @@
 //! [`TimedStream`], below TLS and HTTP, so the timeouts also cover upgraded connections.
 //!
 //! A write fails after it has been blocked for the write timeout. A pending read fails when no byte
-//! has passed in either direction for the idle timeout.
+//! has passed in either direction for the idle timeout. Both fail once the connection has been
+//! evicted.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -75,8 +76,12 @@ impl AsyncRead for TimedStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.permit.eviction().check_socket(cx)?;
+        let filled_before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
+            self.permit
+                .add_received(buffer.filled().len() - filled_before);
             self.last_active = Instant::now();
             return read;
         }
@@ -108,6 +113,7 @@ impl AsyncWrite for TimedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.permit.eviction().check_socket(cx)?;
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.limit_write(cx, written)
     }
@@ -117,6 +123,7 @@ impl AsyncWrite for TimedStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.permit.eviction().check_socket(cx)?;
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.limit_write(cx, written)
     }

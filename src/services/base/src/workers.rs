@@ -12,9 +12,9 @@ use tokio::time::timeout;
 
 use crate::{Budget, ServiceError};
 
-/// The number of principals that can use their whole share of a pool at once. Further ones take
-/// turns with them.
-const PRINCIPALS_PER_POOL: usize = 8;
+/// The size of a pool, as a multiple of what one principal can use. Principals get less while the
+/// pool is more than half full.
+const POOL_SHARES: usize = 8;
 /// One principal's concurrent calls of other services.
 const CALLS_PER_PRINCIPAL_MAX: usize = 16;
 /// The longest wait for a thread.
@@ -25,11 +25,11 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 static COMPUTE: LazyLock<Budget> = LazyLock::new(|| {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let share = cpus.clamp(2, 16);
-    Budget::with_share(PRINCIPALS_PER_POOL * share, share)
+    Budget::new(POOL_SHARES * share).with_owner_max(share)
 });
 static CALLS: LazyLock<Budget> = LazyLock::new(|| {
     let share = CALLS_PER_PRINCIPAL_MAX;
-    Budget::with_share(PRINCIPALS_PER_POOL * share, share)
+    Budget::new(POOL_SHARES * share).with_owner_max(share)
 });
 
 /// A set of threads that all services of the process share.

@@ -17,10 +17,10 @@ use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::rest::authorization;
 use tailwater_schema::{RegistryClient, RegistryError};
 use tailwater_service::{
-    Budget, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool,
+    Budget, BudgetPermit, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool,
     supported_mechanisms,
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::admin_api::AdminApi;
@@ -29,10 +29,11 @@ use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
 use crate::session::{Session, Sessions};
+use crate::unsent::UNSENT_BYTES_MAX;
 use crate::{ConsoleConfig, kafka};
 
 /// Maximum requests that query the cluster at once. Others wait for up to [`QUEUE_TIMEOUT`].
-const REQUESTS_MAX: usize = 32;
+const REQUESTS_MAX: usize = 64;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for all the queries of one page or change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,27 +41,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const SIGN_INS_MAX: usize = 64;
 const SIGN_INS_PER_ADDRESS_MAX: usize = 16;
 /// Maximum running record scans. Each holds one poll's records.
-const RUNNING_SCANS_MAX: usize = 4;
-/// Maximum running and waiting scans, in total and of one user. Further ones are rejected, because
-/// each also counts towards [`REQUESTS_MAX`].
+const RUNNING_SCANS_MAX: usize = 8;
+/// Maximum running and waiting scans. Further ones are rejected, because each also counts towards
+/// [`REQUESTS_MAX`].
 const SCANS_MAX: usize = 12;
-const SCANS_PER_USER_MAX: usize = 6;
-/// Maximum live tails, in total and of one user. Further ones are rejected.
+/// Maximum live tails. Further ones are rejected.
 const TAILS_MAX: usize = 16;
-const TAILS_PER_USER_MAX: usize = 8;
 /// Maximum live tails that hold a poll's records at once. The others wait.
 const TAIL_POLLS_MAX: usize = 2;
-/// Maximum requests to the analytics service, in total and of one user. Further ones are rejected.
+/// Maximum requests to the analytics service. Further ones are rejected.
 const ANALYTICS_REQUESTS_MAX: usize = 8;
-const ANALYTICS_REQUESTS_PER_USER_MAX: usize = 4;
 /// Time allowed for one request to the analytics service. It is below [`REQUEST_TIMEOUT`], so that
 /// the error names the service.
 const ANALYTICS_TIMEOUT: Duration = Duration::from_secs(19);
 /// The memory at which a poll stops decoding records.
 const POLL_BYTES_MAX: usize = 16 << 20;
-
-/// A permit that is counted by user name. Without sign-in, everyone is the same user.
-pub(crate) type UserPermit = QuotaPermit<Option<String>>;
 
 /// The state that all requests share.
 pub(crate) struct Console {
@@ -79,15 +74,17 @@ pub(crate) struct Console {
     /// The last hour's time series, for the charts.
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
+    /// The memory of large responses that have not been sent yet.
+    pub(crate) unsent_bytes: Quota,
     /// Counts live tails by user.
-    pub(crate) tails: Quota<Option<String>>,
+    pub(crate) tails: Quota,
     /// Enforces [`TAIL_POLLS_MAX`].
     pub(crate) tail_polls: Arc<Semaphore>,
     /// Counts running and waiting scans by user.
-    scans: Quota<Option<String>>,
-    running_scans: Semaphore,
-    analytics_requests: Quota<Option<String>>,
-    requests: Semaphore,
+    scans: Quota,
+    running_scans: Budget,
+    analytics_requests: Quota,
+    requests: Budget,
 }
 
 impl Console {
@@ -116,16 +113,17 @@ impl Console {
             mechanisms,
             cookie_name: format!("tailwater_session_{}", address.port()),
             sign_in_attempts: SignInAttempts::default(),
-            sign_ins: Budget::with_share(SIGN_INS_MAX, SIGN_INS_PER_ADDRESS_MAX),
+            sign_ins: Budget::new(SIGN_INS_MAX).with_owner_max(SIGN_INS_PER_ADDRESS_MAX),
             admin_apis: AdminApis::new(&config.admin),
             history: History::new(),
             host_check,
-            tails: Quota::new(TAILS_MAX, TAILS_PER_USER_MAX),
+            unsent_bytes: Quota::new(UNSENT_BYTES_MAX),
+            tails: Quota::new(TAILS_MAX),
             tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
-            scans: Quota::new(SCANS_MAX, SCANS_PER_USER_MAX),
-            running_scans: Semaphore::new(RUNNING_SCANS_MAX),
-            analytics_requests: Quota::new(ANALYTICS_REQUESTS_MAX, ANALYTICS_REQUESTS_PER_USER_MAX),
-            requests: Semaphore::new(REQUESTS_MAX),
+            scans: Quota::new(SCANS_MAX),
+            running_scans: Budget::new(RUNNING_SCANS_MAX),
+            analytics_requests: Quota::new(ANALYTICS_REQUESTS_MAX),
+            requests: Budget::new(REQUESTS_MAX),
             config,
         })
     }
@@ -159,7 +157,10 @@ impl Console {
     /// Returns a Kafka client from the session's pool.
     pub(crate) async fn client(&self, session: &Session) -> Result<PooledClient> {
         let connect = self.connect(session);
-        session.clients.take(connect, ConsoleError::Busy).await
+        session
+            .clients
+            .take(&session.principal, connect, ConsoleError::Busy)
+            .await
     }
 
     /// Returns a client of the schema registry that acts as the session's user, if there is a
@@ -179,8 +180,9 @@ impl Console {
             "This console has no schema registry. Start it with `--services console,registry` or \
              `--services-registry-url`.",
         ))?;
-        let user = session.user.as_deref().unwrap_or_default();
-        let result = WorkerPool::Calls.run(user, move |_| call(&registry)).await;
+        let result = WorkerPool::Calls
+            .run(&session.principal, move |_| call(&registry))
+            .await;
 
         // The outer error means that no thread was free or the call panicked. The inner error is
         // the registry's.
@@ -208,14 +210,13 @@ impl Console {
         let busy = || ConsoleError::Busy("requests to the analytics service");
         let permit = self
             .analytics_requests
-            .try_acquire(session.user.clone())
+            .try_acquire(session.principal.clone())
             .ok_or_else(busy)?;
-        let called =
-            WorkerPool::Calls.run(session.user.as_deref().unwrap_or_default(), move |_| {
-                // The call continues if the HTTP request is cancelled, so it keeps the permit.
-                let _permit = permit;
-                call(&client)
-            });
+        let called = WorkerPool::Calls.run(&session.principal, move |_| {
+            // The call continues if the HTTP request is cancelled, so it keeps the permit.
+            let _permit = permit;
+            call(&client)
+        });
         Ok(called.await.map_err(|_| busy())??)
     }
 
@@ -231,19 +232,23 @@ impl Console {
     pub(crate) async fn admit_scan(
         &self,
         session: &Session,
-    ) -> Result<(UserPermit, SemaphorePermit<'_>)> {
+    ) -> Result<(QuotaPermit, BudgetPermit)> {
         let busy = || ConsoleError::Busy("message scans");
         let admitted = self
             .scans
-            .try_acquire(session.user.clone())
+            .try_acquire(session.principal.clone())
             .ok_or_else(busy)?;
-        let running = self.running_scans.acquire().await.map_err(|_| busy())?;
+        let running = self.running_scans.acquire(&session.principal, 1).await;
         Ok((admitted, running))
     }
 
     /// Runs `work` within the limits on concurrency and time.
-    pub(crate) async fn limited<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let permit = timeout(QUEUE_TIMEOUT, self.requests.acquire()).await;
+    pub(crate) async fn limited<T>(
+        &self,
+        session: &Session,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let permit = timeout(QUEUE_TIMEOUT, self.requests.acquire(&session.principal, 1)).await;
         let _permit = permit.map_err(|_| ConsoleError::Busy("concurrent requests"))?;
         timeout(REQUEST_TIMEOUT, work)
             .await
@@ -341,7 +346,7 @@ pub(crate) mod tests {
         let session = Session::new(None);
         console.config.analytics = AnalyticsClient::new("http://127.0.0.1:1", None).ok();
         let mut senders = Vec::new();
-        for _ in 0..ANALYTICS_REQUESTS_PER_USER_MAX {
+        for _ in 0..ANALYTICS_REQUESTS_MAX / 2 {
             let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
             senders.push(sender);
             let request = console.analytics(&session, |_| Ok(receiver.blocking_recv()));
@@ -356,22 +361,22 @@ pub(crate) mod tests {
         let console = console("PLAIN").unwrap();
         let [first, second, other] = ["a", "a", "b"].map(|user| {
             let mut session = Session::new(None);
-            session.user = Some(user.to_owned());
+            user.clone_into(&mut session.principal);
             session
         });
-        let mut scans: Vec<_> = (0..SCANS_PER_USER_MAX)
+        let mut scans: Vec<_> = (0..SCANS_MAX / 2)
             .map(|_| Box::pin(console.admit_scan(&first)))
             .collect();
         let running: Vec<_> = scans
             .iter_mut()
             .filter_map(|scan| scan.now_or_never())
             .collect();
-        assert_eq!(running.len(), RUNNING_SCANS_MAX);
+        assert_eq!(running.len(), RUNNING_SCANS_MAX / 2);
         let rejected = console.admit_scan(&second).now_or_never();
         assert!(matches!(rejected, Some(Err(ConsoleError::Busy(_)))));
         assert!(
-            console.admit_scan(&other).now_or_never().is_none(),
-            "another user may wait"
+            matches!(console.admit_scan(&other).now_or_never(), Some(Ok(_))),
+            "another user does not wait"
         );
     }
 }

@@ -10,15 +10,15 @@
 
 use std::sync::Arc;
 
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router, middleware};
 use bytes::Bytes;
 use tailwater_security::same_secret;
-use tailwater_service::Peer;
-use tokio::sync::Semaphore;
+use tailwater_service::{ConnectionPermit, Peer, limit_key};
 use tokio::time::Instant;
 
 use crate::context::{Console, Context};
@@ -63,9 +63,9 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/messages/tail", get(live_tail))
         .fallback(show)
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(middleware::map_response_with_state(
-            Arc::new(Semaphore::new(unsent::UNSENT_BYTES_MAX)),
-            unsent::charge,
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&console),
+            charge_user,
         ))
         .layer(middleware::from_fn_with_state(
             Arc::clone(&console),
@@ -88,6 +88,34 @@ fn session_of(console: &Console, headers: &HeaderMap) -> Option<Arc<Session>> {
         .find(|(name, _)| *name == console.cookie_name)
         .map_or("", |(_, id)| id);
     console.sessions.resume(id, Instant::now())
+}
+
+/// Counts a request's connection and its response as those of the signed-in user, or of the client's
+/// address if the console has no sign-in. This is an axum middleware.
+async fn charge_user(
+    State(console): State<Arc<Console>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let extensions = request.extensions();
+    let (Some(session), Some(Peer(client)), Some(permit)) = (
+        session_of(&console, request.headers()),
+        extensions.get::<Peer>(),
+        extensions.get::<ConnectionPermit>(),
+    ) else {
+        // Without a session, the connection stays unassigned and the response is small.
+        return next.run(request).await;
+    };
+
+    let owner = match session.user {
+        Some(_) => session.principal.clone(),
+        None => limit_key(*client).to_string(),
+    };
+    if permit.assign_to(&owner).is_err() {
+        let message = ConsoleError::Busy("connections for one user").to_string();
+        return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
+    }
+    unsent::charge(&console.unsent_bytes, owner, next.run(request).await).await
 }
 
 /// Redirects to the sign-in page, which continues to `next` afterwards.
@@ -129,9 +157,12 @@ async fn show(
     };
 
     if location.path == download::PATH {
-        let file = console.limited(Box::pin(async {
-            download::file(&mut Context::open(&console, &session, &location).await?).await
-        }));
+        let file = console.limited(
+            &session,
+            Box::pin(async {
+                download::file(&mut Context::open(&console, &session, &location).await?).await
+            }),
+        );
         return file
             .await
             .unwrap_or_else(|error| respond(&console, &session, &location, Err(error)));
@@ -139,12 +170,16 @@ async fn show(
 
     // Page views keep the brokers' metrics being sampled at the full rate.
     console.history.mark_viewed();
-    let page = console.limited(Box::pin(async {
-        // The parameter `notice` selects a message about the previous change. Leave it out of the
-        // page's location, so that the page's links do not repeat the message.
-        let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;
-        pages::render(&mut cx).await
-    }));
+    let page = console.limited(
+        &session,
+        Box::pin(async {
+            // The parameter `notice` selects a message about the previous change. Leave it out of the
+            // page's location, so that the page's links do not repeat the message.
+            let mut cx =
+                Context::open(&console, &session, &location.clone().without("notice")).await?;
+            pages::render(&mut cx).await
+        }),
+    );
     respond(&console, &session, &location, page.await)
 }
 
@@ -172,11 +207,17 @@ async fn submit(
         ))
     } else if let Some(kind) = fields.path.strip_prefix("/changes/") {
         console
-            .limited(Box::pin(changes::plan(&console, &session, kind, &fields)))
+            .limited(
+                &session,
+                Box::pin(changes::plan(&console, &session, kind, &fields)),
+            )
             .await
     } else if fields.path == "/query" && fields.get("export").is_some() {
         home = Location::new("/query");
-        let file = console.limited(Box::pin(pages::query::export(&console, &session, &fields)));
+        let file = console.limited(
+            &session,
+            Box::pin(pages::query::export(&console, &session, &fields)),
+        );
         match file.await {
             Ok(file) => return file,
             Err(error) => Err(error),
@@ -184,7 +225,10 @@ async fn submit(
     } else if fields.path == "/query" {
         home = Location::new("/query");
         console
-            .limited(Box::pin(pages::query::run(&console, &session, &fields)))
+            .limited(
+                &session,
+                Box::pin(pages::query::run(&console, &session, &fields)),
+            )
             .await
     } else if fields.path == "/confirm" {
         match changes::confirm(&console, &session, peer, &fields).await {
@@ -234,7 +278,10 @@ async fn live_tail(State(console): State<Arc<Console>>, uri: Uri, headers: Heade
         location = location.with("cursor", cursor);
     }
 
-    let started = console.limited(Box::pin(tail::start(&console, &session, &location)));
+    let started = console.limited(
+        &session,
+        Box::pin(tail::start(&console, &session, &location)),
+    );
     started
         .await
         .unwrap_or_else(|error| tail::rejection(&error))

@@ -5,14 +5,15 @@
 //! the ID up with [`Sessions::resume`]. Sessions exist only in memory. If the broker requires no
 //! authentication, all browsers share one anonymous session.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use tailwater_client::SaslCredentials;
-use tailwater_service::ClientPool;
-use tokio::sync::Semaphore;
+use tailwater_security::ANONYMOUS;
+use tailwater_service::{Administrator, Budget, ClientPool};
 use tokio::time::{Instant, sleep};
 
 use crate::changes::Change;
@@ -21,11 +22,10 @@ use crate::lock;
 
 /// One permit for each Kafka client that sessions are using. The other services have their own, so
 /// that neither side can block the other.
-static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
+static CLIENTS_IN_USE: LazyLock<Budget> = LazyLock::new(|| Budget::new(512));
 
-/// Maximum sessions, in total and of one user. At a limit, the longest-idle one ends.
+/// Maximum sessions. At the limit, the longest-idle one of the user who has the most ends.
 const SESSIONS_MAX: usize = 256;
-const SESSIONS_PER_USER_MAX: usize = 16;
 const IDLE_MAX: Duration = Duration::from_mins(30);
 pub(crate) const LIFETIME_MAX: Duration = Duration::from_hours(12);
 /// Maximum unconfirmed changes, and maximum notices, per session. The oldest is dropped.
@@ -95,6 +95,10 @@ pub(crate) struct Identity {
 pub(crate) struct Session {
     /// The name with which the user signed in.
     pub(crate) user: Option<String>,
+    /// The name under which limits count this session: the user, or the owner of a delegation token.
+    pub(crate) principal: String,
+    /// Set if the user was an administrator at sign-in.
+    pub(crate) administrator: Option<Administrator>,
     pub(crate) credentials: Option<SaslCredentials>,
     pub(crate) csrf_token: String,
     /// The changes to the cluster that have been validated and await confirmation, by the ID in the
@@ -115,6 +119,8 @@ impl Session {
         let user = identity.as_ref().map(|identity| identity.user.clone());
         let credentials = identity.map(|identity| identity.credentials);
         Self {
+            principal: user.as_deref().unwrap_or(ANONYMOUS).to_owned(),
+            administrator: None,
             user,
             credentials,
             csrf_token: random_id(),
@@ -169,17 +175,15 @@ impl Sessions {
     pub(crate) fn start(&self, session: Session, now: Instant) -> String {
         let mut all = lock(&self.signed_in);
 
-        // Make room by evicting the longest-idle session. A user at the per-user limit loses one of
-        // their own sessions.
-        let is_own = |entry: &SessionEntry| entry.session.user == session.user;
-        let is_at_user_limit =
-            all.values().filter(|entry| is_own(entry)).count() >= SESSIONS_PER_USER_MAX;
-        if is_at_user_limit || all.len() >= SESSIONS_MAX {
-            let candidates = all
-                .iter()
-                .filter(|(_, entry)| !is_at_user_limit || is_own(entry));
-            let oldest = candidates.min_by_key(|(_, entry)| entry.last_used);
-            if let Some(id) = oldest.map(|(id, _)| id.clone()) {
+        if all.len() >= SESSIONS_MAX {
+            let mut counts = BTreeMap::<&str, usize>::new();
+            for entry in all.values() {
+                *counts.entry(&entry.session.principal).or_default() += 1;
+            }
+            let victim = all.iter().max_by_key(|(_, entry)| {
+                (counts[&*entry.session.principal], Reverse(entry.last_used))
+            });
+            if let Some(id) = victim.map(|(id, _)| id.clone()) {
                 all.remove(&id);
             }
         }
@@ -256,18 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn one_user_cannot_evict_the_sessions_of_others() {
+    fn greedy_users_cannot_evict_the_sessions_of_others() {
         let sessions = Sessions::new(true);
         let now = Instant::now();
         let first = sessions.start(session("first"), now);
-        for _ in 0..SESSIONS_MAX {
-            sessions.start(session("greedy"), now + Duration::from_secs(1));
+        for number in 0..2 * SESSIONS_MAX {
+            let greedy = session(&(number % 32).to_string());
+            sessions.start(greedy, now + Duration::from_secs(1));
         }
         assert!(sessions.resume(&first, now).is_some());
-        assert_eq!(lock(&sessions.signed_in).len(), SESSIONS_PER_USER_MAX + 1);
-        for user in 0..SESSIONS_MAX {
-            sessions.start(session(&user.to_string()), now);
-        }
         assert_eq!(lock(&sessions.signed_in).len(), SESSIONS_MAX);
     }
 

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use maud::html;
 use tailwater_security::escape;
 use tailwater_service::{
-    BEARER, Peer, SignInSource, header_text, limit_key, sasl_credentials, token_subject,
+    Administrator, BEARER, ConnectionPermit, Peer, SignInSource, header_text, limit_key,
+    sasl_credentials, token_subject,
 };
 use tokio::time::Instant;
 
@@ -31,10 +32,23 @@ pub(crate) async fn show(State(console): State<Arc<Console>>, uri: Uri) -> Respo
     }
 }
 
+/// Connects with a new session's credentials, and records whose they are.
+async fn identify(console: &Console, session: &mut Session) -> Result<()> {
+    let mut client = console.connect(session).await?;
+    if let Some(owner) = client.token_owner() {
+        owner.clone_into(&mut session.principal);
+    }
+    if Administrator::is_user_of(&mut client).await == Some(true) {
+        session.administrator = Some(Administrator::new(&session.principal));
+    }
+    Ok(())
+}
+
 /// Checks the submitted credentials with the broker, and starts a session if they are valid.
 pub(crate) async fn submit(
     State(console): State<Arc<Console>>,
     Extension(Peer(client)): Extension<Peer>,
+    Extension(permit): Extension<ConnectionPermit>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
@@ -54,6 +68,7 @@ pub(crate) async fn submit(
     // Throttle guessing. After repeated failures for this name, attempts wait for their turn and
     // run one at a time. The attempt is counted as a failure in advance, and withdrawn below if it
     // succeeds.
+    permit.set_signing_in();
     let source = SignInSource::new(client, &headers);
     let turn = console.sign_in_attempts.wait_for_turn(source, &user).await;
     console
@@ -62,7 +77,7 @@ pub(crate) async fn submit(
     drop(turn);
 
     // Check the credentials by connecting to the broker with them.
-    let session = Session::new(Some(Identity {
+    let mut session = Session::new(Some(Identity {
         user: user.clone(),
         credentials,
     }));
@@ -70,7 +85,7 @@ pub(crate) async fn submit(
         .sign_ins
         .acquire(&limit_key(client).to_string(), 1)
         .await;
-    if let Err(error) = console.connect(&session).await.map_err(ConsoleError::from) {
+    if let Err(error) = identify(&console, &mut session).await {
         let reason = escape::one_line(&error.to_string());
         tracing::warn!(user, %client, reason, "console sign-in failed");
         return if error.is_authentication_failure() {

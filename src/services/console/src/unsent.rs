@@ -1,47 +1,31 @@
 //! Limits the memory of responses that clients have not read yet, so that slow readers of large
 //! pages cannot exhaust it.
 //!
-//! The middleware [`charge`] takes one semaphore permit for each byte of a large response, and ties
-//! the permits to the body's buffer.
-
-use std::sync::Arc;
+//! [`charge`] takes one permit of the user's share for each byte of a large response, and ties the
+//! permits to the body's buffer.
 
 use axum::body::{Body, HttpBody as _, to_bytes};
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tailwater_service::{Quota, with_permit};
 
 use crate::error::ConsoleError;
 
 /// Maximum total size of unsent large responses. Further ones are replaced with status 503.
 pub(crate) const UNSENT_BYTES_MAX: usize = 128 << 20;
 /// Responses up to this size are always sent. The connection limit bounds their memory.
-const SMALL_BYTES_MAX: u32 = 128 << 10;
-
-/// A body that holds its share of the budget until the server has written or dropped its last byte.
-struct ChargedBody {
-    bytes: Box<[u8]>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl AsRef<[u8]> for ChargedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
+const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// Charges a response to `budget`, which has one permit per byte. Streamed responses (the live
 /// tails of topics) are not charged: their size is unknown, and they have their own limit.
-pub(crate) async fn charge(State(budget): State<Arc<Semaphore>>, response: Response) -> Response {
+pub(crate) async fn charge(budget: &Quota, owner: String, response: Response) -> Response {
     let size = response.body().size_hint().exact().unwrap_or(0);
-    let size = u32::try_from(size).unwrap_or(u32::MAX);
+    let size = usize::try_from(size).unwrap_or(usize::MAX);
     if size <= SMALL_BYTES_MAX {
         return response;
     }
 
-    let Ok(permit) = budget.try_acquire_many_owned(size) else {
+    let Some(permit) = budget.try_acquire_many(owner, size) else {
         let message = ConsoleError::Busy("memory for large pages").to_string();
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
@@ -51,10 +35,9 @@ pub(crate) async fn charge(State(budget): State<Arc<Semaphore>>, response: Respo
     let Ok(bytes) = to_bytes(body, UNSENT_BYTES_MAX).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
-    let body = Bytes::from_owner(ChargedBody {
-        bytes: Vec::from(bytes).into_boxed_slice(),
-        _permit: permit,
-    });
+    let mut bytes = Vec::from(bytes);
+    bytes.shrink_to_fit();
+    let body = with_permit(bytes, permit);
     Response::from_parts(parts, Body::from(body))
 }
 
@@ -67,10 +50,10 @@ mod tests {
     #[test]
     fn rejects_large_responses_until_earlier_ones_are_sent() {
         const LARGE: usize = 1 << 20;
-        let budget = Arc::new(Semaphore::new(LARGE));
+        let budget = Quota::new(3 * LARGE);
         let respond = |size| {
             let response = vec![0_u8; size].into_response();
-            let charged = charge(State(Arc::clone(&budget)), response);
+            let charged = charge(&budget, String::new(), response);
             charged.now_or_never().unwrap()
         };
         let unsent = to_bytes(respond(LARGE).into_body(), LARGE).now_or_never();

@@ -70,7 +70,7 @@ impl Captures {
         Self {
             secrets,
             has_registry,
-            requests: Budget::with_share(REQUESTS_MAX, REQUESTS_PER_JOB_MAX),
+            requests: Budget::new(REQUESTS_MAX).with_owner_max(REQUESTS_PER_JOB_MAX),
         }
     }
 

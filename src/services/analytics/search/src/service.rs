@@ -36,7 +36,6 @@ use crate::store::IndexStore;
 
 /// The maximum number of concurrent searches. Further requests get status 503.
 const SEARCHES_MAX: usize = 32;
-const SEARCHES_PER_USER_MAX: usize = 16;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// The lag, in offsets, from which a running index causes a warning. An index of a busy topic
 /// always lags a little.
@@ -69,7 +68,7 @@ pub struct SearchService {
     pub(crate) config: SearchConfig,
     pub(crate) store: Arc<IndexStore>,
     pub(crate) embedders: EmbedderLoader,
-    searches: Quota<String>,
+    searches: Quota,
 }
 
 impl SearchService {
@@ -79,7 +78,7 @@ impl SearchService {
         Arc::new(Self {
             store: Arc::new(IndexStore::new(config.directory.clone())),
             embedders: EmbedderLoader::new(&config),
-            searches: Quota::new(SEARCHES_MAX, SEARCHES_PER_USER_MAX),
+            searches: Quota::new(SEARCHES_MAX),
             config,
         })
     }
@@ -179,7 +178,7 @@ struct Search<'a> {
     caller: Caller,
     request: SearchRequest,
     started: Instant,
-    permit: Arc<QuotaPermit<String>>,
+    permit: Arc<QuotaPermit>,
 }
 
 impl Search<'_> {

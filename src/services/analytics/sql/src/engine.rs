@@ -50,11 +50,11 @@ const EXIT_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct QueryEngine {
     pub(crate) config: SqlConfig,
     /// The followed queries. They never end, so they take no slots.
-    followed: Quota<String>,
+    followed: Quota,
     threads: usize,
     slots: QuerySlots,
     /// The number of [`RunningQuery`]s that each principal holds.
-    open: Quota<String>,
+    open: Quota,
     workers: Arc<ProcessPool>,
     types: TypeCache,
     finished: Family<[(&'static str, &'static str); 1], Counter>,
@@ -72,7 +72,7 @@ pub(crate) struct RunningQuery<T> {
     /// The memory of the latest item. It stays reserved until the caller asks for the next item.
     item_memory: Option<MemoryReservation>,
     outcome: JoinHandle<QueryResult<()>>,
-    _open: QuotaPermit<String>,
+    _open: QuotaPermit,
 }
 
 impl<T> RunningQuery<T> {
@@ -113,7 +113,7 @@ struct Supervisor<T> {
     caller: Caller,
     principal: String,
     /// The permit of a followed query, which takes no slot.
-    followed: Option<QuotaPermit<String>>,
+    followed: Option<QuotaPermit>,
     statistics: Arc<Mutex<QueryStatistics>>,
     output: mpsc::Sender<(T, MemoryReservation)>,
 }
@@ -293,7 +293,7 @@ impl QueryEngine {
                 .map_or(1, usize::from)
                 .min(THREADS_PER_QUERY_MAX),
             slots: QuerySlots::new(),
-            followed: Quota::new(FOLLOWED_MAX, FOLLOWED_PER_USER_MAX),
+            followed: Quota::new(FOLLOWED_MAX).with_owner_max(FOLLOWED_PER_USER_MAX),
             // `admit_request` limits the open requests while memory is short.
             open: Quota::unlimited(),
             workers: ProcessPool::new(config.worker.service),

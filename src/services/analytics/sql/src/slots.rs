@@ -27,7 +27,7 @@ const PAUSED_PER_USER_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct QuerySlots {
-    permits: Quota<String>,
+    permits: Quota,
     freed: Notify,
     pub(crate) running: Gauge,
     /// The paused queries, oldest first.
@@ -44,13 +44,13 @@ struct PausedQuery {
 /// A query's place among the running ones.
 pub(crate) struct QuerySlot<'a> {
     slots: &'a QuerySlots,
-    permit: Option<QuotaPermit<String>>,
+    permit: Option<QuotaPermit>,
 }
 
 impl QuerySlot<'_> {
     pub(crate) fn is_background(&self) -> bool {
         let permit = self.permit.as_ref();
-        permit.is_some_and(|permit| permit.units_of_key() > FOREGROUND_PER_USER_MAX)
+        permit.is_some_and(|permit| permit.units_of_owner() > FOREGROUND_PER_USER_MAX)
     }
 }
 
@@ -66,7 +66,7 @@ impl Drop for QuerySlot<'_> {
 impl QuerySlots {
     pub(crate) fn new() -> Self {
         Self {
-            permits: Quota::new(RUNNING_MAX, RUNNING_PER_USER_MAX),
+            permits: Quota::new(RUNNING_MAX).with_owner_max(RUNNING_PER_USER_MAX),
             freed: Notify::new(),
             running: Gauge::default(),
             paused: Mutex::default(),
@@ -93,7 +93,7 @@ impl QuerySlots {
 
             // Keep the permit only if it is the principal's first, or if the shared limit has room.
             let permit = permit
-                .filter(|permit| permit.units_of_key() == 1 || self.running.get() < SHARED_MAX);
+                .filter(|permit| permit.units_of_owner() == 1 || self.running.get() < SHARED_MAX);
             if permit.is_some() {
                 self.running.inc();
                 return QuerySlot {

@@ -46,7 +46,7 @@ impl Transforms {
     pub fn new(service: &'static str) -> Self {
         Self {
             service,
-            checks: Budget::with_share(CHECKS_MAX, 1),
+            checks: Budget::new(CHECKS_MAX).with_owner_max(1),
         }
     }
 

@@ -135,9 +135,10 @@ async fn upgrade(mut setup: Setup) -> (Service, TcpStream, TokioIo<hyper::upgrad
 async fn upgraded_connection_counts_until_its_reader_stalls() {
     let mut setup = Setup::anonymous();
     setup.timeouts.write = SHORT;
-    setup.options.connections_max = 1;
+    setup.options.connections_max = 2;
     let (service, _client, mut upgraded) = upgrade(setup).await;
-    assert_eq!(read_to_end(service.send("").await).await, "");
+    // The other connection is in the reserve, which an ordinary user does not get.
+    assert_eq!(service.status("GET /", "").await, 503);
     let mut endless = tokio::io::repeat(0);
     let timed_out = std::io::ErrorKind::TimedOut;
     assert_eq!(

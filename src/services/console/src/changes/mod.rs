@@ -390,18 +390,21 @@ async fn apply_and_log(
     Peer(client): Peer,
     change: Change,
 ) -> Result<Location> {
-    let result = console.limited(Box::pin(async {
-        let connected = console.connect(&session).await?;
-        apply::apply(&console, &session, connected, &change)
-            .await
-            .map_err(|error| {
-                if error.is_outcome_unknown() {
-                    ConsoleError::Incomplete(error.to_string())
-                } else {
-                    error
-                }
-            })
-    }));
+    let result = console.limited(
+        &session,
+        Box::pin(async {
+            let connected = console.connect(&session).await?;
+            apply::apply(&console, &session, connected, &change)
+                .await
+                .map_err(|error| {
+                    if error.is_outcome_unknown() {
+                        ConsoleError::Incomplete(error.to_string())
+                    } else {
+                        error
+                    }
+                })
+        }),
+    );
 
     // A change that timed out may still have been applied.
     let result = result.await.map_err(|error| match error {

@@ -42,8 +42,7 @@ async fn clients_of(
     gateway.authorization = session.credentials.as_ref().and_then(authorization);
     gateway.timeout = Some(TIMEOUT);
 
-    let user = session.user.as_deref().unwrap_or_default();
-    let called = WorkerPool::Calls.run(user, move |_| {
+    let called = WorkerPool::Calls.run(&session.principal, move |_| {
         gateway.call(Method::GET, &path, String::new())
     });
     Ok(called.await??)

@@ -15,13 +15,14 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio, TopicPartition};
 use tailwater_schema::RecordDecoder;
+use tailwater_service::QuotaPermit;
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use super::filter::Filter;
 use super::{cursor_of, encode_cursor, render, selected_partitions};
-use crate::context::{Console, UserPermit};
+use crate::context::Console;
 use crate::error::{ConsoleError, Result};
 use crate::kafka;
 use crate::location::Location;
@@ -47,7 +48,7 @@ struct Tail {
     pause: Duration,
     /// The limit, shared by all tails, on how many hold a poll's records in memory at once.
     polls: Arc<Semaphore>,
-    _permit: UserPermit,
+    _permit: QuotaPermit,
 }
 
 /// Opens a consumer as the session's user, and returns the stream of its events.
@@ -57,7 +58,7 @@ pub(crate) async fn start(
     location: &Location,
 ) -> Result<Response> {
     console.check_shows_messages()?;
-    let permit = console.tails.try_acquire(session.user.clone());
+    let permit = console.tails.try_acquire(session.principal.clone());
     let permit = permit.ok_or(ConsoleError::Busy("live tails"))?;
 
     // Start each partition at the browser's cursor, or else at its end.

@@ -21,10 +21,8 @@ use crate::error::{Failure, Result};
 use crate::worker::{LinkId, WorkerEvent};
 
 const LINKS_MAX: usize = 16_384;
-const USER_LINKS_MAX: usize = 4096;
-/// The limits on links that have their own Kafka client, in total and for one user.
+/// The limit on links that have their own Kafka client.
 const OWN_CLIENTS_MAX: usize = 1024;
-const USER_OWN_CLIENTS_MAX: usize = 256;
 
 /// One instance of the gateway.
 pub(crate) struct Gateway {
@@ -34,11 +32,11 @@ pub(crate) struct Gateway {
     /// The fetches that the receivers of streams share.
     pub(crate) feeds: Arc<Feeds>,
     /// The quota of links, by principal.
-    pub(crate) links: Quota<String>,
+    pub(crate) links: Quota,
     /// The quota of receivers on queues, each of which has its own Kafka connections.
-    pub(crate) queue_receivers: Quota<String>,
+    pub(crate) queue_receivers: Quota,
     /// The quota of senders that are resending records, which also needs separate connections.
-    pub(crate) resends: Quota<String>,
+    pub(crate) resends: Quota,
     pub(crate) open_links: Gauge,
     pub(crate) rejected_messages: Counter,
     pub(crate) failed_settlements: Counter,
@@ -67,9 +65,9 @@ impl Gateway {
                 gauge("shared_fetches", "Fetches that stream receivers share"),
                 counter("fallback_fetches", "Fetches for a single stream receiver"),
             ),
-            links: Quota::new(LINKS_MAX, USER_LINKS_MAX),
-            queue_receivers: Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX),
-            resends: Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX),
+            links: Quota::new(LINKS_MAX),
+            queue_receivers: Quota::new(OWN_CLIENTS_MAX),
+            resends: Quota::new(OWN_CLIENTS_MAX),
             open_links: gauge("links", "Attached links"),
             rejected_messages: counter(
                 "rejected_messages",
@@ -107,7 +105,7 @@ impl Peer {
 /// Reserves memory for `principal`, or fails if the user has reached its limit.
 pub(crate) fn reserve(principal: &str, bytes: usize) -> Result<MemoryReservation> {
     let reserved = reserve_memory(principal, bytes);
-    reserved.map_err(|_| Failure::limit("memory for one user (an eighth of --services-memory)"))
+    reserved.map_err(|_| Failure::limit("memory for one user (its share of --services-memory)"))
 }
 
 /// Changes a reservation to `bytes`. The old amount is released before the new one is reserved.

@@ -53,9 +53,8 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
     let handshake = timeout(HANDSHAKE_TIMEOUT.min(gateway.idle_timeout), handshake).await;
     match handshake.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok((caller, first_frame)) => {
-            // Exempt the connection from the listener's eviction and idle timeout, because AMQP has
-            // its own heartbeats. Then count it against its user's limit.
-            permit.set_busy(true);
+            // Exempt the connection from the listener's idle timeout, because AMQP has its own
+            // heartbeats. Then count it as its user's.
             permit.keep_open();
             let served = async {
                 permit.assign(&caller)?;
@@ -72,7 +71,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         }
         Err(error) => tracing::debug!(%address, %error, "AMQP handshake failed"),
     }
-    permit.set_busy(false);
+    permit.set_idle();
 
     // Read until the client closes its side. Closing with unread input would reset the connection,
     // and the client could miss the error.

@@ -10,12 +10,12 @@ use futures_util::future::BoxFuture;
 use tailwater_client::{DecodePermits, DecodeQueue, Fetched, Record, Undecodable};
 use tailwater_service::Budget;
 
-/// The limit on batches that are being decoded: three in total, and one for each principal. Waiting
-/// principals therefore take turns.
-static THREADS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(3, 1));
+/// The limit on batches that are being decoded: one for each principal, and three in total besides
+/// an administrator's. Waiting principals therefore take turns.
+static THREADS: LazyLock<Budget> = LazyLock::new(|| Budget::new(4).with_owner_max(1));
 /// The limit on decoded batches whose records no other memory limit counts yet: 16 in total, and
 /// two for each principal.
-static RECORDS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(16, 2));
+static RECORDS: LazyLock<Budget> = LazyLock::new(|| Budget::new(16).with_owner_max(2));
 
 /// The queue of the principal with this name.
 struct PrincipalQueue(String);

@@ -21,7 +21,6 @@ use crate::feed::{Feed, FeedKey};
 use crate::{FeedError, Subscription};
 
 const FEEDS_MAX: usize = 256;
-const USER_FEEDS_MAX: usize = 64;
 const FALLBACKS_MAX: usize = 64;
 const RING_BYTES_MAX: usize = 4 << 20;
 /// The memory for the chunks of feeds. The chunks of fallback fetches have the same amount again.
@@ -33,7 +32,7 @@ const CHUNKS_BYTES_MAX: usize = 256 << 20;
 pub struct Feeds {
     running: Mutex<HashMap<FeedKey, Arc<Feed>>>,
     /// The limit on running feeds, by principal.
-    quota: Quota<String>,
+    quota: Quota,
     shared_fetches: Gauge,
     pub(crate) fallback_fetches: Counter,
     /// The limit on concurrent fallback fetches.
@@ -49,7 +48,7 @@ impl Feeds {
     pub fn new(shared_fetches: Gauge, fallback_fetches: Counter) -> Arc<Self> {
         Arc::new(Self {
             running: Mutex::default(),
-            quota: Quota::new(FEEDS_MAX, USER_FEEDS_MAX),
+            quota: Quota::new(FEEDS_MAX),
             shared_fetches,
             fallback_fetches,
             fallbacks: Budget::new(FALLBACKS_MAX),

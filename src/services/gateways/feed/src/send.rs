@@ -39,7 +39,7 @@ pub type Outcome = Result<RecordMetadata, Error>;
 /// # Errors
 /// Fails like [`Caller::producer`], and has then written nothing.
 pub async fn send_records(
-    own_clients: &Quota<String>,
+    own_clients: &Quota,
     caller: &Caller,
     topic: &Arc<str>,
     records: &[Outgoing],

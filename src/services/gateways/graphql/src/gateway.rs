@@ -34,7 +34,7 @@ pub(crate) struct Gateway {
     /// The subscriptions to topics, with their limits and the signal for shutdown.
     pub(crate) streams: Arc<Streams>,
     /// Each user's quota of requests that have a Kafka client of their own.
-    pub(crate) own_clients: Quota<String>,
+    pub(crate) own_clients: Quota,
     pub(crate) failed_operations: Counter,
     operations: Counter,
     threads: Budget,
@@ -58,7 +58,7 @@ impl Gateway {
             own_clients: own_clients(),
             failed_operations,
             operations,
-            threads: Budget::with_share(THREADS_MAX, USER_THREADS_MAX),
+            threads: Budget::new(THREADS_MAX).with_owner_max(USER_THREADS_MAX),
             registry,
         }
     }

@@ -47,7 +47,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         auth: ConnectionAuth::default(),
         calls: Mutex::default(),
         client: Mutex::default(),
-        user_calls: Quota::new(usize::MAX, USER_CALLS_MAX),
+        user_calls: Quota::unlimited().with_owner_max(USER_CALLS_MAX),
         first_sender: OnceLock::new(),
         hasher: RandomState::new(),
         gate: Arc::default(),
@@ -73,15 +73,15 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
 struct Connection {
     gateway: Arc<Gateway>,
     address: IpAddr,
-    /// The connection's place in the server's connection limit. Unless it is marked busy, the
-    /// server may evict the connection to make room for another.
+    /// The connection's place in the server's connection limit. Unless it is assigned to a user,
+    /// the server may evict the connection for any new one.
     permit: ConnectionPermit,
     auth: ConnectionAuth,
     /// The number of [`Call`]s in progress. A connection without calls can be evicted.
     calls: Mutex<usize>,
     /// The user of the latest call, and its entry in the list of clients.
     client: Mutex<Option<(String, Arc<ConnectedClient>)>>,
-    user_calls: Quota<String>,
+    user_calls: Quota,
     /// A hash of the first call's credentials and client address. A call with a different hash
     /// makes the connection shared.
     first_sender: OnceLock<u64>,
@@ -145,8 +145,8 @@ impl Connection {
         // Limit the unauthenticated calls of each address, to a single one while memory is short.
         let permit = gateway
             .unauthenticated_calls
-            .try_acquire(limit_key(address));
-        let permit = permit.filter(|permit| permit.units_of_key() == 1 || !is_memory_short());
+            .try_acquire(limit_key(address).to_string());
+        let permit = permit.filter(|permit| permit.units_of_owner() == 1 || !is_memory_short());
         let permit = permit.ok_or_else(|| too_many("unauthenticated calls"))?;
 
         // Health checks need no credentials.
@@ -214,12 +214,10 @@ impl Connection {
         }
         let memory = reserve(&principal, CALL_BYTES + unread_bytes)?;
 
-        // The first call in progress assigns the connection to its user, and protects it from
-        // eviction.
+        // The first call in progress assigns the connection to its user.
         let mut calls = lock(&self.calls);
         if *calls == 0 {
             self.permit.assign(&caller).map_err(to_status)?;
-            self.permit.set_busy(true);
         }
         *calls += 1;
 
@@ -285,7 +283,7 @@ pub(crate) struct Call {
     pub(crate) client: Arc<ConnectedClient>,
     connection: Arc<Connection>,
     _memory: MemoryReservation,
-    _permit: Option<QuotaPermit<String>>,
+    _permit: Option<QuotaPermit>,
 }
 
 impl Call {
@@ -299,7 +297,7 @@ impl Drop for Call {
         let mut calls = lock(&self.connection.calls);
         *calls -= 1;
         if *calls == 0 {
-            self.connection.permit.set_busy(false);
+            self.connection.permit.set_idle();
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The state that all calls of the gRPC gateway share, which is their limits and metrics, and the
 //! mapping of request paths to methods.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
@@ -25,11 +24,11 @@ pub(crate) struct Gateway {
     /// The subscriptions to topics, with their limits and the signal for shutdown.
     pub(crate) streams: Arc<Streams>,
     /// The quota of calls that have their own Kafka client.
-    pub(crate) own_clients: Quota<String>,
+    pub(crate) own_clients: Quota,
     /// The calls that wait for authentication or a health check. There is only a limit for each
     /// address, because a total limit would let strangers lock users out.
-    pub(crate) unauthenticated_calls: Quota<IpAddr>,
-    pub(crate) health_watchers: Quota<IpAddr>,
+    pub(crate) unauthenticated_calls: Quota,
+    pub(crate) health_watchers: Quota,
     calls: Family<[(&'static str, String); 2], Counter>,
 }
 
@@ -39,8 +38,9 @@ impl Gateway {
             streams: Streams::new(&context),
             context,
             own_clients: own_clients(),
-            unauthenticated_calls: Quota::new(usize::MAX, ADDRESS_UNAUTHENTICATED_CALLS_MAX),
-            health_watchers: Quota::new(WATCHERS_MAX, ADDRESS_WATCHERS_MAX),
+            unauthenticated_calls: Quota::unlimited()
+                .with_owner_max(ADDRESS_UNAUTHENTICATED_CALLS_MAX),
+            health_watchers: Quota::new(WATCHERS_MAX).with_owner_max(ADDRESS_WATCHERS_MAX),
             calls: Family::default(),
         };
         gateway.context.register_metric(

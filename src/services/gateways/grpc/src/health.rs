@@ -63,7 +63,9 @@ pub(crate) async fn watch(
     request: Request,
 ) -> Result<Response, Status> {
     let is_known = names_known_service(request).await?;
-    let permit = gateway.health_watchers.try_acquire(limit_key(address));
+    let permit = gateway
+        .health_watchers
+        .try_acquire(limit_key(address).to_string());
     let permit = permit.ok_or_else(|| too_many("health watchers"))?;
 
     // Poll the status, and yield it when it differs from the last one sent. The stream's state

@@ -42,7 +42,7 @@ pub(crate) struct ApplyWorkers {
     /// The addresses of the brokers and of the other services.
     peers: Peers,
     pool: Arc<ProcessPool>,
-    requests: Quota<String>,
+    requests: Quota,
 }
 
 impl ApplyWorkers {
@@ -50,7 +50,7 @@ impl ApplyWorkers {
         Self {
             peers,
             pool: ProcessPool::new("http"),
-            requests: Quota::new(REQUESTS_MAX, REQUESTS_PER_USER_MAX),
+            requests: Quota::new(REQUESTS_MAX).with_owner_max(REQUESTS_PER_USER_MAX),
         }
     }
 }

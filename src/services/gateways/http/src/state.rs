@@ -19,12 +19,12 @@ pub(crate) struct HttpState {
     pub(crate) metrics: Metrics,
     /// The quota of requests that have their own Kafka client. A read counts until its response has
     /// been sent.
-    pub(crate) readers: Quota<String>,
+    pub(crate) readers: Quota,
     pub(crate) idempotency: Idempotency,
     pub(crate) apply: ApplyWorkers,
     pub(crate) streams: Arc<Streams>,
     /// The memory for the write buffers of WebSockets, in bytes.
-    pub(crate) websocket_memory: Quota<String>,
+    pub(crate) websocket_memory: Quota,
     registry: Option<RegistryClient>,
 }
 
@@ -40,7 +40,7 @@ impl HttpState {
             idempotency: Idempotency::new(metrics.clone()),
             apply: ApplyWorkers::new(peers),
             streams: Streams::new(context),
-            websocket_memory: Quota::new(WEBSOCKET_BYTES_MAX, WEBSOCKET_BYTES_MAX / 2),
+            websocket_memory: Quota::new(WEBSOCKET_BYTES_MAX),
             metrics,
             registry,
         }

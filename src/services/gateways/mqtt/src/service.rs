@@ -8,13 +8,11 @@ use std::io;
 use std::sync::Arc;
 
 use axum::extract::{State, WebSocketUpgrade};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
 use serde_json::Value;
-use tailwater_service::{
-    ConnectionPermit, Peer, ServerOptions, ServiceContext, ServiceError, Socket, is_memory_short,
-};
+use tailwater_service::{ConnectionPermit, Peer, ServerOptions, ServiceContext, Socket};
 use tailwater_service_host::{
     BoxFuture, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
 };
@@ -130,10 +128,6 @@ async fn upgrade(
     Extension(permit): Extension<ConnectionPermit>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
-    if is_memory_short() {
-        return ServiceError::Busy("memory (--services-memory)").into_response();
-    }
-
     let upgrade = upgrade
         .protocols(["mqtt", "mqttv3.1"])
         .read_buffer_size(2 << 10)
@@ -141,7 +135,9 @@ async fn upgrade(
         .max_write_buffer_size(64 << 10)
         .max_frame_size(2 * PACKET_BYTES_MAX)
         .max_message_size(2 * PACKET_BYTES_MAX);
-    upgrade.on_upgrade(move |socket| {
-        connection::serve(gateway, Transport::websocket(socket), address, permit)
+    upgrade.on_upgrade(move |socket| async move {
+        let transport = Transport::websocket(socket);
+        let served = connection::serve(gateway, transport, address, permit.clone());
+        permit.serve(Box::pin(served)).await;
     })
 }

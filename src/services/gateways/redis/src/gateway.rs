@@ -22,7 +22,6 @@ use crate::stream::LengthCache;
 use crate::transaction::single_batch_producer;
 
 const RESENDERS_MAX: usize = 256;
-const USER_RESENDERS_MAX: usize = 64;
 
 /// Handles to the metrics, whose meanings are in [`Metrics::register`].
 #[derive(Default)]
@@ -92,7 +91,7 @@ pub(crate) struct Gateway {
     pub(crate) consumers: Pool<Consumer<Tokio>>,
     pub(crate) producers: Pool<Producer<Tokio>>,
     /// The quota of connections that resend the records of a rejected batch.
-    pub(crate) resenders: Quota<String>,
+    pub(crate) resenders: Quota,
     pub(crate) next_client_id: AtomicI64,
     /// The *feeds*: fetches of a topic that all subscribers with the same credentials share.
     feeds: Arc<Feeds>,
@@ -114,7 +113,7 @@ impl Gateway {
             lengths: LengthCache::default(),
             consumers: Pool::new(Consumer::new),
             producers: Pool::new(single_batch_producer),
-            resenders: Quota::new(RESENDERS_MAX, USER_RESENDERS_MAX),
+            resenders: Quota::new(RESENDERS_MAX),
             next_client_id: AtomicI64::new(1),
         }
     }

@@ -9,8 +9,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tailwater_client::{Client, Tokio};
-use tailwater_service::{Budget, Caller, LoginId, ServiceError, lock};
-use tokio::sync::OwnedSemaphorePermit;
+use tailwater_service::{Budget, BudgetPermit, Caller, LoginId, ServiceError, lock};
 use tokio::time::timeout;
 
 use crate::error::Result;
@@ -37,22 +36,22 @@ pub(crate) struct Pool<T> {
 pub(crate) struct Lease<T> {
     pub(crate) client: T,
     login: LoginId,
-    _permits: [OwnedSemaphorePermit; 2],
+    _permit: BudgetPermit,
 }
 
 impl<T> Pool<T> {
     pub(crate) fn new(create: fn(Client<Tokio>) -> T) -> Self {
         Self {
             create,
-            leases: Budget::with_share(LEASES_MAX, USER_LEASES_MAX),
+            leases: Budget::new(LEASES_MAX).with_owner_max(USER_LEASES_MAX),
             idle: Mutex::default(),
         }
     }
 
     /// Returns a client with the caller's credentials.
     pub(crate) async fn acquire(&self, caller: &Caller) -> Result<Box<Lease<T>>> {
-        let permits = timeout(QUEUE_TIMEOUT, self.leases.acquire(&caller.principal(), 1)).await;
-        let permits = permits.map_err(|_| ServiceError::Busy("Kafka clients"))?;
+        let permit = timeout(QUEUE_TIMEOUT, self.leases.acquire(&caller.principal(), 1)).await;
+        let permit = permit.map_err(|_| ServiceError::Busy("Kafka clients"))?;
 
         let login = caller.login_id();
         let client = match self.take_idle(login) {
@@ -62,7 +61,7 @@ impl<T> Pool<T> {
         Ok(Box::new(Lease {
             client,
             login,
-            _permits: permits,
+            _permit: permit,
         }))
     }
 

@@ -9,6 +9,9 @@ use tailwater_service::Budget;
 
 use crate::planner::Command;
 
+/// The maximum weight of all queued writes. The writer's queue has room for that many, so writes
+/// wait here, where principals take turns.
+const QUEUED_WEIGHT_MAX: usize = 1024;
 /// The maximum total weight of a principal's queued writes. A small registration weighs 1.
 const WRITE_WEIGHT_MAX: usize = 256;
 /// The weight of a command that needs a transaction of its own, which is any command but a
@@ -22,8 +25,7 @@ pub(super) struct WriteQuotas(Budget);
 
 impl Default for WriteQuotas {
     fn default() -> Self {
-        // The total is effectively unlimited, because the queue has a limit of its own.
-        Self(Budget::with_share(1 << 24, WRITE_WEIGHT_MAX))
+        Self(Budget::new(QUEUED_WEIGHT_MAX).with_owner_max(WRITE_WEIGHT_MAX))
     }
 }
 

@@ -48,8 +48,7 @@ use crate::error::{ErrorKind, QueryResult};
 
 /// The version that clients see. They choose their catalog queries by it.
 pub(crate) const SERVER_VERSION: &str = "16.6";
-/// The maximum number of open connections. At the limit, a new connection replaces an
-/// unauthenticated one, or else is closed at once.
+/// The maximum number of open connections, which a [`ConnectionTable`] shares among the users.
 const CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_PER_ADDRESS_MAX: usize = 128;
 /// Time allowed for TLS and authentication.
@@ -117,13 +116,16 @@ pub(crate) async fn serve(
         let server = Arc::clone(&server);
         connections.spawn(async move {
             let address = client.ip().to_canonical();
-            let served = tokio::select! {
-                served = Box::pin(server.serve_connection(stream, address, &permit)) => served,
-                () = permit.evicted() => Err(io::Error::other("evicted at the connection limit")),
+            let served = async {
+                let served = tokio::select! {
+                    served = Box::pin(server.serve_connection(stream, address, &permit)) => served,
+                    () = permit.evicted() => Err(io::Error::other("evicted for another client")),
+                };
+                if let Err(error) = served {
+                    tracing::debug!(%client, %error, "PostgreSQL connection failed");
+                }
             };
-            if let Err(error) = served {
-                tracing::debug!(%client, %error, "PostgreSQL connection failed");
-            }
+            permit.serve(served).await;
         });
     }
 }
@@ -161,10 +163,6 @@ impl PostgresServer {
             .await;
             let caller = authenticated
                 .map_err(|_| ErrorKind::Protocol.error("authentication timed out"))??;
-
-            // Protect the connection from eviction. A session has state, so its client could not
-            // simply reconnect.
-            permit.set_busy(true);
 
             // Count the connection against the user's share of the connections.
             permit.assign(&caller)?;

@@ -145,8 +145,8 @@ impl Views {
     pub(crate) fn new(engine: Arc<QueryEngine>) -> Self {
         Self {
             engine,
-            local_lookups: Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX),
-            forwarded_lookups: Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX),
+            local_lookups: Budget::new(LOOKUPS_MAX).with_owner_max(LOOKUPS_PER_USER_MAX),
+            forwarded_lookups: Budget::new(LOOKUPS_MAX).with_owner_max(LOOKUPS_PER_USER_MAX),
         }
     }
 

@@ -190,7 +190,7 @@ impl IncomingLink {
 
         let overhead = 2 * (size_of::<Publication>() + record.headers.len() * size_of::<Header>());
         let memory = reserve(principal, message.len() + overhead)?;
-        self.is_memory_high = memory.units_of_key() > USER_BYTES_SOFT_MAX;
+        self.is_memory_high = memory.units_of_owner() > USER_BYTES_SOFT_MAX;
         self.unwritten += 1;
         self.unwritten_bytes += memory.units();
 

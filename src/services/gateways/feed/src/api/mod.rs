@@ -17,11 +17,10 @@ pub mod write;
 use tailwater_service::Quota;
 
 const OWN_CLIENTS_MAX: usize = 256;
-const USER_OWN_CLIENTS_MAX: usize = 64;
 
 /// Creates a gateway's limit, by principal, on the requests that open a Kafka client of their own
 /// instead of using a pooled one.
 #[must_use]
-pub fn own_clients() -> Quota<String> {
-    Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX)
+pub fn own_clients() -> Quota {
+    Quota::new(OWN_CLIENTS_MAX)
 }

@@ -24,8 +24,7 @@ use crate::{
     Event, FeedError, Feeds, Position, RETRY_PAUSE, Render, Start, Subscriber, Subscription,
 };
 
-const SUBSCRIBERS_MAX: usize = 10_000;
-const USER_SUBSCRIBERS_MAX: usize = 8_000;
+const SUBSCRIBERS_MAX: usize = 15_000;
 /// The time for which a request waits for the brokers before its response starts. After that,
 /// errors are items of the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +48,7 @@ pub fn start_at(
 /// The feeds of an instance, and the limits that all streams share.
 pub struct Streams {
     feeds: Arc<Feeds>,
-    subscribers: Quota<String>,
+    subscribers: Quota,
     open: Gauge,
     is_stopping: watch::Sender<bool>,
 }
@@ -74,7 +73,7 @@ impl Streams {
 
         Arc::new(Self {
             feeds: Feeds::new(shared, fallbacks),
-            subscribers: Quota::new(SUBSCRIBERS_MAX, USER_SUBSCRIBERS_MAX),
+            subscribers: Quota::new(SUBSCRIBERS_MAX),
             open,
             is_stopping: watch::Sender::new(false),
         })
@@ -123,7 +122,7 @@ impl Streams {
 pub struct AdmittedStream {
     streams: Arc<Streams>,
     subscription: Subscription,
-    _permit: QuotaPermit<String>,
+    _permit: QuotaPermit,
     _gauge: GaugeGuard,
 }
 

@@ -52,7 +52,7 @@ pub async fn prepare(
 /// # Errors
 /// Fails if there is no producer, or the broker denies the write.
 pub async fn send(
-    own_clients: &Quota<String>,
+    own_clients: &Quota,
     caller: &Caller,
     topic: &Arc<str>,
     records: &[Outgoing],

@@ -66,16 +66,18 @@ pub(crate) async fn upgrade(gateway: Arc<Gateway>, mut parts: Parts) -> Result<R
     // The server has attached the client's address, and the connection's place in the connection
     // limit.
     let peer = parts.extensions.remove().ok_or(ServiceError::Internal)?;
-    let permit = parts.extensions.remove().ok_or(ServiceError::Internal)?;
-    Ok(upgrade.on_upgrade(move |socket| {
+    let permit: ConnectionPermit = parts.extensions.remove().ok_or(ServiceError::Internal)?;
+    Ok(upgrade.on_upgrade(move |socket| async move {
         let connection = Connection {
             socket,
             protocol,
             peer,
-            permit,
+            permit: permit.clone(),
             write_buffer: None,
         };
-        Box::pin(connection.serve(gateway, parts.headers))
+        permit
+            .serve(Box::pin(connection.serve(gateway, parts.headers)))
+            .await;
     }))
 }
 
@@ -107,9 +109,6 @@ struct Connection {
 
 impl Connection {
     async fn serve(mut self, gateway: Arc<Gateway>, headers: HeaderMap) {
-        // The connection can be evicted until its client has authenticated.
-        let permit = self.permit.clone();
-        permit.set_busy(false);
         let served = async {
             let session = self.initialize(&gateway, headers).await?;
             self.run(session).await
@@ -117,7 +116,6 @@ impl Connection {
 
         let close = tokio::select! {
             Err(close) = Box::pin(served) => close,
-            () = permit.evicted() => return,
             () = gateway.streams.stopped() => Close::SHUTDOWN,
         };
         _ = timeout(CLOSE_TIMEOUT, self.close(close)).await;
@@ -150,7 +148,6 @@ impl Connection {
         };
 
         self.permit.assign(&caller).map_err(|_| Close::BUSY)?;
-        self.permit.set_busy(true);
         let session = Session::new(Arc::clone(gateway), caller, &headers, self.protocol.name());
         self.send_json(r#"{"type":"connection_ack"}"#).await?;
         Ok(session)

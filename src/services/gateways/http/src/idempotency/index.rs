@@ -7,12 +7,11 @@
 //! request.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use tailwater_client::Record;
 use tailwater_feed::api::error::ApiError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tailwater_service::{Quota, QuotaPermit};
 
 use crate::produce::Written;
 
@@ -99,7 +98,7 @@ pub(super) enum Decision<'a> {
 struct Insertion {
     key: Digest,
     time_ms: i64,
-    memory: OwnedSemaphorePermit,
+    memory: QuotaPermit,
 }
 
 /// The committed markers of one partition that have not expired. A full index rejects new markers,
@@ -110,16 +109,19 @@ pub(super) struct MarkerIndex {
     order: VecDeque<Insertion>,
     bytes: usize,
     /// The memory for all indexes, in bytes.
-    memory: Arc<Semaphore>,
+    memory: Quota,
+    /// The principal in whose share of `memory` this index counts.
+    owner: String,
 }
 
 impl MarkerIndex {
-    pub(super) fn new(memory: Arc<Semaphore>) -> Self {
+    pub(super) fn new(memory: Quota, owner: String) -> Self {
         Self {
             markers: BTreeMap::new(),
             order: VecDeque::new(),
             bytes: 0,
             memory,
+            owner,
         }
     }
 
@@ -138,19 +140,19 @@ impl MarkerIndex {
     }
 
     /// Reserves the memory for the marker of a request with this many records.
-    pub(super) fn reserve(&self, records: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+    pub(super) fn reserve(&self, records: usize) -> Result<QuotaPermit, ApiError> {
         let full = || ApiError::limit("idempotency keys in the last 15 minutes");
         let bytes = MARKER_BYTES + records * size_of::<Written>();
         if self.bytes + bytes > INDEX_BYTES_MAX {
             return Err(full());
         }
-        Arc::clone(&self.memory)
-            .try_acquire_many_owned(bytes as u32)
-            .map_err(|_| full())
+        self.memory
+            .try_acquire_many(self.owner.clone(), bytes)
+            .ok_or_else(full)
     }
 
-    pub(super) fn insert(&mut self, key: Digest, marker: Marker, memory: OwnedSemaphorePermit) {
-        self.bytes += memory.num_permits();
+    pub(super) fn insert(&mut self, key: Digest, marker: Marker, memory: QuotaPermit) {
+        self.bytes += memory.units();
         self.order.push_back(Insertion {
             key,
             time_ms: marker.time_ms,
@@ -182,7 +184,7 @@ impl MarkerIndex {
     pub(super) fn expire(&mut self, now_ms: i64) {
         let is_expired = |time_ms: i64| time_ms < now_ms - RETENTION_MS;
         while let Some(expired) = self.order.pop_front_if(|oldest| is_expired(oldest.time_ms)) {
-            self.bytes -= expired.memory.num_permits();
+            self.bytes -= expired.memory.units();
 
             // Keep a newer marker of the same key. Another instance may have expired the key
             // earlier, and accepted it again.

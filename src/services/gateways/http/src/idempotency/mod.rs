@@ -26,7 +26,7 @@ use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
 use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
 use tailwater_service::{Caller, Quota, QuotaPermit, lock, token_subject};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::index::{Digest, MarkerIndex};
@@ -36,7 +36,7 @@ use crate::produce::Written;
 
 /// The number of marker partitions. Changing it would assign existing keys to other partitions.
 const PARTITIONS: u8 = 8;
-const WRITERS_MAX: usize = 512;
+const WRITERS_MAX: usize = 1024;
 const QUEUED_REQUESTS_MAX: usize = 128;
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 const INDEXES_BYTES_MAX: usize = 256 << 20;
@@ -84,7 +84,7 @@ struct Job {
     request: KeyedRequest,
     deadline: Instant,
     reply: oneshot::Sender<Result<Outcome, ApiError>>,
-    _memory: QuotaPermit<String>,
+    _memory: QuotaPermit,
 }
 
 /// The identity of a writer. A user may have several sets of credentials, which all share the
@@ -102,8 +102,9 @@ type Queues = Arc<Mutex<HashMap<WriterKey, mpsc::Sender<Job>>>>;
 /// transaction open.
 pub(crate) struct Idempotency {
     queues: Queues,
-    queue_memory: Quota<String>,
-    index_memory: Arc<Semaphore>,
+    queue_memory: Quota,
+    writers: Quota,
+    index_memory: Quota,
     metrics: Metrics,
 }
 
@@ -111,8 +112,9 @@ impl Idempotency {
     pub(crate) fn new(metrics: Metrics) -> Self {
         Self {
             queues: Queues::default(),
-            queue_memory: Quota::new(QUEUED_BYTES_MAX, QUEUED_BYTES_MAX / 2),
-            index_memory: Arc::new(Semaphore::new(INDEXES_BYTES_MAX)),
+            queue_memory: Quota::new(QUEUED_BYTES_MAX),
+            writers: Quota::new(WRITERS_MAX),
+            index_memory: Quota::new(INDEXES_BYTES_MAX),
             metrics,
         }
     }
@@ -161,14 +163,17 @@ impl Idempotency {
         let mut queues = lock(&self.queues);
         if queues.get(&key).is_none_or(mpsc::Sender::is_closed) {
             queues.retain(|_, queue| !queue.is_closed());
-            if queues.len() >= WRITERS_MAX {
-                return Err(ApiError::limit("users with idempotency keys"));
-            }
+            let permit = self.writers.try_acquire(caller.principal());
+            let permit = permit.ok_or_else(|| ApiError::limit("users with idempotency keys"))?;
 
             let (queue, jobs) = mpsc::channel(QUEUED_REQUESTS_MAX);
-            let index = MarkerIndex::new(Arc::clone(&self.index_memory));
+            let index = MarkerIndex::new(self.index_memory.clone(), caller.principal());
             let writer = Writer::new(caller.clone(), partition, index, self.metrics.clone());
-            tokio::spawn(run(writer, jobs, Arc::clone(&self.queues), key.clone()));
+            let running = run(writer, jobs, Arc::clone(&self.queues), key.clone());
+            tokio::spawn(async move {
+                let _permit = permit;
+                Box::pin(running).await;
+            });
             queues.insert(key.clone(), queue);
         }
 

@@ -84,7 +84,7 @@ struct Session {
     user: String,
     /// The reservation for the largest message so far. The socket's write buffer copies each
     /// message, and never shrinks.
-    reserved: Option<QuotaPermit<String>>,
+    reserved: Option<QuotaPermit>,
 }
 
 impl Session {

@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use rmqtt_codec::v5::{Connect, ConnectAck, ConnectAckReason, Packet};
 use tailwater_security::random_bytes;
-use tailwater_service::{ConnectionPermit, limit_key, now_ms};
+use tailwater_service::{ConnectionPermit, now_ms};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::aliases::ALIASES_MAX;
 use super::inbound::RECEIVE_MAX;
 use super::outbox::Outbox;
 use super::subscriptions::Subscriptions;
-use super::{Connection, Footprint, Peer};
+use super::{Connection, Peer};
 use crate::access::Device;
 use crate::codec::{Decoded, PACKET_BYTES_MAX, Version, will_packet};
 use crate::error::{MqttError, Result};
@@ -61,12 +61,8 @@ pub(super) async fn open(
     permit: &ConnectionPermit,
 ) -> Option<Box<Connection>> {
     let mut outbox = Outbox::default();
-    let mut footprint = Footprint::default();
     let accept = async {
-        let read = timeout(
-            CONNECT_TIMEOUT,
-            read_connect(&mut transport, &mut outbox, &mut footprint, address),
-        );
+        let read = timeout(CONNECT_TIMEOUT, read_connect(&mut transport, &mut outbox));
         let FirstPacket { connect, bytes } = read.await.map_err(|_| MqttError::KeepAlive)??;
         let device = Box::pin(authenticate(&gateway, &connect, address, permit)).await?;
         if let Some(until) = device.charge(bytes, Instant::now()) {
@@ -96,14 +92,8 @@ struct FirstPacket {
     bytes: usize,
 }
 
-async fn read_connect(
-    transport: &mut Transport,
-    outbox: &mut Outbox,
-    footprint: &mut Footprint,
-    address: IpAddr,
-) -> Result<FirstPacket> {
-    // The client has no user yet, so its buffer counts against its address.
-    let principal = limit_key(address).to_string();
+/// Waits for the CONNECT. Its bytes count in the listener's pool for unauthenticated connections.
+async fn read_connect(transport: &mut Transport, outbox: &mut Outbox) -> Result<FirstPacket> {
     loop {
         let decoded = outbox.codec.decode(&mut transport.input)?;
         if let Some(Decoded {
@@ -116,7 +106,6 @@ async fn read_connect(
 
         // Wait for more input (`may_read` is `true`).
         transport.transfer(&mut outbox.ready, true).await?;
-        footprint.update(&principal, transport.memory_bytes())?;
     }
 }
 
@@ -159,9 +148,8 @@ async fn authenticate(
     let password = connect.password.as_deref().unwrap_or_default();
     let device = gateway.access.authenticate(user, password, address).await?;
 
-    // Count the connection against its user. Exempt it from the listener's eviction and idle
-    // timeout, because MQTT has its own Keep Alive.
-    permit.set_busy(true);
+    // Count the connection against its user. Exempt it from the listener's idle timeout, because
+    // MQTT has its own Keep Alive.
     permit.assign(&device.caller)?;
     permit.keep_open();
     Ok(device)

@@ -8,16 +8,14 @@
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use tailwater_service::{Quota, QuotaPermit, ServiceError};
+use tailwater_service::{Quota, QuotaPermit, ServiceError, Usage, check_share};
 
 use super::SubscriptionKind;
 use super::glob::{Glob, charge};
 use crate::error::Result;
 
-/// The limits on distinct patterns, in total and for one user. Every `PUBLISH` is matched against
-/// all patterns.
+/// The limit on distinct patterns. Every `PUBLISH` is matched against all of them.
 const PATTERNS_MAX: usize = 4096;
-const USER_PATTERNS_MAX: usize = 512;
 
 /// The subscriptions to one channel or pattern.
 #[derive(Default)]
@@ -26,14 +24,15 @@ struct Counted {
     /// The compiled pattern, or `None` for a channel.
     glob: Option<Arc<Glob>>,
     /// The permit that each principal's subscriptions to a pattern share.
-    permits: HashMap<String, Weak<QuotaPermit<String>>>,
+    permits: HashMap<String, Weak<QuotaPermit>>,
 }
 
 /// The subscriptions of all connections.
 pub(crate) struct ReceiverCounts {
     /// The subscriptions by name. The array is indexed by [`SubscriptionKind`].
     tables: RwLock<[HashMap<String, Counted>; 2]>,
-    patterns: Quota<String>,
+    /// The number of patterns to which each principal subscribes.
+    patterns: Quota,
 }
 
 /// A subscription that is counted until this is dropped.
@@ -42,14 +41,14 @@ pub(super) struct Receiver {
     kind: SubscriptionKind,
     name: String,
     pub(super) glob: Option<Arc<Glob>>,
-    _permit: Option<Arc<QuotaPermit<String>>>,
+    _permit: Option<Arc<QuotaPermit>>,
 }
 
 impl ReceiverCounts {
     pub(crate) fn new() -> Self {
         Self {
             tables: Default::default(),
-            patterns: Quota::new(usize::MAX, USER_PATTERNS_MAX),
+            patterns: Quota::unlimited(),
         }
     }
 
@@ -121,22 +120,27 @@ impl ReceiverCounts {
         })
     }
 
-    /// Returns a principal's permit for a pattern, or `None` at either limit.
+    /// Returns a principal's permit for a pattern, or `None` if the pattern is new and exceeds the
+    /// principal's share. Joining an existing pattern adds no work, and always succeeds.
     fn permit(
         &self,
         table: &HashMap<String, Counted>,
         principal: &str,
         pattern: &str,
-    ) -> Option<Arc<QuotaPermit<String>>> {
-        match table.get(pattern) {
-            None if table.len() >= PATTERNS_MAX => return None,
-            None => {}
-            Some(counted) => {
-                if let Some(held) = counted.permits.get(principal).and_then(Weak::upgrade) {
-                    return Some(held);
-                }
+    ) -> Option<Arc<QuotaPermit>> {
+        if let Some(counted) = table.get(pattern) {
+            if let Some(held) = counted.permits.get(principal).and_then(Weak::upgrade) {
+                return Some(held);
             }
+        } else {
+            let usage = Usage {
+                limit: PATTERNS_MAX,
+                total: table.len(),
+                owned: self.patterns.held_by(principal),
+            };
+            check_share(usage, principal, 1).ok()?;
         }
+
         self.patterns
             .try_acquire(principal.to_owned())
             .map(Arc::new)

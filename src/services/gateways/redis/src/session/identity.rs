@@ -28,8 +28,8 @@ pub(super) struct Identity {
     pub(super) user: Option<Arc<User>>,
     gateway: Arc<Gateway>,
     address: IpAddr,
-    /// The connection's place in the server's connection limit. Unless it is marked busy, the
-    /// server may evict the connection to make room for another.
+    /// The connection's place in the server's connection limit. Unless it is assigned to a user,
+    /// the server may evict the connection for any new one.
     permit: ConnectionPermit,
     authentication_deadline: Instant,
     /// The task that waits for the user's credentials to be revoked. Waiting takes a lock that
@@ -70,7 +70,7 @@ impl Identity {
         if self.user.take().is_some() {
             self.revocation = JoinSet::new();
             self.authentication_deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
-            self.permit.set_busy(false);
+            self.permit.set_idle();
         }
     }
 
@@ -84,10 +84,9 @@ impl Identity {
         ))
         .await?;
 
-        // Count the connection for the new user, and protect it from eviction.
+        // Count the connection for the new user.
         self.sign_out();
         self.permit.assign(&caller)?;
-        self.permit.set_busy(true);
         self.permit.keep_open();
 
         let watched = caller.clone();

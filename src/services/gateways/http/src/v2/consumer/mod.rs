@@ -43,14 +43,13 @@ use crate::state::HttpState;
 const READ_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 const READ_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const READS_MAX: usize = 512;
-const USER_READS_MAX: usize = 160;
 
 struct ConsumerState {
     http: Arc<HttpState>,
     instances: InstanceTable,
     /// The quota of reads, which are requests for `/records`. A read counts until its response has
     /// been sent.
-    reads: Quota<String>,
+    reads: Quota,
     is_tls: bool,
 }
 
@@ -76,7 +75,7 @@ pub(super) fn router(http: Arc<HttpState>, is_tls: bool) -> Router {
         .with_state(Arc::new(ConsumerState {
             http,
             instances: InstanceTable::new(),
-            reads: Quota::new(READS_MAX, USER_READS_MAX),
+            reads: Quota::new(READS_MAX),
             is_tls,
         }))
 }

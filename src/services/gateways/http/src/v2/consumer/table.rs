@@ -19,7 +19,6 @@ use super::instance::Instance;
 use crate::v2::error::ProxyError;
 
 const INSTANCES_MAX: usize = 512;
-const INSTANCES_PER_USER_MAX: usize = 128;
 /// The time without a request after which an instance is deleted.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time for the last commit and for leaving the group.
@@ -89,14 +88,14 @@ struct TableEntry {
 /// All instances. Each counts against the limits until its task has closed it.
 pub(super) struct InstanceTable {
     entries: Arc<Mutex<HashMap<InstanceKey, TableEntry>>>,
-    quota: Quota<String>,
+    quota: Quota,
 }
 
 impl InstanceTable {
     pub(super) fn new() -> Self {
         Self {
             entries: Arc::default(),
-            quota: Quota::new(INSTANCES_MAX, INSTANCES_PER_USER_MAX),
+            quota: Quota::new(INSTANCES_MAX),
         }
     }
 
