@@ -91,7 +91,8 @@ pub use error::{ServiceError, error_response};
 pub use login::LoginId;
 pub use logins::ConnectionAuth;
 pub use memory::{
-    MemoryReservation, admit_request, is_memory_short, reserve_memory, set_memory_limit,
+    MemoryReservation, admit_request, is_memory_short, reserve_memory, resize_memory,
+    set_memory_limit,
 };
 pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};

@@ -32,6 +32,8 @@ pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 /// The smallest reservation for which a connection can be evicted. Smaller ones are frequent and
 /// mostly brief.
 const EVICTABLE_BYTES_MIN: usize = 16 << 10;
+const SHARE_USED_UP: ServiceError =
+    ServiceError::Busy("memory for one user (its share of --services-memory)");
 
 static USAGE: Mutex<MemoryUsage> = Mutex::new(MemoryUsage::new(usize::MAX));
 static RESERVED: LazyLock<Arc<ReservedMemory>> =
@@ -132,34 +134,53 @@ impl ReservedMemory {
         bytes: usize,
         connection: impl FnOnce() -> Option<Arc<Eviction>>,
     ) -> Option<MemoryReservation> {
-        let mut permit = self.bytes.empty_permit(principal.to_owned());
-        let is_granted = self.bytes.try_grow(&mut permit, bytes)
-            || permit.grow_if(bytes, |usage, _| {
-                // The evicted connections free their memory a moment later, so the request must
-                // fit beside them.
-                fits_outside_reserve(usage, bytes) && self.evict_for(usage.owned, bytes)
-            });
-        if !is_granted {
-            return None;
+        let mut reservation = MemoryReservation {
+            permit: self.bytes.empty_permit(principal.to_owned()),
+            buffer: None,
+        };
+        self.resize(&mut reservation, bytes, connection)
+            .then_some(reservation)
+    }
+
+    /// Changes the size of a reservation. Returns `false`, and changes nothing, if there is no room
+    /// for it to grow.
+    fn resize(
+        self: &Arc<Self>,
+        reservation: &mut MemoryReservation,
+        bytes: usize,
+        connection: impl FnOnce() -> Option<Arc<Eviction>>,
+    ) -> bool {
+        let permit = &mut reservation.permit;
+        if bytes <= permit.units() {
+            permit.shrink_to(bytes);
+        } else if !self.grow(permit, bytes - permit.units()) {
+            return false;
         }
 
-        let mut buffer = None;
+        reservation.buffer = None;
         if bytes >= EVICTABLE_BYTES_MIN
             && let Some(eviction) = connection()
         {
-            let principal = principal.to_owned();
+            let principal = permit.owner().to_owned();
             let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
             lock(&self.buffers).insert(&principal, sequence, bytes, eviction);
-            buffer = Some(Box::new(ConnectionBuffer {
+            reservation.buffer = Some(Box::new(ConnectionBuffer {
                 memory: Arc::clone(self),
                 principal,
                 sequence,
             }));
         }
-        Some(MemoryReservation {
-            permit,
-            _buffer: buffer,
-        })
+        true
+    }
+
+    /// Adds `bytes` to a permit, from its owner's share or else from a much larger holder.
+    fn grow(&self, permit: &mut QuotaPermit, bytes: usize) -> bool {
+        self.bytes.try_grow(permit, bytes)
+            || permit.grow_if(bytes, |usage, _| {
+                // The evicted connections free their memory a moment later, so the request must
+                // fit beside them.
+                fits_outside_reserve(usage, bytes) && self.evict_for(usage.owned, bytes)
+            })
     }
 
     /// Evicts connections with `bytes` of buffers for a principal that holds `owned_bytes`, and
@@ -202,7 +223,7 @@ impl Drop for ConnectionBuffer {
 #[derive(Debug)]
 pub struct MemoryReservation {
     permit: QuotaPermit,
-    _buffer: Option<Box<ConnectionBuffer>>,
+    buffer: Option<Box<ConnectionBuffer>>,
 }
 
 impl MemoryReservation {
@@ -228,10 +249,32 @@ impl MemoryReservation {
 /// # Errors
 /// The principal has used up its share.
 pub fn reserve_memory(principal: &str, bytes: usize) -> Result<MemoryReservation, ServiceError> {
-    let reserved = RESERVED.reserve(principal, bytes, Eviction::current);
-    reserved.ok_or(ServiceError::Busy(
-        "memory for one user (its share of --services-memory)",
-    ))
+    RESERVED
+        .reserve(principal, bytes, Eviction::current)
+        .ok_or(SHARE_USED_UP)
+}
+
+/// Changes the size of a `reservation` of `principal` to `bytes`, or [reserves](reserve_memory) them
+/// if there is none. Shrinking always succeeds, even if others have reduced the principal's share
+/// meanwhile.
+///
+/// # Errors
+/// The principal has used up its share. The reservation then keeps its size.
+pub fn resize_memory(
+    principal: &str,
+    reservation: &mut Option<MemoryReservation>,
+    bytes: usize,
+) -> Result<(), ServiceError> {
+    let Some(held) = reservation else {
+        *reservation = Some(reserve_memory(principal, bytes)?);
+        return Ok(());
+    };
+
+    if held.units() == bytes || RESERVED.resize(held, bytes, Eviction::current) {
+        Ok(())
+    } else {
+        Err(SHARE_USED_UP)
+    }
 }
 
 /// Counts a request in `requests` until the permit is dropped.
@@ -319,7 +362,7 @@ mod tests {
             connections.push(connection);
             reservations.push(reserved);
         }
-        let evicted = || connections.iter().filter(|it| it.is_set()).count();
+        let evicted = || connections.iter().filter(|signal| signal.is_set()).count();
 
         // The first request is within the share, the second beyond it, and the third too large.
         assert!(memory.reserve("small", MIB, || None).is_some());
@@ -331,6 +374,18 @@ mod tests {
 
         drop(reservations);
         assert_eq!(lock(&memory.buffers).total(), 0);
+    }
+
+    #[test]
+    fn reservation_beyond_its_owners_share_can_shrink_but_not_grow() {
+        let memory = ReservedMemory::new(1600);
+        let mut first = memory.reserve("first", 800, || None).unwrap();
+        let _later = memory.reserve("later", 200, || None).unwrap();
+
+        assert!(!memory.resize(&mut first, 801, || None));
+        assert_eq!(first.units_of_owner(), 800);
+        assert!(memory.resize(&mut first, 799, || None));
+        assert_eq!(first.units_of_owner(), 799);
     }
 
     #[test]

@@ -102,6 +102,16 @@ impl QuotaPermit {
         true
     }
 
+    /// Releases all but `units`, which must not exceed what this permit counts as.
+    pub(crate) fn shrink_to(&mut self, units: usize) {
+        lock(&self.held).release(&self.owner, self.units - units);
+        self.units = units;
+    }
+
+    pub(crate) fn owner(&self) -> &str {
+        &self.owner
+    }
+
     /// Returns the number of permits that this one counts as.
     #[must_use]
     pub fn units(&self) -> usize {

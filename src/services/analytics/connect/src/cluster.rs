@@ -16,7 +16,7 @@ use tailwater_service::{Budget, Caller, ServiceError};
 
 use crate::messages::{ConnectError, Reply, Result};
 
-/// The number of threads that may wait for the cluster. One user can have half of them, and further
+/// The number of threads that may wait for the cluster. Users share them fairly, and further
 /// requests wait for up to [`QUEUE_TIMEOUT`].
 const SESSIONS_MAX: usize = 8;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use tailwater_fair_share::{Priority, Usage};
 use tailwater_security::escape::one_line;
 
 use crate::connections::limit_key;
@@ -24,7 +25,7 @@ use crate::{lock, now_ms};
 use writer::{AuditFile, Writer};
 
 /// Maximum events of one category between two writes, which are a second apart, in total and from
-/// one address.
+/// one address. The addresses share the total fairly, so that a few cannot hide another's events.
 const EVENTS_MAX: usize = 2000;
 const EVENTS_PER_ADDRESS_MAX: usize = 500;
 /// Maximum size of the unwritten changes. Further ones go to the process's log.
@@ -94,7 +95,12 @@ impl Queue {
             .get(&limit_key(address))
             .copied()
             .unwrap_or(0);
-        if events.merged.len() >= EVENTS_MAX || of_address >= EVENTS_PER_ADDRESS_MAX {
+        let usage = Usage {
+            limit: EVENTS_MAX,
+            total: events.merged.len(),
+            owned: of_address,
+        };
+        if usage.check(1, Priority::Normal).is_err() || of_address >= EVENTS_PER_ADDRESS_MAX {
             events.dropped += 1;
             return;
         }
@@ -325,6 +331,20 @@ mod tests {
             json!([{"type": "Subject", "name": "a\n\u{2028}", "data": {"version": 1}}])
         );
         assert_eq!(changes[1]["type_uid"], 600_304);
+    }
+
+    #[test]
+    fn floods_from_several_addresses_do_not_hide_the_event_of_another() {
+        let mut queue = Queue::default();
+        for host in 0..8 {
+            for name in 0..EVENTS_PER_ADDRESS_MAX {
+                queue.add_event("denial", [10, 0, 1, host].into(), || json!([host, name]));
+            }
+        }
+
+        let dropped = queue.events["denial"].dropped;
+        queue.add_event("denial", ACTOR.address, || json!("other address"));
+        assert_eq!(queue.events["denial"].dropped, dropped);
     }
 
     #[test]

@@ -279,7 +279,10 @@ mod tests {
             permit.set_signing_in();
             Some(permit)
         });
-        assert_eq!(open.map(|it| it.is_some()), [true, true, false, true]);
+        assert_eq!(
+            open.map(|permit| permit.is_some()),
+            [true, true, false, true]
+        );
     }
 
     #[test]

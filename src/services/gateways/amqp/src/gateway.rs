@@ -13,6 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tailwater_feed::{Feeds, QueueMetrics};
 use tailwater_service::{
     Caller, ConnectedClient, MemoryReservation, Quota, ServiceContext, reserve_memory,
+    resize_memory,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ use crate::worker::{LinkId, WorkerEvent};
 const LINKS_MAX: usize = 16_384;
 /// The limit on links that have their own Kafka client.
 const OWN_CLIENTS_MAX: usize = 1024;
+const MEMORY_SHARE: &str = "memory for one user (its share of --services-memory)";
 
 /// One instance of the gateway.
 pub(crate) struct Gateway {
@@ -104,19 +106,14 @@ impl Peer {
 
 /// Reserves memory for `principal`, or fails if the user has reached its limit.
 pub(crate) fn reserve(principal: &str, bytes: usize) -> Result<MemoryReservation> {
-    let reserved = reserve_memory(principal, bytes);
-    reserved.map_err(|_| Failure::limit("memory for one user (its share of --services-memory)"))
+    reserve_memory(principal, bytes).map_err(|_| Failure::limit(MEMORY_SHARE))
 }
 
-/// Changes a reservation to `bytes`. The old amount is released before the new one is reserved.
+/// Changes a reservation to `bytes`. Only growing it can fail.
 pub(crate) fn resize(
     principal: &str,
     reservation: &mut Option<MemoryReservation>,
     bytes: usize,
 ) -> Result<()> {
-    reservation.take_if(|held| held.units() != bytes);
-    if reservation.is_none() {
-        *reservation = Some(reserve(principal, bytes)?);
-    }
-    Ok(())
+    resize_memory(principal, reservation, bytes).map_err(|_| Failure::limit(MEMORY_SHARE))
 }

@@ -23,7 +23,7 @@ use pgwire::messages::extendedquery::{
 use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
 };
-use tailwater_service::{Caller, MemoryReservation, reserve_memory};
+use tailwater_service::{Caller, MemoryReservation, resize_memory};
 use tokio::time::timeout_at;
 
 use super::command::{self, Command, StatementText};
@@ -136,11 +136,7 @@ impl<'a> Session<'a> {
         let portals = self.portals.values().map(Portal::memory_bytes);
         let bytes = added_bytes + statements.chain(portals).sum::<usize>();
 
-        // Release the old reservation first, so that the two are not counted together.
-        self.memory.take_if(|memory| memory.units() != bytes);
-        if self.memory.is_none() {
-            self.memory = Some(reserve_memory(&self.caller.principal(), bytes)?);
-        }
+        resize_memory(&self.caller.principal(), &mut self.memory, bytes)?;
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use tailwater_feed::api::error::ApiError;
 use tailwater_service::{
-    ConnectionAuth, ConnectionPermit, MemoryReservation, Peer, ServiceError, reserve_memory,
+    ConnectionAuth, ConnectionPermit, MemoryReservation, Peer, ServiceError, resize_memory,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
@@ -239,8 +239,8 @@ impl Connection {
             .as_ref()
             .map_or(0, MemoryReservation::units);
         if json.len() > reserved_bytes {
-            let memory = reserve_memory(&session.principal, json.len()).map_err(|_| Close::BUSY)?;
-            self.write_buffer = Some(memory);
+            resize_memory(&session.principal, &mut self.write_buffer, json.len())
+                .map_err(|_| Close::BUSY)?;
         }
         self.send_json(json).await
     }

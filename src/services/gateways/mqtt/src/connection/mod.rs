@@ -40,7 +40,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 use tailwater_feed::GapNotice;
-use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, reserve_memory};
+use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, resize_memory};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -106,15 +106,8 @@ impl Footprint {
             return Ok(());
         }
 
-        // Release the old reservation first, so that the two do not count together.
-        self.0 = None;
-        self.0 = reserve_memory(principal, bytes).ok();
-        if self.0.is_none() {
-            // Take the old size again. A connection outlives a rejected subscription.
-            self.0 = reserve_memory(principal, held).ok();
-            return Err(MqttError::Quota("memory for one user (--services-memory)"));
-        }
-        Ok(())
+        resize_memory(principal, &mut self.0, bytes)
+            .map_err(|_| MqttError::Quota("memory for one user (--services-memory)"))
     }
 }
 
