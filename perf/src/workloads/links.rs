@@ -173,7 +173,7 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
     );
 
     let mut connect = command(script("peers/kafka"), &[]);
-    connect.args(["server", "org.apache.kafka.connect.cli.ConnectStandalone"]);
+    connect.args(["connect", "org.apache.kafka.connect.cli.ConnectStandalone"]);
     for (file, text) in [
         ("worker.properties", worker),
         ("connector.properties", connector),

@@ -1,7 +1,6 @@
 """The REST API beside that of a Kafka Connect 4.3 worker."""
 
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -42,18 +41,8 @@ def https(broker):
 @pytest.fixture(scope="module")
 def worker(broker, https):
     """The URL of a worker in distributed mode."""
-    pom, url, converter = (
-        Path(__file__).with_name("connect-worker") / "pom.xml",
-        local_url(),
-        "org.apache.kafka.connect.storage.StringConverter",
-    )
-    installation.once(
-        "connect-worker",
-        [pom],
-        lambda jars: installation.run(
-            "mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={jars}"
-        ),
-    )
+    url = local_url()
+    converter = "org.apache.kafka.connect.storage.StringConverter"
     settings = {
         "bootstrap.servers": broker.bootstrap,
         "group.id": "connect",
@@ -86,7 +75,7 @@ def worker(broker, https):
             "java",
             "-XX:TieredStopAtLevel=1",
             "-cp",
-            f"{installation.CACHE}/connect-worker/*",
+            installation.CONNECT_JARS,
             "org.apache.kafka.connect.cli.ConnectDistributed",
             "worker.properties",
         ],

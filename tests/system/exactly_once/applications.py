@@ -19,11 +19,11 @@ class Applications:
         self.broker = broker
         self.programs = {}  # the running processes by name
 
-    def java(self, name, *words):
+    def java(self, name, *words, classpath=CLASSPATH):
         """Starts a Java main class with arguments, and registers the process as `name`."""
         self.programs[name] = program = Process(self.broker.work / f"{name}.log")
         self.broker.cleanup.callback(program.kill)
-        program.spawn(*JAVA, "-Xmx512m", "-cp", CLASSPATH, *words)
+        program.spawn(*JAVA, "-Xmx512m", "-cp", classpath, *words)
 
     def tool(self, name, *words):
         """Runs one of Kafka's command-line tools and returns its output."""

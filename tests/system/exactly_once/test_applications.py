@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 from system.harness.group import PARTITIONS
+from system.harness.installation import CONNECT_JARS
 from system.harness.ports import free_port
 from system.harness.waiting import wait_until
 
@@ -155,7 +156,7 @@ def test_connect_reads_a_file(broker, applications, lines, kills):
     }
 
     def start():
-        applications.java("worker", "org.apache.kafka.connect.cli.ConnectDistributed", config)
+        applications.java("worker", "org.apache.kafka.connect.cli.ConnectDistributed", config, classpath=CONNECT_JARS)
 
     def restart():
         applications.kill("worker")

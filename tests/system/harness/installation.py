@@ -21,6 +21,8 @@ SCRATCH = Path(
 # Kafka's jars, and the same with the compiled programs of tests/clients/java.
 JARS = f"{SCRATCH}/java/jars/*"
 CLASSPATH = f"{SCRATCH}/classes/java:{JARS}"
+# Kafka Connect with its own connectors, which needs the jars of an older Kafka.
+CONNECT_JARS = f"{SCRATCH}/connect/jars/*"
 # These JVMs are short-lived, so optimize for startup time.
 # JVMs in different PID namespaces would share a performance data file, and warn about it on standard output.
 JAVA = ["java", "-XX:-UsePerfData", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
