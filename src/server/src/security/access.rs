@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tailwater_fair_share::Priority;
 use tailwater_metadata::{MetadataImage, TopicTarget};
 use tailwater_security::{
     CLUSTER_NAME, CachingAuthorizer, Operation, Principal, ResourceType, Rules,
@@ -234,6 +235,31 @@ impl Authorizer<'_> {
     /// Calls [`Authorizer::is_allowed`] for the cluster.
     pub(crate) fn is_allowed_on_cluster(&self, operation: Operation) -> bool {
         self.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME)
+    }
+
+    /// Returns the requester's priority in the budgets that users share. An administrator, who is a
+    /// super user or may ALTER the cluster, may use the reserves. So may another node, and everyone
+    /// if ACLs are not enforced. [`Access::limit_key`] names the owner to charge.
+    ///
+    /// Every API may call this. The decision is cached, and is neither counted nor audited.
+    pub(crate) fn priority(&self) -> Priority {
+        let Some(rules) = self.rules() else {
+            return Priority::Reserved;
+        };
+
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        let is_administrator = decisions.is_allowed(
+            self.image.access_version(),
+            (rules, &self.image.security().acls),
+            Operation::Alter,
+            ResourceType::Cluster,
+            CLUSTER_NAME,
+        );
+        if is_administrator {
+            Priority::Reserved
+        } else {
+            Priority::Normal
+        }
     }
 
     /// Returns the metadata image that this authorizer's decisions are based on.
