@@ -7,7 +7,7 @@ use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
 use tailwater_metadata::request::*;
-use tailwater_metadata::{
+use tailwater_metadata::{Requester, 
     BrokerIdentity, ControllerRequest, CreatePartitions, CreateTopic, Endpoint, JournalMark,
     JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, QuotaAlteration, SourceEpoch,
     SourceTopic, TopicKey, Upsertion, supported_features,
@@ -178,8 +178,7 @@ fn configure(kind: ResourceKind, name: &str, key: &str, value: &str) -> Step {
     };
     request(AlterConfigsRequest {
         changes: vec![change],
-        validate_only: false,
-    })
+        validate_only: false, requester: Requester::Administrator})
 }
 
 fn topic(name: &str, num_partitions: i32) -> CreateTopic {
@@ -195,8 +194,7 @@ fn topic(name: &str, num_partitions: i32) -> CreateTopic {
 fn create(topic: CreateTopic, id: Uuid) -> Step {
     request(CreateTopicsRequest {
         topics: vec![(topic, id)],
-        validate_only: false,
-    })
+        validate_only: false, requester: Requester::Administrator})
 }
 
 fn topics() -> Vec<Step> {
@@ -209,11 +207,9 @@ fn topics() -> Vec<Step> {
         create(topic("u", 3), Uuid::from_u128(2)),
         request(CreatePartitionsRequest {
             topics: vec![grow("t", 3, Some(vec![vec![4, 1, 2]])), grow("u", 4, None)],
-            validate_only: false,
-        }),
+            validate_only: false, requester: Requester::Administrator}),
         request(DeleteTopicsRequest {
-            topics: vec![TopicKey::Name("u".into()), TopicKey::Id(TOPIC_ID)],
-        }),
+            topics: vec![TopicKey::Name("u".into()), TopicKey::Id(TOPIC_ID)], requester: Requester::Administrator}),
     ]
 }
 
@@ -267,8 +263,7 @@ fn credentials_and_quotas() -> Vec<Step> {
                 entity,
                 quotas: vec![("producer_byte_rate".to_owned(), Some(1024.0))],
             }],
-            validate_only: false,
-        }),
+            validate_only: false, requester: Requester::Administrator}),
     ]
 }
 
@@ -283,7 +278,7 @@ fn tokens() -> Vec<Step> {
         max_ms: 5,
     };
     vec![
-        request(CreateTokenRequest { token }),
+        request(CreateTokenRequest { token, requester: Requester::Administrator}),
         request(SetTokenExpiryRequest {
             token_id: "1".into(),
             principal: "User:bob".into(),

@@ -7,7 +7,9 @@ use tailwater_metadata::request::{
     AlterCredentialsRequest, AlterQuotasRequest, CreateAclsRequest, CreateTokenRequest,
     DeleteAclsRequest, RemoveExpiredTokensRequest, SetTokenExpiryRequest,
 };
-use tailwater_metadata::{AlteredCredentials, QuotaAlteration, SecurityResult, Upsertion};
+use tailwater_metadata::{
+    AlteredCredentials, QuotaAlteration, Requester, SecurityResult, Upsertion,
+};
 use tailwater_security::{Acl, AclFilter, Token};
 
 use crate::{Broker, BrokerError};
@@ -47,21 +49,27 @@ impl Broker {
     /// Changes quotas. Returns one result per entity, in order.
     pub async fn alter_quotas(
         &self,
+        requester: Requester,
         alterations: Vec<QuotaAlteration>,
         validate_only: bool,
     ) -> Result<Vec<SecurityResult<()>>, BrokerError> {
         let request = AlterQuotasRequest {
             alterations,
             validate_only,
+            requester,
         };
         self.inner.send_to_controller(request).await
     }
 
     /// Stores a new delegation token.
-    pub async fn create_token(&self, token: Token) -> Result<(), BrokerError> {
+    pub async fn create_token(
+        &self,
+        requester: Requester,
+        token: Token,
+    ) -> Result<(), BrokerError> {
         Ok(self
             .inner
-            .send_to_controller(CreateTokenRequest { token })
+            .send_to_controller(CreateTokenRequest { token, requester })
             .await??)
     }
 

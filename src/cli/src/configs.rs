@@ -21,6 +21,7 @@ use tailwater_terminal::{Usage, notice};
 use crate::completions;
 use crate::dry_run::report_change;
 use crate::output::ClusterArgs;
+use crate::owners::ClearConfigs;
 use crate::topics::pairs;
 
 /// The `configs` subcommands.
@@ -60,6 +61,8 @@ pub(crate) enum Configs {
         #[command(flatten)]
         options: ChangeOptions,
     },
+    /// Remove all group configurations and subscriptions that are charged to a user
+    Clear(ClearConfigs),
 }
 
 #[derive(Debug, Args)]
@@ -423,6 +426,7 @@ impl Configs {
                 [key, value] if !key.contains('=') => options.run(&[format!("{key}={value}")], &[]),
                 _ => options.run(values, &[]),
             },
+            Configs::Clear(clear) => clear.run(),
             Configs::Unset { keys, options } => options.run(&[], keys),
             Configs::Alter {
                 add_config,

@@ -50,6 +50,7 @@ mod nodes;
 mod offset_range;
 mod offsets;
 mod output;
+mod owners;
 mod produce;
 mod profiles;
 mod quotas;

@@ -7,7 +7,7 @@
 //! `list` also shows *mirrors*, which are read-only copies of another cluster's topics, each with
 //! the name of the *link* that copies it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use clap::{Args, Subcommand};
 use jiff::Zoned;
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
+use tailwater_metadata::Budget;
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
@@ -26,7 +27,7 @@ use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
 use crate::topic_changes::change_each;
 use crate::topic_description::Describe;
-use crate::{completions, configs, export};
+use crate::{completions, configs, export, owners};
 
 /// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
@@ -64,6 +65,9 @@ pub(crate) struct List {
     /// Omit internal topics, which is the default
     #[arg(long, hide = true, overrides_with = "internal")]
     exclude_internal: bool,
+    /// Only list the topics whose partitions are charged to this user
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
@@ -258,7 +262,16 @@ impl Topics {
 impl List {
     fn run(&self) -> anyhow::Result<()> {
         let rows = |client: &mut BlockingClient| {
-            let cluster = block_on(client.describe(None))?;
+            let mut cluster = block_on(client.describe(None))?;
+            if let Some(owner) = &self.owner {
+                let items = owners::owned_items(client, Some(owner))?.into_iter();
+                let topics = items.filter(|item| item.budget == Budget::Partitions);
+                let owned = BTreeSet::from_iter(topics.map(|item| item.name));
+                cluster
+                    .topics
+                    .retain(|_, topic| owned.contains(&*topic.name));
+            }
+
             let shown = cluster.topics.values();
             let shown = shown
                 .filter(|topic| (self.internal && !self.exclude_internal) || !topic.is_internal);

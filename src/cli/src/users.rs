@@ -15,6 +15,7 @@ use tailwater_terminal::{Usage, notice};
 
 use crate::dry_run::Execute;
 use crate::output::ClusterArgs;
+use crate::owners::ShowUsage;
 
 /// The `users` subcommands.
 #[derive(Debug, Subcommand)]
@@ -38,6 +39,8 @@ pub(crate) enum Users {
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
+    /// Show the partitions, configurations and quota entities that are charged to users
+    Usage(ShowUsage),
 }
 
 #[derive(Debug, Args)]
@@ -77,6 +80,7 @@ impl Users {
                 };
                 Ok(all.map(row).collect())
             }),
+            Users::Usage(usage) => usage.run(),
             Users::Add(add) => add.cluster_args.change(&add.name, |target| {
                 let password = match &add.password {
                     Some(source) => {

@@ -136,7 +136,7 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Returns the value of `key` on the resource `name`, whose resource type is `kind`.
-    async fn config_value(
+    pub(crate) async fn config_value(
         &mut self,
         kind: i8,
         name: &str,

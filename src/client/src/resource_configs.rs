@@ -9,9 +9,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use kafka_protocol::messages::DescribeConfigsRequest;
+use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
+use kafka_protocol::messages::{AlterConfigsRequest, DescribeConfigsRequest};
 
 use crate::admin::{BROKER, TOPIC, alter_request, check_altered};
 use crate::client::text;
@@ -22,9 +23,11 @@ use crate::{Client, ConfigChange, Error, Runtime};
 const BROKER_LOGGER: i8 = 8;
 const CLIENT_METRICS: i8 = 16;
 const GROUP: i8 = 32;
+/// The resource type under which Tailwater lists the metadata that is charged to users.
+const OWNERS: i8 = 66;
 
-/// The most topics in one request, which keeps the response well within a broker's limits.
-const REQUEST_TOPICS_MAX: usize = 200;
+/// The most resources in one request, which keeps the response well within a broker's limits.
+const REQUEST_RESOURCES_MAX: usize = 200;
 
 /// A resource that has a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -199,7 +202,7 @@ impl<R: Runtime> Client<R> {
         topics: &[&str],
     ) -> Result<BTreeMap<String, DescribedConfigs>, Error> {
         let mut all = BTreeMap::new();
-        for topics in topics.chunks(REQUEST_TOPICS_MAX) {
+        for topics in topics.chunks(REQUEST_RESOURCES_MAX) {
             let resource = |name: &&str| ConfigResource::Topic((*name).to_owned());
             let resources: Vec<_> = topics.iter().map(resource).collect();
             all.append(&mut self.describe_resources(&resources).await?);
@@ -281,5 +284,42 @@ impl<R: Runtime> Client<R> {
             _ => self.request_controller(1, |_| request.clone()).await?,
         };
         check_altered(&response, &resource.to_string())
+    }
+
+    /// Removes all configuration values of each resource, in as many requests as it takes.
+    ///
+    /// # Errors
+    /// Returns the first error of any resource. Other resources may have been cleared.
+    pub async fn clear_resource_configs(
+        &mut self,
+        resources: &[ConfigResource],
+    ) -> Result<(), Error> {
+        for resources in resources.chunks(REQUEST_RESOURCES_MAX) {
+            let cleared = resources.iter().map(|resource| {
+                AlterConfigsResource::default()
+                    .with_resource_type(resource.type_code())
+                    .with_resource_name(text(&resource.name()))
+            });
+            let request = AlterConfigsRequest::default().with_resources(cleared.collect());
+
+            let response = self.request_controller(2, |_| request.clone()).await?;
+            for result in response.responses {
+                Error::check(result.error_code, result.error_message.as_deref(), || {
+                    format!("clearing the configuration of {}", &*result.resource_name)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one page of the metadata that is charged to users, as the JSON of
+    /// `tailwater_metadata::OwnedItems`. `position` is the JSON of the previous page's `next`, or
+    /// `null` for the first page.
+    ///
+    /// # Errors
+    /// Fails if the cluster is not Tailwater, or the user lacks DESCRIBE_CONFIGS on the cluster.
+    pub async fn owned_items(&mut self, position: &str) -> Result<String, Error> {
+        let page = self.config_value(OWNERS, position, "owners").await?;
+        page.ok_or_else(|| self.missing_from_response("owners"))
     }
 }

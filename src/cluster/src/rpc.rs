@@ -32,9 +32,9 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 
 /// The format version of every payload. A node identifies each peer before it sends anything else,
 /// so this check also keeps incompatible nodes from replicating.
-const FORMAT_VERSION: u8 = 2;
-/// The version that the development builds before 0.1.0 sent.
-const PRERELEASE_VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 3;
+/// The versions that the development builds before 0.1.0 sent.
+const PRERELEASE_VERSIONS: [u8; 2] = [1, 2];
 /// The bytes before the header: the format version, and the header's length as a little-endian
 /// `u32`.
 const PREFIX_BYTES: usize = 5;
@@ -177,11 +177,11 @@ pub enum MessageError {
     Truncated,
     /// The message has the format of builds from before the first release.
     #[error(
-        "the peer runs a development build from before Tailwater 0.1.0 (message format \
-         {PRERELEASE_VERSION}), which cannot be in a cluster with this version; form a new \
-         cluster, and copy the topics with `tailwater links`"
+        "the peer runs a development build from before Tailwater 0.1.0 (message format {0}), \
+         which cannot be in a cluster with this version; form a new cluster, and copy the topics \
+         with `tailwater links`"
     )]
-    Prerelease,
+    Prerelease(u8),
     /// The message has this unknown format version.
     #[error("unsupported message format {0}; use a newer version of Tailwater")]
     UnsupportedFormat(u8),
@@ -205,8 +205,8 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
 ) -> Result<Message<T>, MessageError> {
     let truncated = |_| MessageError::Truncated;
     let version = payload.try_get_u8().map_err(truncated)?;
-    if version == PRERELEASE_VERSION {
-        return Err(MessageError::Prerelease);
+    if PRERELEASE_VERSIONS.contains(&version) {
+        return Err(MessageError::Prerelease(version));
     }
     if version != FORMAT_VERSION {
         return Err(MessageError::UnsupportedFormat(version));
@@ -384,7 +384,7 @@ mod tests {
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(
             parse(&newer).unwrap_err().to_string(),
-            "unsupported message format 3; use a newer version of Tailwater"
+            "unsupported message format 4; use a newer version of Tailwater"
         );
     }
 
@@ -395,6 +395,12 @@ mod tests {
         assert!(
             error.to_string().contains("before Tailwater 0.1.0"),
             "{error}"
+        );
+
+        let later_build = [&[2], &request[1..]].concat();
+        assert_eq!(
+            parse(&later_build).unwrap_err(),
+            MessageError::Prerelease(2)
         );
 
         // This is how such a build responds to every request of this one.

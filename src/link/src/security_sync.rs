@@ -18,9 +18,9 @@ use serde::Serialize;
 use tailwater_broker::BrokerError;
 use tailwater_client::Client;
 use tailwater_client_shards::OnShard;
-use tailwater_metadata::QuotaAlteration;
 use tailwater_metadata::link::{IMPORTS_MAX, ImportKind};
 use tailwater_metadata::request::MirrorRequest;
+use tailwater_metadata::{QuotaAlteration, Requester};
 use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, PatternFilter, Permission, QuotaKey, ResourceType,
 };
@@ -367,7 +367,11 @@ async fn sync_quotas(link: &ShardLink, client: &mut Client<OnShard>) -> Result<(
         .into_iter()
         .map(|(entity, quotas)| QuotaAlteration { entity, quotas })
         .collect();
-    for result in link.broker.alter_quotas(alterations, validate_only).await? {
+    for result in link
+        .broker
+        .alter_quotas(Requester::Administrator, alterations, validate_only)
+        .await?
+    {
         result.map_err(BrokerError::from)?;
     }
     Ok(())

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::config::BrokerScope;
 use crate::security::{SECRET_BYTES, SecurityRecord};
-use crate::{Handover, MetadataRecord, MetadataState, Origin, Phase};
+use crate::{Handover, Item, MetadataRecord, MetadataState, Origin, Phase};
 
 /// One line of hexadecimal for each of [`records`], and a last one for the snapshot of the state
 /// that they produce.
@@ -138,4 +138,27 @@ fn record_and_snapshot_formats_are_stable() {
     encoded.push(snapshot);
     let hex: Vec<String> = encoded.iter().map(|bytes| format!("{bytes:x}")).collect();
     assert_eq!(hex, GOLDEN.lines().collect::<Vec<_>>());
+}
+
+#[test]
+fn formats_of_owners_are_stable() {
+    let record = MetadataRecord::SetOwner {
+        item: Item::Partitions(Uuid::from_u128(1)),
+        owner: "User:a".into(),
+    };
+    let owned_item = "010000000000000000000000000000000106000000557365723a61";
+    assert_eq!(
+        format!("{:x}", record.encode()),
+        format!("0113{owned_item}")
+    );
+
+    // The snapshot has the next version, and ends with the list of owners.
+    let log = records().into_iter().chain([record]);
+    let log = log.map(|record| record.encode());
+    let state = MetadataState::replay(Arc::default(), None, log).unwrap();
+    let without_owners = GOLDEN.lines().last().unwrap().strip_prefix("01").unwrap();
+    assert_eq!(
+        format!("{:x}", state.snapshot()),
+        format!("02{without_owners}01000000{owned_item}")
+    );
 }

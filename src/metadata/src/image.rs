@@ -14,7 +14,10 @@
 //! - A *journal mark* says how far the bucket must reach for a diskless partition, which commits
 //!   its records in the bucket instead of on followers.
 
-use super::limits::{Usage, config_usage};
+use super::ledger::{Budget, Item, Ledger};
+use super::limits::{
+    Usage, config_usage, partition_usage, quota_usage, resource_usage, token_usage,
+};
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::config::{BrokerSettings, ConfigResource, Overrides, ResourceKind, TopicConfig};
@@ -142,9 +145,6 @@ pub struct MetadataImage {
     version_without_marks: u64,
     by_name: RedBlackTreeMapSync<Arc<str>, Arc<Topic>>,
     by_id: RedBlackTreeMapSync<Uuid, Arc<Topic>>,
-    partitions: usize,
-    /// Bytes of config names and values over all topics.
-    topic_config_bytes: usize,
     settings: Arc<BrokerSettings>,
     security: Arc<Security>,
     /// Incremented by every change that may affect authorization.
@@ -154,11 +154,12 @@ pub struct MetadataImage {
     /// The deleted topics whose objects may still be in the bucket.
     remote_deletions: RedBlackTreeSetSync<Uuid>,
     pub(crate) journal_marks: JournalMarks,
-    /// The configurations of groups and client metrics subscriptions, and their total size.
+    /// The configurations of groups and client metrics subscriptions, and of links.
     resources: RedBlackTreeMapSync<ConfigResource, Overrides>,
-    pub(crate) resource_usage: Usage,
     /// The parsed form of the links among `resources`.
     links: RedBlackTreeMapSync<String, Arc<LinkConfig>>,
+    /// The usage of the shared budgets, which every setter keeps up to date.
+    pub(crate) ledger: Ledger,
 }
 
 impl MetadataImage {
@@ -169,8 +170,6 @@ impl MetadataImage {
             version_without_marks: 0,
             by_name: RedBlackTreeMapSync::new_sync(),
             by_id: RedBlackTreeMapSync::new_sync(),
-            partitions: 0,
-            topic_config_bytes: 0,
             settings,
             security: Arc::default(),
             access_version: 0,
@@ -179,7 +178,7 @@ impl MetadataImage {
             remote_deletions: RedBlackTreeSetSync::new_sync(),
             journal_marks: JournalMarks::default(),
             resources: RedBlackTreeMapSync::new_sync(),
-            resource_usage: Usage::default(),
+            ledger: Ledger::default(),
             links: RedBlackTreeMapSync::new_sync(),
         }
     }
@@ -233,8 +232,35 @@ impl MetadataImage {
 
     /// Applies a change to the ACLs, credentials, quotas or delegation tokens.
     pub(crate) fn apply_security_record(&mut self, change: &SecurityRecord) {
+        match change {
+            SecurityRecord::SetQuotas(entity, quotas) => {
+                self.resize(&Item::Quotas(entity.clone()), quota_usage(entity, quotas));
+            }
+            SecurityRecord::SetToken(token) => {
+                self.release_token(&token.id);
+                self.ledger
+                    .resize_token(token, Usage::NONE, token_usage(token));
+            }
+            SecurityRecord::RemoveToken(id) => self.release_token(id),
+            _ => {}
+        }
+
         Arc::make_mut(&mut self.security).apply(change);
         self.raise_access_version();
+    }
+
+    /// Takes a token that is about to be replaced or removed out of the ledger.
+    fn release_token(&mut self, id: &str) {
+        if let Some(token) = self.security.tokens.get(id) {
+            self.ledger
+                .resize_token(token, token_usage(token), Usage::NONE);
+        }
+    }
+
+    /// Enters the size that an item is about to get in the ledger.
+    fn resize(&mut self, item: &Item, size: Usage) {
+        let old_size = self.item_size(item);
+        self.ledger.resize(item, old_size, size);
     }
 
     /// Returns the lowest producer ID that had never been allocated at this version.
@@ -310,24 +336,6 @@ impl MetadataImage {
         self.resources.get(resource)
     }
 
-    /// Returns what `resource_usage` would be if `resource` had these values. A resource without
-    /// values does not count.
-    pub(crate) fn resource_usage_with(
-        &self,
-        resource: &ConfigResource,
-        values: &Overrides,
-    ) -> Usage {
-        let stored_bytes = |values: &Overrides| {
-            if values.is_empty() {
-                return None;
-            }
-            Some(resource.name.len() + config_usage(values).bytes)
-        };
-        let old_bytes = self.resources.get(resource).and_then(stored_bytes);
-        self.resource_usage
-            .replacing(old_bytes, stored_bytes(values))
-    }
-
     /// Replaces the configuration of a group, subscription or link. Empty `values` remove the
     /// resource.
     pub(crate) fn set_resource(
@@ -347,7 +355,9 @@ impl MetadataImage {
                 .insert_mut(resource.name.clone(), Arc::new(config));
         }
 
-        self.resource_usage = self.resource_usage_with(&resource, &values);
+        if let Some(item) = Item::of_resource(&resource) {
+            self.resize(&item, resource_usage(&resource, &values));
+        }
         if values.is_empty() {
             _ = self.resources.remove_mut(&resource);
         } else {
@@ -358,8 +368,10 @@ impl MetadataImage {
 
     pub(crate) fn set_remote_deletion(&mut self, id: Uuid, is_pending: bool) {
         if is_pending {
+            self.resize(&Item::RemoteDeletion(id), Usage::entry(0));
             self.remote_deletions.insert_mut(id);
         } else {
+            self.resize(&Item::RemoteDeletion(id), Usage::NONE);
             self.remote_deletions.remove_mut(&id);
         }
     }
@@ -423,12 +435,7 @@ impl MetadataImage {
 
     /// Returns the number of partitions over all topics.
     pub fn partition_count(&self) -> usize {
-        self.partitions
-    }
-
-    /// Returns the bytes of config names and values over all topics.
-    pub(crate) fn topic_config_bytes(&self) -> usize {
-        self.topic_config_bytes
+        self.ledger.total(Budget::Partitions).count
     }
 
     /// Resolves a topic name from a request.
@@ -449,12 +456,16 @@ impl MetadataImage {
         let topic = Arc::new(topic);
         if let Some(old) = self.by_id.get(&topic.id) {
             assert_eq!(old.name, topic.name, "a topic keeps its name");
-            self.partitions -= usize::try_from(old.partitions).expect("never negative");
-            self.topic_config_bytes -= config_usage(&old.overrides).bytes;
         }
 
-        self.topic_config_bytes += config_usage(&topic.overrides).bytes;
-        self.partitions += usize::try_from(topic.partitions).expect("never negative");
+        self.resize(
+            &Item::Partitions(topic.id),
+            partition_usage(topic.partitions),
+        );
+        self.resize(
+            &Item::TopicConfigs(topic.id),
+            config_usage(&topic.overrides),
+        );
         self.by_name.insert_mut(topic.name.clone(), topic.clone());
         self.by_id.insert_mut(topic.id, topic);
     }
@@ -462,11 +473,12 @@ impl MetadataImage {
     /// Removes a topic.
     pub(crate) fn remove(&mut self, id: Uuid) -> Option<Arc<Topic>> {
         let topic = self.by_id.get(&id)?.clone();
+        self.resize(&Item::Partitions(id), Usage::NONE);
+        self.resize(&Item::TopicConfigs(id), Usage::NONE);
+
         self.by_id.remove_mut(&id);
         self.journal_marks.remove_mut(&id);
         self.by_name.remove_mut(&topic.name);
-        self.partitions -= usize::try_from(topic.partitions).expect("never negative");
-        self.topic_config_bytes -= config_usage(&topic.overrides).bytes;
         Some(topic)
     }
 
@@ -513,10 +525,8 @@ impl MetadataImage {
             "each topic is in both indexes"
         );
 
-        let mut partitions = 0;
         for topic in self.topics() {
             assert!(topic.partitions > 0, "a topic has partitions");
-            partitions += usize::try_from(topic.partitions).expect("positive");
             let same = self
                 .by_id
                 .get(&topic.id)
@@ -524,15 +534,7 @@ impl MetadataImage {
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
 
-        assert_eq!(
-            partitions, self.partitions,
-            "cached partition total is correct"
-        );
-
-        let config_bytes = self
-            .topics()
-            .map(|topic| config_usage(&topic.overrides).bytes);
-        assert_eq!(config_bytes.sum::<usize>(), self.topic_config_bytes);
+        self.check_ledger();
     }
 
     /// Returns a warning that names the batch size limits that are clamped to the largest batch

@@ -23,6 +23,7 @@
 //! use std::sync::Arc;
 //! use tailwater_metadata::request::CreateTopicsRequest;
 //! use tailwater_metadata::{Controller, CreateTopic, MetadataRecord, MetadataState, Nodes};
+//! use tailwater_metadata::Requester;
 //! use uuid::Uuid;
 //!
 //! let generation = 1;
@@ -38,6 +39,7 @@
 //! let request = CreateTopicsRequest {
 //!     topics: vec![(topic, Uuid::from_u128(42))],
 //!     validate_only: false,
+//!     requester: Requester::Administrator,
 //! };
 //! let decision = controller.handle(request.into());
 //! let log = decision.records.iter().map(MetadataRecord::encode);
@@ -59,6 +61,7 @@ pub mod error_code;
 mod golden;
 mod image;
 mod journal_mark;
+mod ledger;
 mod limits;
 pub mod link;
 mod nodes;
@@ -87,6 +90,7 @@ pub use controller::{
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use journal_mark::{JournalMark, JournalMarkUpdate};
+pub use ledger::{Budget, Item, OwnedItem, OwnedItems, Requester};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};

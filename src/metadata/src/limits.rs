@@ -5,12 +5,18 @@
 //! that exceeds a limit still starts. A change that adds nothing is always allowed. Sizes count the
 //! bytes that a client chooses; the fixed overhead of an entry is bounded by the entry count.
 //! (docs/security.md)
+//!
+//! The limits that ordinary users share are [budgets](crate::Budget). ACLs and credentials need
+//! none, because only administrators can create them.
 
 use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
 
 use tailwater_security::{Acl, Credential, Entity, EntityName, Token};
 
-use super::SecurityError;
+use crate::config::{ConfigResource, Overrides};
+use crate::security::Quotas;
+use crate::{REMOTE_DELETIONS_MAX, SecurityError};
 
 /// The longest principal, user name, client id, host or ACL resource name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 1_024;
@@ -23,22 +29,25 @@ pub(crate) const ACLS: Limit = Limit::new("ACLs", 500_000, 64 << 20);
 pub(crate) const CREDENTIALS: Limit = Limit::new("SCRAM credentials", 100_000, 16 << 20);
 pub(crate) const QUOTAS: Limit = Limit::new("quota entities", 100_000, 16 << 20);
 pub(crate) const TOKENS: Limit = Limit::new("delegation tokens", 10_000, 32 << 20);
-/// The limit on one owner's delegation tokens. Any authenticated user may create tokens, so each
-/// gets only a fraction of [`TOKENS`].
-pub(crate) const TOKENS_PER_OWNER: Limit = Limit::new("delegation tokens per owner", 500, 1 << 20);
-/// The limit on one requester's delegation tokens. It is larger than [`TOKENS_PER_OWNER`], because
-/// a job scheduler requests tokens on behalf of many owners (KIP-373).
-pub(crate) const TOKENS_PER_REQUESTER: Limit =
-    Limit::new("delegation tokens per requester", 2_500, 4 << 20);
+pub(crate) const REQUESTED_TOKENS: Limit =
+    Limit::new("delegation tokens for other users", 5_000, 16 << 20);
 /// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to
 /// this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
-pub(crate) const RESOURCE_CONFIGS: Limit = Limit::new("configured groups", 100_000, 16 << 20);
-/// The most client metrics subscriptions. The limit is low because each new client is matched
-/// against every subscription.
-pub(crate) const SUBSCRIPTIONS_MAX: usize = 32;
-/// The most bytes of config names and values over all topics.
-pub(crate) const TOPIC_CONFIG_BYTES_MAX: usize = 64 << 20;
+pub(crate) const GROUP_CONFIGS: Limit = Limit::new("group configs", 100_000, 16 << 20);
+/// The count is low because each new client is matched against every subscription.
+pub(crate) const SUBSCRIPTIONS: Limit = Limit::new("client metrics subscriptions", 32, UNLIMITED);
+pub(crate) const TOPIC_CONFIGS: Limit = Limit::new("topic configs", UNLIMITED, 64 << 20);
+/// The limit on the partitions of all topics, each of which permanently uses memory.
+pub(crate) const PARTITIONS: Limit = Limit::new("partitions", 200_000, UNLIMITED);
+pub(crate) const REMOTE_DELETIONS: Limit = Limit::new(
+    "deleted topics that wait to be removed from remote storage",
+    REMOTE_DELETIONS_MAX,
+    UNLIMITED,
+);
+
+/// The maximum of a count or a size that the other of the two already bounds.
+const UNLIMITED: usize = usize::MAX;
 
 /// The count and total size of one kind of stored metadata, such as ACLs or delegation tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +57,21 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
+    pub(crate) const NONE: Self = Self { count: 0, bytes: 0 };
+
+    /// Returns the usage of one entry of this size in bytes.
+    pub(crate) fn entry(bytes: usize) -> Self {
+        Self { count: 1, bytes }
+    }
+
+    /// Returns by how much the count and the size exceed those of `old`.
+    pub(crate) fn growth_from(self, old: Self) -> Self {
+        Self {
+            count: self.count.saturating_sub(old.count),
+            bytes: self.bytes.saturating_sub(old.bytes),
+        }
+    }
+
     /// Sums entries of the given sizes in bytes.
     pub(crate) fn of(sizes: impl IntoIterator<Item = usize>) -> Self {
         let mut usage = Self::default();
@@ -72,10 +96,32 @@ impl Usage {
     }
 }
 
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            count: self.count + other.count,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl Sub for Usage {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            count: self.count - other.count,
+            bytes: self.bytes - other.bytes,
+        }
+    }
+}
+
 /// The maximum [`Usage`] of one kind of entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limit {
-    kind: &'static str,
+    pub(crate) kind: &'static str,
     pub(crate) max: Usage,
 }
 
@@ -132,8 +178,12 @@ pub(crate) fn entity_names(entity: &Entity) -> impl Iterator<Item = &str> {
     })
 }
 
-pub(crate) fn entity_bytes(entity: &Entity) -> usize {
-    entity_names(entity).map(str::len).sum()
+/// Returns the usage of an entity with these quotas. An entity without quotas is not stored.
+pub(crate) fn quota_usage(entity: &Entity, quotas: &Quotas) -> Usage {
+    if quotas.is_empty() {
+        return Usage::NONE;
+    }
+    Usage::entry(entity_names(entity).map(str::len).sum())
 }
 
 pub(crate) fn token_principals(token: &Token) -> impl Iterator<Item = &str> {
@@ -141,10 +191,23 @@ pub(crate) fn token_principals(token: &Token) -> impl Iterator<Item = &str> {
     principals.chain(&token.renewers).map(|name| &**name)
 }
 
-pub(crate) fn token_bytes(token: &Token) -> usize {
-    token_principals(token).map(str::len).sum()
+pub(crate) fn token_usage(token: &Token) -> Usage {
+    Usage::entry(token_principals(token).map(str::len).sum())
 }
 
 pub(crate) fn config_usage(configs: &BTreeMap<String, String>) -> Usage {
     Usage::of(configs.iter().map(|(name, value)| name.len() + value.len()))
+}
+
+/// Returns the usage of a group or subscription with these values. One without values is not stored.
+pub(crate) fn resource_usage(resource: &ConfigResource, values: &Overrides) -> Usage {
+    if values.is_empty() {
+        return Usage::NONE;
+    }
+    Usage::entry(resource.name.len() + config_usage(values).bytes)
+}
+
+pub(crate) fn partition_usage(partitions: i32) -> Usage {
+    let count = usize::try_from(partitions).expect("a partition count is positive");
+    Usage { count, bytes: 0 }
 }

@@ -9,7 +9,7 @@ use super::security::SecurityRecord;
 use crate::config::{BrokerScope, ConfigResource, Overrides};
 use crate::journal_mark::{JournalMark, decode_marks, encode_marks};
 use crate::partition_state::STATE_BYTES_MIN;
-use crate::{BrokerRegistration, MetadataError, PartitionState};
+use crate::{BrokerRegistration, Item, MetadataError, PartitionState};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ mod tag {
     pub(super) const FINISH_REMOTE_DELETION: u8 = 16;
     pub(super) const SET_RESOURCE_CONFIGS: u8 = 17;
     pub(super) const SET_JOURNAL_MARKS: u8 = 18;
+    pub(super) const SET_OWNER: u8 = 19;
 }
 
 /// One entry of the metadata log.
@@ -140,7 +141,7 @@ pub enum MetadataRecord {
         level: i16,
     },
     /// Begins or finishes the removal of a topic's objects from remote storage. The record that
-    /// begins it directly precedes the topic's `DeleteTopic`.
+    /// begins it precedes the topic's `DeleteTopic`.
     SetRemoteDeletion {
         /// The topic's ID.
         id: Uuid,
@@ -161,6 +162,14 @@ pub enum MetadataRecord {
         resource: ConfigResource,
         /// All of the resource's values. An empty map removes the resource.
         values: BTreeMap<String, String>,
+    },
+    /// Charges an item to a user. It follows the record with which that user has created or
+    /// enlarged the item.
+    SetOwner {
+        /// The item.
+        item: Item,
+        /// The principal, as `User:NAME`.
+        owner: Arc<str>,
     },
 }
 
@@ -260,6 +269,11 @@ impl MetadataRecord {
                 out.u8(tag::SET_JOURNAL_MARKS);
                 encode_marks(*id, marks, &mut out);
             }
+            Self::SetOwner { item, owner } => {
+                out.u8(tag::SET_OWNER);
+                item.encode(&mut out);
+                out.str(owner);
+            }
             Self::SetFeatureLevel { name, level } => {
                 out.u8(tag::SET_FEATURE_LEVEL);
                 out.str(name);
@@ -347,6 +361,10 @@ impl MetadataRecord {
                 let (id, marks) = decode_marks(&mut from)?;
                 Self::SetJournalMarks { id, marks }
             }
+            tag::SET_OWNER => Self::SetOwner {
+                item: Item::decode(&mut from)?,
+                owner: from.str()?.into(),
+            },
             kind @ (tag::BEGIN_REMOTE_DELETION | tag::FINISH_REMOTE_DELETION) => {
                 Self::SetRemoteDeletion {
                     id: from.uuid()?,
@@ -434,6 +452,10 @@ mod tests {
                 values: map,
             },
             MetadataRecord::GrantProducerIds { end: 1000 },
+            MetadataRecord::SetOwner {
+                item: Item::Partitions(id),
+                owner: "User:a".into(),
+            },
             MetadataRecord::SetJournalMarks {
                 id,
                 marks: vec![(2, JournalMark::default())],

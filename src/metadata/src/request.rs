@@ -25,8 +25,8 @@ use crate::config::{ConfigChange, ConfigResource};
 use crate::link::LinkAction;
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
-    JournalMarkUpdate, MetadataError, MetadataImage, QuotaAlteration, SecurityResult, SourceEpoch,
-    SourceTopic, TopicKey, Upsertion,
+    JournalMarkUpdate, MetadataError, MetadataImage, QuotaAlteration, Requester, SecurityResult,
+    SourceEpoch, SourceTopic, TopicKey, Upsertion,
 };
 
 /// The number of journal marks (progress reports of diskless partitions) that count as one item in
@@ -248,6 +248,8 @@ pub struct CreateTopicsRequest {
     pub topics: Vec<(CreateTopic, Uuid)>,
     /// Whether to validate the request without changing anything.
     pub validate_only: bool,
+    /// The principal that is charged for what the request adds.
+    pub requester: Requester,
 }
 
 /// A request to delete topics.
@@ -255,6 +257,8 @@ pub struct CreateTopicsRequest {
 pub struct DeleteTopicsRequest {
     /// The topics, by name or ID.
     pub topics: Vec<TopicKey>,
+    /// The principal that is charged for what the request adds.
+    pub requester: Requester,
 }
 
 /// A request to record that deleted topics have no objects left in remote storage.
@@ -279,6 +283,8 @@ pub struct CreatePartitionsRequest {
     pub topics: Vec<CreatePartitions>,
     /// Whether to validate the request without changing anything.
     pub validate_only: bool,
+    /// The principal that is charged for what the request adds.
+    pub requester: Requester,
 }
 
 /// A request to change the configuration overrides of topics or brokers.
@@ -288,6 +294,8 @@ pub struct AlterConfigsRequest {
     pub changes: Vec<ConfigChange>,
     /// Whether to validate the request without changing anything.
     pub validate_only: bool,
+    /// The principal that is charged for what the request adds.
+    pub requester: Requester,
 }
 
 /// A request for a block of [`PRODUCER_ID_BLOCK`](crate::PRODUCER_ID_BLOCK) producer IDs. The
@@ -325,6 +333,8 @@ pub struct AlterQuotasRequest {
     pub alterations: Vec<QuotaAlteration>,
     /// Whether to validate the request without changing anything.
     pub validate_only: bool,
+    /// The principal that is charged for what the request adds.
+    pub requester: Requester,
 }
 
 /// A request to store a new delegation token.
@@ -332,6 +342,8 @@ pub struct AlterQuotasRequest {
 pub struct CreateTokenRequest {
     /// The token.
     pub token: Token,
+    /// The principal whose priority applies. The token's owner is charged.
+    pub requester: Requester,
 }
 
 /// A request to renew or expire a delegation token. The response is the new expiry as Unix time in
@@ -403,6 +415,7 @@ mod tests {
         let request = ControllerRequest::from(AlterQuotasRequest {
             alterations: vec![Default::default(); 2],
             validate_only: false,
+            requester: Requester::Administrator,
         });
         let response = |results| ControllerResponse::AlterQuotas(vec![Ok(()); results]);
         assert!(response(2).is_response_to(&request));
@@ -430,6 +443,7 @@ mod tests {
         let request = ControllerRequest::from(CreateTopicsRequest {
             topics: vec![(topic, Uuid::nil()); 2],
             validate_only: true,
+            requester: Requester::Administrator,
         });
         assert!(request.has_more_items_than(7, &image));
         assert!(!request.has_more_items_than(8, &image));

@@ -10,14 +10,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rpds::RedBlackTreeMapSync as Map;
+use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_security::{
     Account, Acl, Acls, Credential, Decoy, Entity, EntityName, NamePattern, Numbered, Operation,
     Permission, Principal, QuotaKey, QuotaTable, ResourceType, Scram, Shape, Token,
 };
 
-use super::limits::{Usage, acl_bytes, credential_bytes, entity_bytes};
+use super::limits::{Usage, acl_bytes, credential_bytes};
 use crate::MetadataError;
 
 /// A credential's owner and mechanism.
@@ -48,12 +48,13 @@ pub struct Security {
     pub credentials: Map<CredentialKey, Credential>,
     /// The delegation tokens, by ID.
     pub tokens: Map<Arc<str>, Arc<Token>>,
+    /// The expiry as Unix time in ms and the ID of each token.
+    token_expiries: Set<(i64, Arc<str>)>,
     /// The quotas of users, client IDs and IP addresses.
     pub quotas: QuotaTable,
     /// Running totals for the limits in [`super::limits`].
     pub(super) acl_usage: Usage,
     pub(super) credential_usage: Usage,
-    pub(super) quota_usage: Usage,
     /// The distinct salt lengths and iteration counts of the stored credentials. Unknown users get
     /// decoy credentials that imitate these.
     shapes: Arc<BTreeSet<(Scram, Shape)>>,
@@ -77,10 +78,10 @@ impl Default for Security {
             acls: Acls::default(),
             credentials: Map::new_sync(),
             tokens: Map::new_sync(),
+            token_expiries: Set::new_sync(),
             quotas: QuotaTable::default(),
             acl_usage: Usage::default(),
             credential_usage: Usage::default(),
-            quota_usage: Usage::default(),
             shapes: Arc::default(),
             secret: [0; SECRET_BYTES],
         }
@@ -183,17 +184,30 @@ impl Security {
             }
             SecurityRecord::SetSecret(secret) => self.secret = *secret,
             SecurityRecord::SetToken(token) => {
+                self.remove_token(&token.id);
+                self.token_expiries.insert_mut(expiry_key(token));
                 let id = Arc::clone(&token.id);
                 self.tokens.insert_mut(id, Arc::new(token.clone()));
             }
-            SecurityRecord::RemoveToken(id) => {
-                self.tokens.remove_mut(id);
-            }
+            SecurityRecord::RemoveToken(id) => self.remove_token(id),
             SecurityRecord::SetQuotas(entity, quotas) => {
-                self.quota_usage = self.with_quotas(self.quota_usage, entity, quotas);
                 self.quotas.set(entity.clone(), quotas.clone());
             }
         }
+    }
+
+    fn remove_token(&mut self, id: &str) {
+        if let Some(token) = self.tokens.get(id) {
+            self.token_expiries.remove_mut(&expiry_key(token));
+            self.tokens.remove_mut(id);
+        }
+    }
+
+    /// Returns the IDs of the tokens that have expired at `now_ms` (Unix time), without visiting
+    /// the others.
+    pub(crate) fn expired_tokens(&self, now_ms: i64) -> impl Iterator<Item = &Arc<str>> {
+        let ids = self.token_expiries.iter().map(|(_, id)| id);
+        ids.take_while(move |id| self.tokens[*id].has_expired(now_ms))
     }
 
     /// Inserts or removes each ACL with `update`, and adjusts the usage for the ACLs that it really
@@ -226,13 +240,6 @@ impl Security {
             .get(&CredentialKey::new(Arc::clone(user), mechanism));
         let bytes = |credential| credential_bytes(user, credential);
         usage.replacing(old.map(bytes), new.map(bytes))
-    }
-
-    /// Returns `usage` after the entity's stored quotas are replaced.
-    pub(super) fn with_quotas(&self, usage: Usage, entity: &Entity, new: &Quotas) -> Usage {
-        let bytes = entity_bytes(entity);
-        let old = self.quotas.of(entity).map(|_| bytes);
-        usage.replacing(old, (!new.is_empty()).then_some(bytes))
     }
 
     /// Returns the changes that turn this state into `target`.
@@ -317,6 +324,11 @@ impl Security {
     }
 }
 
+/// Returns the key by which tokens are sorted in the order of their expiry.
+fn expiry_key(token: &Token) -> (i64, Arc<str>) {
+    (token.expires_ms.min(token.max_ms), Arc::clone(&token.id))
+}
+
 /// The encoded size of an ACL with empty strings.
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
 /// The encoded size of an empty string, which is its length prefix.
@@ -382,17 +394,7 @@ impl SecurityRecord {
             }
             Self::SetQuotas(entity, quotas) => {
                 out.u8(tag::SET_QUOTAS);
-                for name in [&entity.user, &entity.client, &entity.ip] {
-                    match name {
-                        None => out.u8(0),
-                        Some(EntityName::Default) => out.u8(1),
-                        Some(EntityName::One(name)) => {
-                            out.u8(2);
-                            out.str(name);
-                        }
-                    }
-                }
-
+                encode_entity(entity, out);
                 out.count(quotas.len());
                 for (key, value) in quotas {
                     out.str(key.name());
@@ -436,19 +438,7 @@ impl SecurityRecord {
             }),
             tag::REMOVE_TOKEN => Self::RemoveToken(Arc::from(from.str()?)),
             tag::SET_QUOTAS => {
-                let mut name = || -> Result<_, MetadataError> {
-                    Ok(match from.u8()? {
-                        0 => None,
-                        1 => Some(EntityName::Default),
-                        _ => Some(EntityName::One(Arc::from(from.str()?))),
-                    })
-                };
-                let entity = Entity {
-                    user: name()?,
-                    client: name()?,
-                    ip: name()?,
-                };
-
+                let entity = decode_entity(from)?;
                 let mut quotas = Quotas::new();
                 for _ in 0..from.count(QUOTA_BYTES_MIN)? {
                     let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
@@ -463,6 +453,34 @@ impl SecurityRecord {
 
 fn unknown() -> MetadataError {
     MetadataError::StoredMetadata("unknown or invalid security metadata record".to_owned())
+}
+
+pub(crate) fn encode_entity(entity: &Entity, out: &mut Writer) {
+    for name in [&entity.user, &entity.client, &entity.ip] {
+        match name {
+            None => out.u8(0),
+            Some(EntityName::Default) => out.u8(1),
+            Some(EntityName::One(name)) => {
+                out.u8(2);
+                out.str(name);
+            }
+        }
+    }
+}
+
+pub(crate) fn decode_entity(from: &mut Reader<'_>) -> Result<Entity, MetadataError> {
+    let mut name = || -> Result<_, MetadataError> {
+        Ok(match from.u8()? {
+            0 => None,
+            1 => Some(EntityName::Default),
+            _ => Some(EntityName::One(Arc::from(from.str()?))),
+        })
+    };
+    Ok(Entity {
+        user: name()?,
+        client: name()?,
+        ip: name()?,
+    })
 }
 
 fn encode_acls(acls: &[Acl], out: &mut Writer) {
@@ -564,7 +582,7 @@ mod tests {
             .for_each(|change| again.apply(change));
         assert_eq!(again.changes(), security.changes());
         assert_eq!(again.acls.len(), 1);
-        let usage = |of: &Security| [of.acl_usage, of.credential_usage, of.quota_usage];
+        let usage = |of: &Security| [of.acl_usage, of.credential_usage];
         assert_eq!(usage(&again), usage(&security));
     }
 

@@ -11,7 +11,7 @@ use tailwater_metadata::request::{
 };
 use tailwater_metadata::{
     Controller, ControllerCall, CreateTopic, MetadataError, MetadataRecord, MetadataState, Nodes,
-    OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, TopicKey,
+    OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, Requester, TopicKey,
 };
 use uuid::Uuid;
 
@@ -62,6 +62,7 @@ impl Fixture {
         self.call(CreateTopicsRequest {
             topics: vec![(topic, ID)],
             validate_only: false,
+            requester: Requester::Administrator,
         })
         .remove(0)
         .1
@@ -80,6 +81,7 @@ impl Fixture {
         self.call(AlterConfigsRequest {
             changes,
             validate_only: false,
+            requester: Requester::Administrator,
         })
         .remove(0)
         .1
@@ -96,6 +98,7 @@ impl Fixture {
     fn delete(&mut self) -> Outcome {
         self.call(DeleteTopicsRequest {
             topics: vec![TopicKey::Id(ID)],
+            requester: Requester::Administrator,
         })
         .remove(0)
         .result
@@ -311,7 +314,7 @@ fn remote_deletions_are_bounded() {
     fixture.create("t", "").unwrap();
     fixture.delete().unwrap();
     fixture.create("t", TIERED).unwrap();
-    assert_rejected(fixture.delete(), "waiting to be removed");
+    assert_rejected(fixture.delete(), "wait to be removed");
     fixture.call(FinishRemoteDeletionsRequest {
         topic_ids: vec![Uuid::nil()],
     });

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tailwater_admin::{MetricFamily, SampleValue};
 use tailwater_server::{
-    ApiError, BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals,
-    SeriesKey, ShareProgress, TopicSeries, error_name,
+    ApiError, BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, QuotaSeries,
+    RemoteTotals, SeriesKey, ShareProgress, TopicSeries, error_name,
 };
 
 /// Converts a report to the metric families that the admin API renders.
@@ -24,6 +24,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     if let Some(totals) = totals {
         omitted.push(("topic", totals.topics_omitted));
         omitted.push(("partition", totals.partitions_omitted));
+        omitted.push(("quota", totals.quotas_omitted));
     }
     if let Some(lag) = lag {
         omitted.push(("group", lag.omitted));
@@ -47,8 +48,8 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         .value(Some(u64::from(is_complete))),
         MetricFamily::gauge(
             "tailwater_metrics_omitted",
-            "Topics, partitions, or pairs of group and topic that have no series of their own \
-             because of a limit.",
+            "Topics, partitions, quotas, or pairs of group and topic that have no series of their \
+             own because of a limit.",
         )
         .samples(["kind"], omitted),
         MetricFamily::gauge("tailwater_memory_limit_bytes", "The value of --memory.")
@@ -76,6 +77,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(topics(totals));
         families.push(clients(totals));
         families.extend(partitions(totals));
+        families.extend(quotas(totals));
         families.extend(tiered_storage(totals));
     }
     if let Some(lag) = lag {
@@ -112,6 +114,40 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
              before it consumed them.",
         )
         .value(Some(totals.share_gaps)),
+    ]
+}
+
+fn quotas(totals: &BrokerTotals) -> [MetricFamily; 3] {
+    let by_quota = |family: MetricFamily, value: fn(&QuotaSeries) -> Option<f64>| {
+        let sample = |series: &QuotaSeries| {
+            let labels = [series.quota, &*series.user, &*series.client_id];
+            Some((labels.map(str::to_owned), value(series)?))
+        };
+        family.samples(
+            ["quota", "user", "client_id"],
+            totals.quotas.iter().filter_map(sample),
+        )
+    };
+
+    [
+        by_quota(
+            MetricFamily::counter(
+                "tailwater_quota_used",
+                "Use of a client quota. Its rate per second has the unit of the quota.",
+            ),
+            |series| Some(series.used),
+        ),
+        by_quota(
+            MetricFamily::gauge("tailwater_quota_limit", "The client quota that applies."),
+            |series| series.limit,
+        ),
+        by_quota(
+            MetricFamily::counter(
+                "tailwater_quota_throttle_seconds",
+                "Throttle time that a client quota has imposed, summed over all responses.",
+            ),
+            |series| Some(series.throttle.as_secs_f64()),
+        ),
     ]
 }
 

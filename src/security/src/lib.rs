@@ -40,7 +40,7 @@ pub use mapping::{Mapping, MappingError};
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
 pub use protocol::{Mechanism, Protocol};
-pub use quota::{Bucket, Buckets};
+pub use quota::{Bucket, Buckets, Consumption, ConsumptionReport, EntityConsumption};
 pub use quota_table::{AppliedQuota, Entity, EntityName, QuotaKey, QuotaTable};
 pub use scram::{
     Authenticated, ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX,

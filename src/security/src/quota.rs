@@ -7,8 +7,12 @@
 //! A bucket stores usage as time. At a quota of 1 MB/s, a request of 3 MB adds 3 s of *debt*, which
 //! shrinks as the clock advances. The client is throttled by the part of the debt that exceeds the
 //! quota window: with a window of 1 s, by 2 s.
+//!
+//! For metrics, a bucket also counts its [`Consumption`], which [`Buckets::take_consumption`]
+//! collects.
 
 use std::collections::BTreeMap;
+use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,15 +29,72 @@ const IN_DEBT_MAX: usize = 100_000;
 /// The cap on a cost or debt in nanoseconds: 31 years, far from overflowing the clock.
 const COST_NS_MAX: f64 = 1e18;
 
+/// How much of a quota has been used, and the throttling that this has caused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Consumption {
+    /// Bytes, nanoseconds of CPU time or partitions, depending on the quota.
+    pub used: u64,
+    /// The sum of the throttle times in microseconds.
+    pub throttle_us: u64,
+}
+
+impl AddAssign for Consumption {
+    fn add_assign(&mut self, other: Self) {
+        self.used = self.used.saturating_add(other.used);
+        self.throttle_us = self.throttle_us.saturating_add(other.throttle_us);
+    }
+}
+
+/// One entity's consumption of one quota.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntityConsumption {
+    /// The quota.
+    pub key: QuotaKey,
+    /// The user, client ID or both whose connections share the quota.
+    pub entity: Entity,
+    /// The consumption.
+    pub consumption: Consumption,
+}
+
+/// All consumption since the previous report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumptionReport {
+    /// The consumption of each entity that has a bucket, even if it is zero.
+    pub entities: Vec<EntityConsumption>,
+    /// The consumption of the buckets that have been evicted meanwhile, by quota.
+    pub evicted: BTreeMap<QuotaKey, Consumption>,
+}
+
 /// A token bucket that tracks one entity's usage of one quota.
 #[derive(Debug, Default)]
 pub struct Bucket {
     /// The time at which all recorded usage is paid off at the quota's rate, in nanoseconds of the
     /// monotonic clock.
     paid_at_ns: AtomicU64,
+    /// The fields of the [`Consumption`] that has not been reported yet.
+    used: AtomicU64,
+    throttle_us: AtomicU64,
 }
 
 impl Bucket {
+    /// Counts a request for the metrics. `used` is in the unit of [`Consumption::used`], and
+    /// `throttle` is the time for which this quota throttles the client.
+    #[inline]
+    pub fn count(&self, used: u64, throttle: Duration) {
+        self.used.fetch_add(used, Ordering::Relaxed);
+        if !throttle.is_zero() {
+            let throttle_us = u64::try_from(throttle.as_micros()).unwrap_or(u64::MAX);
+            self.throttle_us.fetch_add(throttle_us, Ordering::Relaxed);
+        }
+    }
+
+    fn take_consumption(&self) -> Consumption {
+        Consumption {
+            used: self.used.swap(0, Ordering::Relaxed),
+            throttle_us: self.throttle_us.swap(0, Ordering::Relaxed),
+        }
+    }
+
     fn is_in_debt(&self, now_ns: u64) -> bool {
         self.paid_at_ns.load(Ordering::Relaxed) > now_ns
     }
@@ -81,9 +142,29 @@ impl Bucket {
 }
 
 /// The buckets of all active entities. Shared by all shards, and accessed only when a client
-/// connects or a quota changes.
+/// connects, a quota changes or metrics are collected.
 #[derive(Debug, Default)]
-pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), BucketEntry>>);
+pub struct Buckets(Mutex<BucketTable>);
+
+#[derive(Debug, Default)]
+struct BucketTable {
+    entries: BTreeMap<(QuotaKey, Entity), BucketEntry>,
+    /// The consumption that evicted buckets had not reported yet.
+    evicted: BTreeMap<QuotaKey, Consumption>,
+}
+
+impl BucketTable {
+    /// Evicts the buckets for which `is_kept` is false.
+    fn retain(&mut self, is_kept: impl Fn(&BucketEntry) -> bool) {
+        self.entries.retain(|(key, _), entry| {
+            if is_kept(entry) {
+                return true;
+            }
+            *self.evicted.entry(*key).or_default() += entry.bucket.take_consumption();
+            false
+        });
+    }
+}
 
 #[derive(Debug)]
 struct BucketEntry {
@@ -98,7 +179,7 @@ impl Buckets {
     /// since the last call, the debt is rescaled to the new rate, as in Kafka.
     pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(kept) = all.get_mut(&(key, entity.clone())) {
+        if let Some(kept) = all.entries.get_mut(&(key, entity.clone())) {
             if kept.rate != rate {
                 kept.bucket.rescale(kept.rate / rate, now_ns);
                 kept.rate = rate;
@@ -108,19 +189,37 @@ impl Buckets {
 
         // Make room for a new bucket. A bucket is in use while a connection holds a reference to
         // it.
-        if all.len() >= STALE_MAX {
+        if all.entries.len() >= STALE_MAX {
             let is_used = |kept: &BucketEntry| Arc::strong_count(&kept.bucket) > 1;
-            all.retain(|_, kept| is_used(kept) || kept.bucket.is_in_debt(now_ns));
-            if all.len() >= IN_DEBT_MAX {
-                all.retain(|_, kept| is_used(kept));
+            all.retain(|kept| is_used(kept) || kept.bucket.is_in_debt(now_ns));
+            if all.entries.len() >= IN_DEBT_MAX {
+                all.retain(is_used);
             }
         }
 
         let bucket = Arc::default();
         let kept = all
+            .entries
             .entry((key, entity.clone()))
             .or_insert(BucketEntry { bucket, rate });
         Arc::clone(&kept.bucket)
+    }
+
+    /// Returns the consumption since the previous call.
+    pub fn take_consumption(&self) -> ConsumptionReport {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entities = all
+            .entries
+            .iter()
+            .map(|((key, entity), entry)| EntityConsumption {
+                key: *key,
+                entity: entity.clone(),
+                consumption: entry.bucket.take_consumption(),
+            });
+        ConsumptionReport {
+            entities: entities.collect(),
+            evicted: std::mem::take(&mut all.evicted),
+        }
     }
 }
 

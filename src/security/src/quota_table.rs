@@ -165,6 +165,25 @@ impl QuotaTable {
         })
     }
 
+    /// Returns the quota that the connections of an [`AppliedQuota::sharing`] entity share, if it
+    /// still has one.
+    pub fn of_sharing(&self, key: QuotaKey, sharing: &Entity) -> Option<f64> {
+        let own_or_default =
+            |name: &Option<EntityName>| [name.clone(), name.as_ref().map(|_| EntityName::Default)];
+        own_or_default(&sharing.user).into_iter().find_map(|user| {
+            own_or_default(&sharing.client)
+                .into_iter()
+                .find_map(|client| {
+                    let entity = Entity {
+                        user: user.clone(),
+                        client,
+                        ip: None,
+                    };
+                    self.of(&entity)?.get(&key).copied()
+                })
+        })
+    }
+
     /// Returns the connection rate quota of an IP address, or else the default.
     pub fn of_address(&self, ip: &str) -> Option<f64> {
         let own = EntityName::One(Arc::from(ip));
@@ -218,6 +237,7 @@ mod tests {
                 of.user.as_ref().map(|_| "a"),
                 of.client.as_ref().map(|_| "c"),
             );
+            assert_eq!(table.of_sharing(QuotaKey::Produce, &sharing), Some(rate));
             let found = table.of_client(QuotaKey::Produce, "a", "c");
             assert_eq!(found, Some(AppliedQuota { sharing, rate }));
         }

@@ -71,6 +71,7 @@ pub use observability::consumer_lag::GroupLag;
 pub use observability::metrics_collector::{
     BrokerTotals, ConsumerLag, MetricsCollector, MetricsReport,
 };
+pub use observability::quota_series::QuotaSeries;
 pub use observability::request_errors::{ApiError, ErrorCounts, error_name};
 pub use observability::request_stages::Stages;
 pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};

@@ -117,6 +117,14 @@ const LEADING_KEYS: &[Key] = &[
               (other).",
     },
     Key {
+        name: "metrics-max-quotas",
+        shape: "N",
+        default: Some("1000"),
+        doc: "Maximum number of combinations of quota, user and client ID with their own series \
+              in /metrics. Those that use the least of their quota are summed under the user \
+              label (other).",
+    },
+    Key {
         name: "first-user",
         shape: "NAME=FILE",
         default: None,

@@ -27,7 +27,7 @@ def cbor(value):
 
 def payload(cluster_id, body, attachment=b""):
     header = cbor({"cluster_id": cluster_id, "body": body})
-    return struct.pack("<BI", 2, len(header)) + header + attachment
+    return struct.pack("<BI", 3, len(header)) + header + attachment
 
 
 def frame(key, version, body):

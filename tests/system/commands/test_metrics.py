@@ -113,7 +113,7 @@ def check_limits(node):
     produce(node.cluster.cli, "extra", 0, 3, 0)
     commit(node.cluster.cli, "late", "extra", "start")
     commit(node.cluster.cli, "later", "extra", "start")
-    scrape = scrape_when(node, "metrics_omitted", [1, 2, 2])
+    scrape = scrape_when(node, "metrics_omitted", [0, 1, 2, 2])
     assert scrape.values("topic_records_in_total", topic=OTHER) == [3]
     assert sum(scrape.values("topic_records_in_total")) == 43
     assert len(scrape.values("partition_high_watermark")) == 7
@@ -167,6 +167,26 @@ def share_group_and_client(new):
     return [scrape]
 
 
+def quotas(new):
+    """Each client ID has the default produce quota, and there is room for two of them."""
+    node = start(new("quotas"), "--metrics-max-quotas", 2)
+    cli = node.cluster.cli
+    cli.run("topics", "create", "orders")
+    cli.run("quotas", "set", "--user", "ANONYMOUS", "--client-id", "default", "produce=1000")
+    for client_id, size in (("heavy", 11_500), ("medium", 3000), ("light", 10), ("lighter", 1)):
+        cli.run("produce", "orders", "-X", f"client.id={client_id}", stdin=b"x" * size)
+
+    scrape = scrape_when(node, "metrics_omitted", [2], kind="quota")
+    labels = {"quota": "producer_byte_rate", "user": "ANONYMOUS"}
+    assert scrape.values("quota_limit", **labels) == [1000, 1000]
+    assert len(scrape.values("quota_used_total")) == 3
+    assert scrape.values("quota_used_total", client_id="heavy", **labels)[0] > 11_500
+    assert scrape.values("quota_used_total", client_id=OTHER, user=OTHER)[0] > 11
+    assert scrape.values("quota_throttle_seconds_total", client_id="heavy")[0] > 0
+    assert scrape.values("quota_throttle_seconds_total", client_id="medium") == [0]
+    return [scrape]
+
+
 def three_nodes(new):
     cluster = new("cluster", Cluster).configure(SETTINGS)
     cluster.shapes = ((None, 2),)
@@ -213,7 +233,7 @@ def check_documented(scrapes):
 
 def test_metrics(deploy):
     scrapes = []
-    for scenario in (standalone_and_mirror, tiered, share_group_and_client, three_nodes):
+    for scenario in (standalone_and_mirror, tiered, share_group_and_client, quotas, three_nodes):
         with contextlib.ExitStack() as running:
             scrapes += scenario(lambda name, kind=TwoShardBroker: running.enter_context(deploy(name, kind)))
     check_documented(scrapes)

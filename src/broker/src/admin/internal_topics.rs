@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{CreateTopic, MetadataError};
+use tailwater_metadata::{CreateTopic, MetadataError, Requester};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::BrokerError;
@@ -75,7 +75,9 @@ async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(
     };
 
     // The `false` is `validate_only`. It is fine if another request wins the race.
-    let mut outcomes = broker.create_topics(vec![topic], false, wait_max).await;
+    let mut outcomes = broker
+        .create_topics(Requester::Administrator, vec![topic], false, wait_max)
+        .await;
     match outcomes.pop() {
         Some((_, Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))))) => {
             Ok(())

@@ -3,7 +3,8 @@
 //!
 //! Each method builds one controller request, waits for the response and converts it to one result
 //! per topic or resource. If the request fails as a whole, every item gets that error.
-//! DescribeConfigs is served from this shard's metadata image, without the controller.
+//! What a request adds is charged to its [`Requester`]. DescribeConfigs is served from this shard's
+//! metadata image, without the controller.
 
 mod internal_topics;
 
@@ -27,7 +28,8 @@ use tailwater_metadata::request::{
 };
 use tailwater_metadata::{
     ControllerCall, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, MetadataError,
-    Topic, TopicKey, broker_scope, check_topic_name, unexpected_broker_id, unknown_resource,
+    Requester, Topic, TopicKey, broker_scope, check_topic_name, unexpected_broker_id,
+    unknown_resource,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 
@@ -101,6 +103,7 @@ impl Broker {
     /// repeated in the request gets one result.
     pub fn create_topics(
         &self,
+        requester: Requester,
         topics: Vec<CreateTopic>,
         validate_only: bool,
         wait_max: Duration,
@@ -113,6 +116,7 @@ impl Broker {
             let request = CreateTopicsRequest {
                 topics: topics.collect_yielding().await,
                 validate_only,
+                requester,
             };
 
             let response =
@@ -125,6 +129,7 @@ impl Broker {
     /// one result per name; created topics are then in the metadata image.
     pub async fn auto_create_topics(
         &self,
+        requester: Requester,
         names: Vec<Arc<str>>,
     ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
         let broker = &self.inner;
@@ -135,6 +140,7 @@ impl Broker {
         // under it.
         let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
+        let mut internal_topics = Vec::new();
         let mut seen = BTreeSet::new();
         let mut work = YieldBudget::default();
         for name in &names {
@@ -148,24 +154,34 @@ impl Broker {
                 );
             } else if seen.insert(name) {
                 let internal = INTERNAL_TOPICS.iter().find(|topic| *topic.name == **name);
-                topics.push(match internal {
-                    Some(internal) => internal_topic(internal, &broker.settings()),
-                    None => CreateTopic {
+                match internal {
+                    Some(internal) => {
+                        internal_topics.push(internal_topic(internal, &broker.settings()));
+                    }
+                    None => topics.push(CreateTopic {
                         name: name.to_string(),
                         num_partitions: -1, // The broker's default, as in the next field.
                         replication_factor: -1,
                         assignments: Vec::new(),
                         configs: Vec::new(),
-                    },
-                });
+                    }),
+                }
             }
         }
 
-        // Create the topics, and add the failures to the rejected names.
-        if !topics.is_empty() {
+        // Create the topics, and add the failures to the rejected names. The internal topics are
+        // the cluster's own, whoever asks for them.
+        let batches = [
+            (Requester::Administrator, internal_topics),
+            (requester, topics),
+        ];
+        for (requester, topics) in batches {
+            if topics.is_empty() {
+                continue;
+            }
             let validate_only = false;
             let outcomes = self
-                .create_topics(topics, validate_only, AUTO_CREATE_WAIT_MAX)
+                .create_topics(requester, topics, validate_only, AUTO_CREATE_WAIT_MAX)
                 .await;
             for (name, outcome) in outcomes {
                 work.spend(1).await;
@@ -191,13 +207,17 @@ impl Broker {
     /// partitions. A name or ID that is repeated in the request gets one result.
     pub fn delete_topics(
         &self,
+        requester: Requester,
         keys: Vec<TopicKey>,
         wait_max: Duration,
     ) -> LocalBoxFuture<'_, Vec<DeletedTopic<BrokerError>>> {
         Box::pin(async move {
             let broker = &self.inner;
             let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
-            let request = DeleteTopicsRequest { topics: keys };
+            let request = DeleteTopicsRequest {
+                topics: keys,
+                requester,
+            };
 
             match with_request_timeout(wait_max, broker.send_to_controller(request)).await {
                 Ok(deleted) => {
@@ -218,6 +238,7 @@ impl Broker {
     /// Adds partitions to topics. A name that is repeated in the request gets one result.
     pub fn create_partitions(
         &self,
+        requester: Requester,
         topics: Vec<CreatePartitions>,
         validate_only: bool,
         wait_max: Duration,
@@ -229,6 +250,7 @@ impl Broker {
             let request = CreatePartitionsRequest {
                 topics,
                 validate_only,
+                requester,
             };
 
             let response = with_request_timeout(wait_max, broker.send_to_controller(request)).await;
@@ -249,6 +271,7 @@ impl Broker {
     /// Changes configuration overrides. A resource that is repeated in the request gets one result.
     pub fn alter_configs(
         &self,
+        requester: Requester,
         changes: Vec<ConfigChange>,
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<(ConfigResource, Result<(), BrokerError>)>> {
@@ -281,6 +304,7 @@ impl Broker {
             let request = AlterConfigsRequest {
                 changes: others,
                 validate_only,
+                requester,
             };
             let response = self.inner.send_to_controller(request).await;
             outcomes.extend(item_results(resources, response).await);

@@ -76,6 +76,7 @@ impl MetadataUpdate {
                 | MetadataRecord::GrantProducerIds { .. }
                 | MetadataRecord::SetJournalMarks { .. }
                 | MetadataRecord::Secure(_)
+                | MetadataRecord::SetOwner { .. }
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_metadata::request::CreateTopicsRequest;
-use tailwater_metadata::{MetadataImage, NO_LEADER, Topic};
+use tailwater_metadata::{MetadataImage, NO_LEADER, Requester, Topic};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Instant, YieldBudget, now, sleep, spawn, timeout};
 use uuid::Uuid;
@@ -275,6 +275,7 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, PassError> {
         let request = CreateTopicsRequest {
             topics: Vec::new(),
             validate_only: true,
+            requester: Requester::Administrator,
         };
         let response = broker.send_to_controller(request).await;
         response.map_err(PassError::Local)?;

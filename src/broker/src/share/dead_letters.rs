@@ -31,7 +31,7 @@ use tailwater_metadata::config::{
 use tailwater_metadata::error_code::{
     CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE, TOPIC_ALREADY_EXISTS,
 };
-use tailwater_metadata::{CreateTopic, MetadataError, MetadataImage};
+use tailwater_metadata::{CreateTopic, MetadataError, MetadataImage, Requester};
 use tailwater_partition::Isolation;
 use tailwater_record::{
     BatchBuilder, Compression, Header, Limits, NewRecord, Record, RecordError, RecordStream,
@@ -73,16 +73,16 @@ fn will_create(image: &MetadataImage, name: &str) -> bool {
 }
 
 /// Checks that the owner of the group's dead-letter topic may read `source` and write `target`, and
-/// may create `target` if the broker would do so.
+/// may create `target` if the broker would do so. Returns the owner as the requester to charge.
 fn check_owner(
     image: &MetadataImage,
     group: &str,
     source: &str,
     target: &str,
-) -> Result<(), ShareError> {
+) -> Result<Requester, ShareError> {
     // Without an authorizer, everything is allowed.
     let Some(rules) = image.settings().access.as_deref() else {
-        return Ok(());
+        return Ok(Requester::Administrator);
     };
 
     // Rebuild the owner from what `encode_owner` stored.
@@ -111,8 +111,10 @@ fn check_owner(
         && !may(Operation::Create, ResourceType::Cluster, CLUSTER_NAME)
     {
         format!("create {target}")
+    } else if may(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME) {
+        return Ok(Requester::Administrator);
     } else {
-        return Ok(());
+        return Ok(Requester::User(name.into()));
     };
 
     let message =
@@ -155,6 +157,7 @@ fn check_target(image: &MetadataImage, name: &str, source: &str) -> Result<(), B
 /// be creating it too.
 async fn create_target(
     broker: &Rc<BrokerShard>,
+    owner: Requester,
     group: &str,
     name: &str,
 ) -> Result<(), BrokerError> {
@@ -170,7 +173,7 @@ async fn create_target(
     };
     let validate_only = false;
     let (_, result) = Broker::of(broker)
-        .create_topics(vec![topic], validate_only, CREATE_WAIT_MAX)
+        .create_topics(owner, vec![topic], validate_only, CREATE_WAIT_MAX)
         .await
         .remove(0);
 
@@ -284,10 +287,10 @@ async fn write(
     if name.is_empty() {
         return Ok(letters.len());
     }
-    check_owner(&image, group, &source, &name)?;
+    let owner = check_owner(&image, group, &source, &name)?;
     check_target(&image, &name, &source)?;
     let Some(target) = image.topic(&name) else {
-        create_target(broker, group, &name).await?;
+        create_target(broker, owner, group, &name).await?;
         return Ok(0);
     };
 

@@ -146,6 +146,7 @@ fn log_record<'a>(
         MetadataRecord::SetRemoteDeletion { .. }
         | MetadataRecord::GrantProducerIds { .. }
         | MetadataRecord::SetJournalMarks { .. }
+        | MetadataRecord::SetOwner { .. }
         | MetadataRecord::SetBroker(_)
         | MetadataRecord::RemoveBroker { .. } => {}
     }

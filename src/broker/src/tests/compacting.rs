@@ -10,7 +10,7 @@ use tailwater_group::{CommitOffsets, OffsetToCommit, Reply, Request, TopicRef};
 use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
-use tailwater_metadata::{OFFSETS_TOPIC, error_code as code};
+use tailwater_metadata::{OFFSETS_TOPIC, Requester, error_code as code};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
 
@@ -41,7 +41,9 @@ pub(super) fn set(machine: &mut SimMachine, configs: &[(&str, &str)]) {
         alteration: Alteration::Operations(configs.iter().map(operation).collect()),
     };
     let outcome = machine.on(0, move |broker| async move {
-        broker.alter_configs(vec![change], false).await
+        broker
+            .alter_configs(Requester::Administrator, vec![change], false)
+            .await
     });
     outcome[0].1.as_ref().unwrap();
 }

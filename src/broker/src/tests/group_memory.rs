@@ -5,7 +5,7 @@ use super::harness::SimMachine;
 use crate::Broker;
 use std::time::Duration;
 use tailwater_group::{GroupError, OffsetToCommit, Reply, Request, TopicRef};
-use tailwater_metadata::TopicKey;
+use tailwater_metadata::{Requester, TopicKey};
 use tailwater_shards::{Counter, counters, sleep, yield_now};
 
 const BUDGET: u64 = 100_000;
@@ -112,7 +112,8 @@ fn offset_scan_yields_between_steps() {
         }
         let full = broker.coordinator_bytes();
         let key = TopicKey::Name("wide".into());
-        let deleted = broker.delete_topics(vec![key], Duration::from_secs(1));
+        let deleted =
+            broker.delete_topics(Requester::Administrator, vec![key], Duration::from_secs(1));
         deleted.await.remove(0).result.unwrap();
         // Sample the memory usage once per event loop iteration. The first steps ran while the
         // replicas were closed.

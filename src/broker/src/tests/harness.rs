@@ -15,7 +15,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{CreateTopic, MetadataState, Nodes, TopicKey, TopicTarget};
+use tailwater_metadata::{CreateTopic, MetadataState, Nodes, Requester, TopicKey, TopicTarget};
 use tailwater_partition::{Isolation, OffsetFound};
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
@@ -230,7 +230,9 @@ impl SimMachine {
                 .collect(),
         };
         let outcomes = self.on(self.shards - 1, move |broker| async move {
-            broker.create_topics(vec![topic], false, SECOND).await
+            broker
+                .create_topics(Requester::Administrator, vec![topic], false, SECOND)
+                .await
         });
         outcomes[0].1.as_ref().unwrap();
     }
@@ -238,7 +240,9 @@ impl SimMachine {
     pub(super) fn delete(&mut self, name: &str) -> Result<(), BrokerError> {
         let key = TopicKey::Name(name.into());
         self.on(0, move |broker| async move {
-            broker.delete_topics(vec![key], SECOND).await
+            broker
+                .delete_topics(Requester::Administrator, vec![key], SECOND)
+                .await
         })
         .remove(0)
         .result

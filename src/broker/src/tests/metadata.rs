@@ -7,7 +7,7 @@ use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigQuery, ConfigResource, ConfigSource,
     ResourceKind,
 };
-use tailwater_metadata::{CreatePartitions, CreateTopic, TopicKey, error_code as code};
+use tailwater_metadata::{CreatePartitions, CreateTopic, Requester, TopicKey, error_code as code};
 
 fn on_topic(name: &str) -> ConfigResource {
     ConfigResource {
@@ -87,7 +87,7 @@ fn concurrent_creations_create_each_topic_once() {
                     configs: Vec::new(),
                 };
                 broker
-                    .create_topics(vec![topic], false, 10 * SECOND)
+                    .create_topics(Requester::Administrator, vec![topic], false, 10 * SECOND)
                     .await
                     .remove(0)
                     .1
@@ -117,7 +117,9 @@ fn queued_metadata_changes_do_not_block_produce() {
                     assignments: Vec::new(),
                     configs: Vec::new(),
                 };
-                broker.create_topics(vec![topic], false, 60 * SECOND).await
+                broker
+                    .create_topics(Requester::Administrator, vec![topic], false, 60 * SECOND)
+                    .await
             })
         })
         .collect();
@@ -146,7 +148,12 @@ fn timed_out_metadata_changes_count_against_the_limit() {
                     configs: Vec::new(),
                 };
                 broker
-                    .create_topics(vec![topic], false, std::time::Duration::ZERO)
+                    .create_topics(
+                        Requester::Administrator,
+                        vec![topic],
+                        false,
+                        std::time::Duration::ZERO,
+                    )
                     .await;
             }
         });
@@ -161,7 +168,7 @@ fn cancelled_caller_does_not_abort_metadata_change() {
     let mut machine = SimMachine::new(4, 2);
     machine.on(1, |broker| async move {
         let names = vec!["t".into()];
-        let creation = broker.auto_create_topics(names);
+        let creation = broker.auto_create_topics(Requester::Administrator, names);
         // Cancel the call right after it is sent.
         assert!(
             tailwater_shards::timeout(std::time::Duration::from_nanos(1), creation)
@@ -184,7 +191,9 @@ fn auto_creates_topics_only_if_enabled() {
     let create = |machine: &mut SimMachine| {
         let names = || vec!["new".into(), "a b".into(), "new".into()];
         let outcomes = machine.on(1, move |broker| async move {
-            broker.auto_create_topics(names()).await
+            broker
+                .auto_create_topics(Requester::Administrator, names())
+                .await
         });
         outcomes
             .into_iter()
@@ -221,7 +230,9 @@ fn added_partitions_accept_records_immediately() {
         assignments: None,
     };
     let outcome = machine.on(1, move |broker| async move {
-        broker.create_partitions(vec![more], false, SECOND).await
+        broker
+            .create_partitions(Requester::Administrator, vec![more], false, SECOND)
+            .await
     });
     outcome[0].1.as_ref().unwrap();
     for partition in 0..4 {
@@ -246,7 +257,9 @@ fn config_change_applies_immediately_and_survives_restart() {
         alteration: Alteration::Operations(vec![ConfigOperation::set("max.message.bytes", "500")]),
     };
     let outcome = machine.on(1, move |broker| async move {
-        broker.alter_configs(vec![change], false).await
+        broker
+            .alter_configs(Requester::Administrator, vec![change], false)
+            .await
     });
     outcome[0].1.as_ref().unwrap();
     for round in 0..2 {
@@ -400,14 +413,18 @@ fn deletes_topic_by_id() {
         |broker| async move { broker.image().topic("t").unwrap().id },
     );
     let outcome = machine.on(1, move |broker| async move {
-        broker.delete_topics(vec![TopicKey::Id(id)], SECOND).await
+        broker
+            .delete_topics(Requester::Administrator, vec![TopicKey::Id(id)], SECOND)
+            .await
     });
     assert_eq!(
         (outcome[0].name.as_deref(), outcome[0].result.clone()),
         (Some("t"), Ok(()))
     );
     let outcome = machine.on(1, move |broker| async move {
-        broker.delete_topics(vec![TopicKey::Id(id)], SECOND).await
+        broker
+            .delete_topics(Requester::Administrator, vec![TopicKey::Id(id)], SECOND)
+            .await
     });
     assert_eq!(
         outcome[0].result.as_ref().unwrap_err().code(),

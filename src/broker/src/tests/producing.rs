@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
-use tailwater_metadata::{TopicTarget, error_code as code};
+use tailwater_metadata::{Requester, TopicTarget, error_code as code};
 use tailwater_record::{Codec, TimestampType};
 use tailwater_shards::sim::{IoKind, Matching};
 
@@ -340,7 +340,9 @@ fn in_flight_produce_is_durable_after_disabling_write_caching() {
         alteration: Alteration::Operations(vec![ConfigOperation::set("write.caching", "false")]),
     };
     let outcome = machine.on(0, move |broker| async move {
-        broker.alter_configs(vec![change], false).await
+        broker
+            .alter_configs(Requester::Administrator, vec![change], false)
+            .await
     });
     outcome[0].1.as_ref().unwrap();
     assert!(!produced.is_done(), "the WAL write takes half a second");

@@ -7,7 +7,7 @@ use crate::offsets::{DeleteRecords, EpochQuery, OffsetQuery, TopicSizes};
 use crate::{Broker, BrokerError};
 use std::sync::Arc;
 use tailwater_group::{GroupError, ListGroups, Request};
-use tailwater_metadata::{CreatePartitions, CreateTopic, Nodes, error_code as code};
+use tailwater_metadata::{CreatePartitions, CreateTopic, Nodes, Requester, error_code as code};
 use tailwater_partition::Isolation;
 use tailwater_shards::{Counter, counters};
 
@@ -354,7 +354,7 @@ fn rejects_replication_and_manual_assignment_across_shards() {
         let outcomes = machine.on(1, |broker| async move {
             broker
                 .direct()
-                .create_topics(vec![topic], false, SECOND)
+                .create_topics(Requester::Administrator, vec![topic], false, SECOND)
                 .await
         });
         crate::code_of(&outcomes[0].1)
@@ -374,7 +374,7 @@ fn rejects_replication_and_manual_assignment_across_shards() {
     let outcomes = machine.on(2, |broker| async move {
         broker
             .direct()
-            .create_partitions(vec![more], false, SECOND)
+            .create_partitions(Requester::Administrator, vec![more], false, SECOND)
             .await
     });
     let by_hand = crate::code_of(&outcomes[0].1);

@@ -345,15 +345,21 @@ fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
 /// Encodes a decision as one batch, or as several if it exceeds `bytes_max`.
 ///
 /// A decision that is split is not atomic. To keep every state valid, a record that creates or
-/// grows a topic stays in one batch with the partition states that follow it.
+/// grows a topic stays in one batch with the partition states that follow it. A new owner stays
+/// with the change that it is charged for.
 fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
     let continues = |first: &MetadataRecord, second: &MetadataRecord| {
-        matches!(
+        let adds_partitions = matches!(
             first,
             MetadataRecord::CreateTopic { .. }
                 | MetadataRecord::CreateMirror { .. }
                 | MetadataRecord::SetPartitions { .. }
-        ) && matches!(second, MetadataRecord::SetPartitionStates { .. })
+        );
+        match second {
+            MetadataRecord::SetPartitionStates { .. } => adds_partitions,
+            MetadataRecord::SetOwner { .. } => true,
+            _ => false,
+        }
     };
     let mut batches: Vec<Batch> = Vec::new();
     for unit in records.chunk_by(continues) {

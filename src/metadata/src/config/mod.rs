@@ -106,6 +106,8 @@ impl ResourceKind {
     pub const LINK: Self = Self::Other(64);
     /// What a link has [imported](crate::link::ImportKind). Requests treat it as an unknown type.
     pub const LINK_IMPORTS: Self = Self::Other(65);
+    /// The read-only list of [owned items](crate::OwnedItems). Kafka does not have this type.
+    pub const OWNERS: Self = Self::Other(66);
 
     /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {

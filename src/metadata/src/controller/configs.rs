@@ -8,19 +8,20 @@
 //! *bucket* is the object store. A *bucket conflict* means that another copy of this cluster has
 //! written to it, and is recorded as a cluster-wide broker value.
 
+use super::admission::OwnerChange;
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
-use crate::MetadataError;
 use crate::config::{
     Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
     REPLICATED_MARKER, ResourceKind, tiering,
 };
 use crate::image::Topic;
-use crate::limits::{BROKER_CONFIGS, RESOURCE_CONFIGS, SUBSCRIPTIONS_MAX, config_usage};
+use crate::limits::{BROKER_CONFIGS, config_usage, resource_usage};
 use crate::nodes::Nodes;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::check_topic_name;
+use crate::{Item, MetadataError, Requester};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ impl Controller {
         &mut self,
         changes: &[ConfigChange],
         validate_only: bool,
+        requester: &Requester,
     ) -> Decision<ItemResults<ConfigResource, ()>> {
         let (unique, duplicates) = split_duplicates(changes, |change| &change.resource);
         let mut outcomes = reject_duplicates(duplicates, DUPLICATE_RESOURCE);
@@ -54,20 +56,21 @@ impl Controller {
                 continue;
             }
 
-            let outcome = match self.check_alteration(change) {
-                Ok(Some(record)) if !validate_only => {
-                    self.prepare_link_change(&record, &mut records);
-                    self.write(record, &mut records);
-                    Ok(())
-                }
-                Ok(_) => Ok(()),
-                Err(error) => Err(error),
-            };
+            let outcome = self.alter_config(change, validate_only, requester, &mut records);
             outcomes.push((change.resource.clone(), outcome));
         }
 
+        // The reaction visits every partition, so skip it for groups, subscriptions and links.
+        let affects_partitions = |record: &MetadataRecord| {
+            matches!(
+                record,
+                MetadataRecord::SetTopicOverrides { .. }
+                    | MetadataRecord::SetBrokerValues { .. }
+                    | MetadataRecord::SetBrokerConfigs { .. }
+            )
+        };
         if let Some(before) = before
-            && !records.is_empty()
+            && records.iter().any(affects_partitions)
         {
             self.resolve_bucket_conflict(&before, &mut records);
             self.apply_config_changes(&before, &mut records);
@@ -76,6 +79,38 @@ impl Controller {
             response: outcomes,
             records,
         }
+    }
+
+    /// Validates and admits one change and, unless `validate_only` is set, writes its records.
+    fn alter_config(
+        &mut self,
+        change: &ConfigChange,
+        validate_only: bool,
+        requester: &Requester,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let Some(record) = self.check_alteration(change)? else {
+            return Ok(());
+        };
+        let owner = match &record {
+            MetadataRecord::SetTopicOverrides { id, overrides } => {
+                self.admit_topic_configs(*id, overrides, requester)?
+            }
+            MetadataRecord::SetResourceConfigs { resource, values } => {
+                match Item::of_resource(resource) {
+                    Some(item) => self.admit(item, resource_usage(resource, values), requester)?,
+                    None => OwnerChange::default(),
+                }
+            }
+            _ => OwnerChange::default(),
+        };
+
+        if !validate_only {
+            self.prepare_link_change(&record, records);
+            self.write(record, records);
+            self.write_owner(owner, records);
+        }
+        Ok(())
     }
 
     /// Validates a change and returns its metadata record, or `None` if nothing would change.
@@ -124,7 +159,6 @@ impl Controller {
         tiering::check_mode_change(&topic.overrides, &overrides)?;
         self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
         self.check_leader_rack(&topic.overrides, &overrides)?;
-        self.check_topic_config_size(&topic.overrides, &overrides)?;
 
         if overrides == topic.overrides {
             return Ok(None);
@@ -191,21 +225,6 @@ impl Controller {
         let image = self.state.image();
         let current = image.resource_overrides(&resource);
         let values = change.alteration.applied_to_resource(&resource, image)?;
-        RESOURCE_CONFIGS.check(
-            image.resource_usage,
-            image.resource_usage_with(&resource, &values),
-        )?;
-
-        if resource.kind == ResourceKind::CLIENT_METRICS && current.is_none() {
-            // Subscriptions sort before all other resources, so the limit is reached if one is in
-            // the last allowed position.
-            let last_allowed = image.configured_resources().nth(SUBSCRIPTIONS_MAX - 1);
-            if last_allowed.is_some_and(|(other, _)| other.kind == ResourceKind::CLIENT_METRICS) {
-                return Err(MetadataError::InvalidConfig(format!(
-                    "There can be at most {SUBSCRIPTIONS_MAX} client metrics subscriptions."
-                )));
-            }
-        }
 
         if current.map_or(values.is_empty(), |current| *current == values) {
             return Ok(None);

@@ -16,7 +16,7 @@ use crate::config::{Overrides, tiering, topic_overrides};
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::{can_collide, check_topic_name, collision_key};
-use crate::{CreateTopic, CreatedTopic};
+use crate::{CreateTopic, CreatedTopic, Requester};
 use std::collections::{BTreeMap, BTreeSet};
 use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
@@ -27,6 +27,7 @@ impl Controller {
         &mut self,
         topics: &[(CreateTopic, Uuid)],
         validate_only: bool,
+        requester: &Requester,
     ) -> Decision<ItemResults<String, CreatedTopic>> {
         let (unique, duplicates) = split_duplicates(topics, |(topic, _)| &topic.name);
         let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
@@ -48,7 +49,14 @@ impl Controller {
 
         let existing = self.collision_keys(&unique);
         for (topic, id) in unique {
-            let outcome = self.create_topic(topic, *id, &existing, validate_only, &mut records);
+            let outcome = self.create_topic(
+                topic,
+                *id,
+                &existing,
+                validate_only,
+                requester,
+                &mut records,
+            );
             outcomes.push((topic.name.clone(), outcome));
         }
         Decision {
@@ -65,6 +73,7 @@ impl Controller {
         mut id: Uuid,
         existing: &BTreeMap<String, String>,
         validate_only: bool,
+        requester: &Requester,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<CreatedTopic, MetadataError> {
         self.check_name(&topic.name, existing)?;
@@ -82,8 +91,8 @@ impl Controller {
             topic
         };
         let partitions = self.check_layout(topic)?;
-        self.check_partition_limits(partitions, partitions)?;
-        self.check_topic_config_size(&Overrides::new(), &overrides)?;
+        let partitions_owner = self.admit_partitions(id, partitions, requester)?;
+        let configs_owner = self.admit_topic_configs(id, &overrides, requester)?;
         let partitions = i32::try_from(partitions).expect("partition count is limited per request");
 
         // Place the replicas. A standalone broker stores no partition states.
@@ -126,6 +135,8 @@ impl Controller {
         };
         self.write(record, records);
         self.write_new_states(id, states, records);
+        self.write_owner(partitions_owner, records);
+        self.write_owner(configs_owner, records);
         Ok(created)
     }
 

@@ -7,7 +7,7 @@
 use super::{Controller, Decision, split_duplicates};
 use crate::MetadataError;
 use crate::record::MetadataRecord;
-use crate::{DeletedTopic, TRANSACTIONS_TOPIC, TopicKey};
+use crate::{DeletedTopic, Requester, TRANSACTIONS_TOPIC, TopicKey};
 use std::collections::BTreeSet;
 
 impl Controller {
@@ -15,6 +15,7 @@ impl Controller {
     pub(super) fn delete_topics(
         &mut self,
         keys: &[TopicKey],
+        requester: &Requester,
     ) -> Decision<Vec<DeletedTopic<MetadataError>>> {
         let (unique, duplicates) = split_duplicates(keys, |key| key);
         let mut outcomes: Vec<DeletedTopic<MetadataError>> =
@@ -42,7 +43,7 @@ impl Controller {
         let rejected: BTreeSet<TopicKey> =
             outcomes.iter().map(|outcome| outcome.key.clone()).collect();
         for key in keys.iter().filter(|key| !rejected.contains(key)) {
-            let outcome = self.delete_topic(key, &mut deleted, &mut records);
+            let outcome = self.delete_topic(key, requester, &mut deleted, &mut records);
             outcomes.push(outcome);
         }
         Decision {
@@ -56,6 +57,7 @@ impl Controller {
     fn delete_topic(
         &mut self,
         key: &TopicKey,
+        requester: &Requester,
         deleted: &mut BTreeSet<uuid::Uuid>,
         records: &mut Vec<MetadataRecord>,
     ) -> DeletedTopic<MetadataError> {
@@ -77,7 +79,7 @@ impl Controller {
                            never complete."
                 .to_owned();
             Err(MetadataError::InvalidTopic(message))
-        } else if let Err(error) = self.begin_remote_deletion(&topic, records) {
+        } else if let Err(error) = self.begin_remote_deletion(&topic, requester, records) {
             Err(error)
         } else {
             assert!(

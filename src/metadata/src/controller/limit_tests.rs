@@ -9,11 +9,12 @@ use tailwater_security::{
 use uuid::Uuid;
 
 use super::*;
-use crate::CreateTopic;
 use crate::config::{Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind};
 use crate::error_code::{INVALID_REQUEST, NONE, POLICY_VIOLATION, UNACCEPTABLE_CREDENTIAL};
 use crate::limits::{self, NAME_BYTES_MAX};
+use crate::request::{AlterQuotasRequest, CreateTokenRequest};
 use crate::security::SecurityRecord;
+use crate::{CreateTopic, Requester};
 
 fn controller() -> Controller {
     Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1))
@@ -53,10 +54,8 @@ fn token(id: usize, owner: &str, requester: &str, renewers: &[Arc<str>]) -> Toke
 }
 
 fn create_token(controller: &mut Controller, token: Token) -> i16 {
-    let mut changes = Vec::new();
-    let outcome = controller.create_token(token, &mut changes);
-    apply(controller, changes);
-    code(&outcome)
+    let requester = Requester::Administrator;
+    code(&controller.create_token(CreateTokenRequest { token, requester }, &mut Vec::new()))
 }
 
 fn acl(name: Arc<str>) -> Acl {
@@ -85,37 +84,6 @@ fn a_token_has_a_maximum_size() {
     }
     let token = token(0, &name(0, NAME_BYTES_MAX + 1), "a", &[]);
     assert_eq!(create_token(&mut controller(), token), INVALID_REQUEST);
-}
-
-#[test]
-fn one_user_cannot_exhaust_the_tokens_of_others() {
-    let large = vec![name(0, 1_000); 16];
-    // Test the token count limit and the size limit, first for one owner, then for one requester
-    // with many owners.
-    for (renewers, owners, existing) in [
-        (&[][..], 1, limits::TOKENS_PER_OWNER.max.count),
-        (&large, 1, limits::TOKENS_PER_OWNER.max.bytes / 16_005),
-        (&[], 1_000, limits::TOKENS_PER_REQUESTER.max.count),
-        (
-            &large,
-            1_000,
-            limits::TOKENS_PER_REQUESTER.max.bytes / 16_005,
-        ),
-    ] {
-        let nth = |index| token(index, &name(index % owners, 4), "r", renewers);
-        let mut controller = controller();
-        apply(
-            &mut controller,
-            (1..existing).map(nth).map(SecurityRecord::SetToken),
-        );
-        assert_eq!(create_token(&mut controller, nth(0)), NONE);
-        assert_eq!(
-            create_token(&mut controller, nth(existing)),
-            POLICY_VIOLATION
-        );
-        let other = token(existing, "other", "other", renewers);
-        assert_eq!(create_token(&mut controller, other), NONE);
-    }
 }
 
 #[test]
@@ -226,26 +194,27 @@ fn credentials_are_limited_within_one_request() {
 
 #[test]
 fn quotas_are_limited_within_one_request() {
-    let first_error = |bytes| {
-        let controller = controller();
-        let mut usage = limits::Usage::default();
-        (0..200_000).find_map(|index| {
-            let entity = Entity {
+    let code_after = |count: usize, bytes| {
+        let alterations = (0..=count).map(|index| QuotaAlteration {
+            entity: Entity {
                 client: Some(EntityName::One(name(index, bytes))),
                 ..Entity::default()
-            };
-            let quotas = vec![("producer_byte_rate".to_owned(), Some(1.0))];
-            let error = controller.alter_quotas(&entity, quotas, &mut usage).err()?;
-            Some((index, error.code()))
-        })
+            },
+            quotas: vec![("producer_byte_rate".to_owned(), Some(1.0))],
+        });
+        let request = AlterQuotasRequest {
+            alterations: alterations.collect(),
+            validate_only: false,
+            requester: Requester::Administrator,
+        };
+        let results = controller().alter_all_quotas(request, &mut Vec::new());
+        assert!(results[..count].iter().all(Result::is_ok));
+        code(&results[count])
     };
     let max = limits::QUOTAS.max;
-    assert_eq!(first_error(NAME_BYTES_MAX + 1), Some((0, INVALID_REQUEST)));
-    assert_eq!(
-        first_error(1_024),
-        Some((max.bytes / 1_024, POLICY_VIOLATION))
-    );
-    assert_eq!(first_error(6), Some((max.count, POLICY_VIOLATION)));
+    assert_eq!(code_after(0, NAME_BYTES_MAX + 1), INVALID_REQUEST);
+    assert_eq!(code_after(max.bytes / 1_024, 1_024), POLICY_VIOLATION);
+    assert_eq!(code_after(max.count, 6), POLICY_VIOLATION);
 }
 
 fn alter(
@@ -260,7 +229,7 @@ fn alter(
         resource,
         alteration,
     };
-    let decision = controller.alter_configs(&[change], false);
+    let decision = controller.alter_configs(&[change], false, &Requester::Administrator);
     code_of(&decision.response[0].1)
 }
 
@@ -293,11 +262,13 @@ fn topic_configs_are_limited_per_value_and_over_all_topics() {
         assignments: Vec::new(),
         configs: vec![(KEY.to_owned(), value(32_000))],
     };
-    let fitting = limits::TOPIC_CONFIG_BYTES_MAX / (KEY.len() + 32_000);
+    let fitting = limits::TOPIC_CONFIGS.max.bytes / (KEY.len() + 32_000);
     let ids = (1..).map(Uuid::from_u128);
     let topics: Vec<_> = (0..=fitting).map(topic).zip(ids).collect();
     let mut controller = controller();
-    let outcomes = controller.create_topics(&topics, false).response;
+    let outcomes = controller
+        .create_topics(&topics, false, &Requester::Administrator)
+        .response;
     assert_eq!(code_of(&outcomes[fitting].1), POLICY_VIOLATION);
     assert_eq!(controller.state().image().topic_count(), fitting);
     let mut change = |key: &str, operation, bytes| {

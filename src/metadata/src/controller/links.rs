@@ -25,7 +25,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 
 use super::Controller;
 use crate::config::{ConfigChange, Overrides, ResourceKind};
-use crate::limits::{RESOURCE_CONFIGS, check_name};
+use crate::limits::check_name;
 use crate::link::{
     FAILOVER_CONFIG, FROZEN_CONFIG, IMPORTS_MAX, ImportKind, LinkAction, LinkConfig, PromotedTopic,
     REVISION_CONFIG, TopicRevision, imports_resource, revision_of,
@@ -152,10 +152,6 @@ impl Controller {
             .cloned()
             .unwrap_or_default();
         kind.store(fingerprints, &mut values);
-        RESOURCE_CONFIGS.check(
-            image.resource_usage,
-            image.resource_usage_with(&resource, &values),
-        )?;
 
         self.write(
             MetadataRecord::SetResourceConfigs { resource, values },

@@ -26,7 +26,8 @@ use crate::link::{
 use crate::record::MetadataRecord;
 use crate::request::MirrorRequest;
 use crate::{
-    CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Topic, check_topic_name,
+    CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Requester, Topic,
+    check_topic_name,
 };
 
 /// The highest source leader epoch that is accepted. The range above it is left for local leader
@@ -118,7 +119,7 @@ impl Controller {
         };
         let link = self.state.image().link(topic.link().unwrap_or_default())?;
         if link.follows_loss {
-            self.begin_remote_deletion(&topic, records)?;
+            self.begin_remote_deletion(&topic, &Requester::Administrator, records)?;
             self.cancel_elections(&topic);
             self.write(MetadataRecord::DeleteTopic { id }, records);
         }
@@ -220,7 +221,9 @@ impl Controller {
         let topic = image.topic(&source.name).cloned();
         let existing_partitions = topic.as_ref().map_or(0, |topic| topic.partitions as usize);
         let added = origin.epochs.len().saturating_sub(existing_partitions);
-        self.check_partition_limits(origin.epochs.len(), added)?;
+        let id = topic.as_ref().map_or(new_topic_id, |topic| topic.id);
+        // Mirrors are the cluster's own, so admitting them changes no owner.
+        let _ = self.admit_partitions(id, origin.epochs.len(), &Requester::Administrator)?;
         if self.is_clustered() && added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
@@ -254,7 +257,7 @@ impl Controller {
             overrides.insert(REMOTE_STORAGE_CONFIG.to_owned(), "true".to_owned());
         }
         self.check_tiering(&name, &Overrides::new(), &overrides)?;
-        self.check_topic_config_size(&Overrides::new(), &overrides)?;
+        let _ = self.admit_topic_configs(id, &overrides, &Requester::Administrator)?;
 
         // In a cluster, place the replicas with the default replication factor.
         let mut states = Vec::new();
@@ -312,7 +315,7 @@ impl Controller {
         let local = topic.overrides.clone().into_iter();
         overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
         self.check_tiering(&name, &topic.overrides, &overrides)?;
-        self.check_topic_config_size(&topic.overrides, &overrides)?;
+        let _ = self.admit_topic_configs(topic.id, &overrides, &Requester::Administrator)?;
 
         // Add the source's new partitions. On a standalone broker, the longer list of epochs in the
         // origin adds them.

@@ -8,6 +8,9 @@
 //! the record immediately, so the next item of the same request is validated against the result of
 //! the items before it.
 
+mod admission;
+#[cfg(test)]
+mod admission_tests;
 mod cluster;
 mod configs;
 mod create;
@@ -24,10 +27,8 @@ mod security;
 mod tests;
 mod tiering;
 
-use super::limits::{TOPIC_CONFIG_BYTES_MAX, config_usage};
 use super::record::MetadataRecord;
 use super::state::MetadataState;
-use crate::config::Overrides;
 use crate::nodes::Nodes;
 use crate::{ControllerRequest, ControllerResponse, MetadataError};
 pub use cluster::ControllerConfig;
@@ -43,8 +44,6 @@ use uuid::Uuid;
 pub(crate) const REQUEST_PARTITIONS_MAX: usize = 10_000;
 /// The maximum partition count of one topic.
 pub(crate) const TOPIC_PARTITIONS_MAX: usize = 100_000;
-/// The maximum partition count over all topics, because every partition permanently uses memory.
-pub(crate) const ALL_PARTITIONS_MAX: usize = 200_000;
 /// The number of producer IDs allocated per block.
 pub const PRODUCER_ID_BLOCK: i64 = 1000;
 /// The size of the producer ID range reserved for each generation (process run).
@@ -119,10 +118,10 @@ impl Controller {
         use {ControllerRequest as Request, ControllerResponse as Response};
         match request {
             Request::CreateTopics(request) => self
-                .create_topics(&request.topics, request.validate_only)
+                .create_topics(&request.topics, request.validate_only, &request.requester)
                 .map(Response::CreateTopics),
             Request::DeleteTopics(request) => self
-                .delete_topics(&request.topics)
+                .delete_topics(&request.topics, &request.requester)
                 .map(Response::DeleteTopics),
             Request::FinishRemoteDeletions(request) => self
                 .decide(|this, records| this.finish_remote_deletions(&request.topic_ids, records))
@@ -131,10 +130,10 @@ impl Controller {
                 .decide(|this, records| this.set_journal_marks(&request.updates, records))
                 .map(Response::SetJournalMarks),
             Request::CreatePartitions(request) => self
-                .create_partitions(&request.topics, request.validate_only)
+                .create_partitions(&request.topics, request.validate_only, &request.requester)
                 .map(Response::CreatePartitions),
             Request::AlterConfigs(request) => self
-                .alter_configs(&request.changes, request.validate_only)
+                .alter_configs(&request.changes, request.validate_only, &request.requester)
                 .map(Response::AlterConfigs),
             Request::AllocateProducerIds(_) => self
                 .allocate_producer_ids()
@@ -151,18 +150,16 @@ impl Controller {
                 })
                 .map(Response::AlterCredentials),
             Request::AlterQuotas(request) => self
-                .change_security(|this, changes| this.alter_all_quotas(request, changes))
+                .decide(|this, records| this.alter_all_quotas(request, records))
                 .map(Response::AlterQuotas),
             Request::CreateToken(request) => self
-                .change_security(|this, changes| this.create_token(request.token, changes))
+                .decide(|this, records| this.create_token(request, records))
                 .map(Response::CreateToken),
             Request::SetTokenExpiry(request) => self
                 .change_security(|this, changes| this.set_token_expiry(&request, changes))
                 .map(Response::SetTokenExpiry),
             Request::RemoveExpiredTokens(request) => self
-                .change_security(|this, changes| {
-                    this.remove_expired_tokens(request.now_ms, changes)
-                })
+                .decide(|this, records| this.remove_expired_tokens(request.now_ms, records))
                 .map(Response::RemoveExpiredTokens),
             Request::Mirror(request) => self
                 .decide(|this, records| this.change_mirrors(request, records))
@@ -333,43 +330,6 @@ impl Controller {
             ),
             _ => Self::check_replica_count(brokers),
         }
-    }
-
-    /// Checks that replacing a topic's `old` configs with `new` keeps the total config size of all
-    /// topics within its limit.
-    fn check_topic_config_size(
-        &self,
-        old: &Overrides,
-        new: &Overrides,
-    ) -> Result<(), MetadataError> {
-        let added = config_usage(new)
-            .bytes
-            .saturating_sub(config_usage(old).bytes);
-        if added > 0 && self.state.image().topic_config_bytes() + added > TOPIC_CONFIG_BYTES_MAX {
-            return Err(MetadataError::PolicyViolation(format!(
-                "This broker keeps at most {TOPIC_CONFIG_BYTES_MAX} bytes of topic configs."
-            )));
-        }
-        Ok(())
-    }
-
-    /// Checks the per-topic and broker-wide partition limits.
-    fn check_partition_limits(
-        &self,
-        topic_partitions: usize,
-        added: usize,
-    ) -> Result<(), MetadataError> {
-        if topic_partitions > TOPIC_PARTITIONS_MAX {
-            return Err(MetadataError::PolicyViolation(format!(
-                "A topic may have at most {TOPIC_PARTITIONS_MAX} partitions."
-            )));
-        }
-        if self.state.image().partition_count() + added > ALL_PARTITIONS_MAX {
-            return Err(MetadataError::PolicyViolation(format!(
-                "This broker holds at most {ALL_PARTITIONS_MAX} partitions."
-            )));
-        }
-        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Handles CreatePartitions. For each topic, the controller validates the new count, places the new
 //! partitions' replicas if it runs a cluster, and writes the records.
 
+use super::admission::OwnerChange;
 use super::{
     Controller, Decision, REQUEST_PARTITIONS_MAX, reject_duplicates, split_duplicates,
     too_many_partitions,
@@ -8,7 +9,7 @@ use super::{
 use crate::CreatePartitions;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
-use crate::{MetadataError, PartitionState};
+use crate::{MetadataError, PartitionState, Requester};
 use uuid::Uuid;
 
 /// A validated increase of a topic's partition count.
@@ -16,6 +17,7 @@ struct Increase {
     topic_id: Uuid,
     /// In a cluster, the index and first state of each new partition. Empty on a standalone broker.
     states: Vec<(i32, PartitionState)>,
+    owner: OwnerChange,
 }
 
 impl Controller {
@@ -25,20 +27,26 @@ impl Controller {
         &mut self,
         topics: &[CreatePartitions],
         validate_only: bool,
+        requester: &Requester,
     ) -> Decision<ItemResults<String, ()>> {
         let (unique, duplicates) = split_duplicates(topics, |topic| &topic.name);
         let mut outcomes = reject_duplicates(duplicates, "Duplicate topic name.");
         let mut records = Vec::new();
         let mut total_added = 0;
         for topic in unique {
-            let outcome = match self.check_increase(topic, &mut total_added) {
-                Ok(Increase { topic_id, states }) if !validate_only => {
+            let outcome = match self.check_increase(topic, requester, &mut total_added) {
+                Ok(Increase {
+                    topic_id,
+                    states,
+                    owner,
+                }) if !validate_only => {
                     let record = MetadataRecord::SetPartitions {
                         id: topic_id,
                         partitions: topic.count,
                     };
                     self.write(record, &mut records);
                     self.write_new_states(topic_id, states, &mut records);
+                    self.write_owner(owner, &mut records);
                     Ok(())
                 }
                 Ok(_) => Ok(()),
@@ -57,6 +65,7 @@ impl Controller {
     fn check_increase(
         &self,
         request: &CreatePartitions,
+        requester: &Requester,
         total_added: &mut usize,
     ) -> Result<Increase, MetadataError> {
         let Some(topic) = self.state.image().topic(&request.name) else {
@@ -103,7 +112,8 @@ impl Controller {
         if *total_added + added > REQUEST_PARTITIONS_MAX {
             return Err(too_many_partitions());
         }
-        self.check_partition_limits(usize::try_from(request.count).expect("positive"), added)?;
+        let count = usize::try_from(request.count).expect("positive");
+        let owner = self.admit_partitions(topic.id, count, requester)?;
 
         let mut states = Vec::new();
         if self.is_clustered() {
@@ -114,6 +124,7 @@ impl Controller {
         Ok(Increase {
             topic_id: topic.id,
             states,
+            owner,
         })
     }
 }

@@ -1,9 +1,9 @@
 //! Validates changes to credentials, ACLs, quotas and delegation tokens, using Kafka's error
 //! messages.
 //!
-//! The handlers here do not modify the state. Each checks a request against the stored security
-//! metadata and the [`limits`], and collects [`SecurityRecord`]s, which
-//! [`Controller::change_security`] applies together afterwards.
+//! Each handler checks a request against the stored security metadata and the [`limits`]. Most
+//! collect [`SecurityRecord`]s, which [`Controller::change_security`] applies together afterwards.
+//! New quotas and tokens are written at once, because each counts against a shared budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +15,11 @@ use tailwater_security::{
 };
 
 use super::{Controller, Decision};
+use crate::Item;
 use crate::error_code as code;
-use crate::limits::{self, Usage, check_name};
+use crate::limits::{self, check_name};
 use crate::record::MetadataRecord;
-use crate::request::{AlterQuotasRequest, SetTokenExpiryRequest};
+use crate::request::{AlterQuotasRequest, CreateTokenRequest, SetTokenExpiryRequest};
 use crate::security::{CredentialKey, Quotas, Security, SecurityRecord};
 
 /// The maximum size of a salt and of a salted password, in bytes.
@@ -93,6 +94,8 @@ pub enum SecurityError {
     Invalid(String),
     #[error("This broker keeps at most {0}.")]
     TooMany(String),
+    #[error("{0}")]
+    OverBudget(String),
     #[error("The delegation token was not found.")]
     NoSuchToken,
     #[error("The delegation token has expired.")]
@@ -110,7 +113,7 @@ impl SecurityError {
             Self::UnacceptableCredential(_) => code::UNACCEPTABLE_CREDENTIAL,
             Self::UnknownMechanism => code::UNSUPPORTED_SASL_MECHANISM,
             Self::Invalid(_) => code::INVALID_REQUEST,
-            Self::TooMany(_) => code::POLICY_VIOLATION,
+            Self::TooMany(_) | Self::OverBudget(_) => code::POLICY_VIOLATION,
             Self::NoSuchToken => code::DELEGATION_TOKEN_NOT_FOUND,
             Self::TokenExpired => code::DELEGATION_TOKEN_EXPIRED,
             Self::TokenOwnerMismatch => code::DELEGATION_TOKEN_OWNER_MISMATCH,
@@ -312,11 +315,10 @@ impl Controller {
 
     /// Handles AlterClientQuotas. Returns one result for each entity, in request order.
     pub(super) fn alter_all_quotas(
-        &self,
+        &mut self,
         request: AlterQuotasRequest,
-        changes: &mut Changes,
+        records: &mut Vec<MetadataRecord>,
     ) -> Vec<SecurityResult<()>> {
-        let mut usage = self.security().quota_usage;
         let mut seen = BTreeSet::new();
         let results = request.alterations.into_iter().map(|alteration| {
             let QuotaAlteration { entity, quotas } = alteration;
@@ -326,30 +328,33 @@ impl Controller {
                     "A quota entity is either an IP address, or a user, a client ID or both.";
                 return Err(SecurityError::Invalid(message.to_owned()));
             }
-            // `usage` is computed from the stored quotas, so it would count a second change of an
-            // entity twice.
             if !seen.insert(entity.clone()) {
                 let message = "A quota entity cannot be altered twice in the same request.";
                 return Err(SecurityError::Invalid(message.to_owned()));
             }
 
-            let change = self.alter_quotas(&entity, quotas, &mut usage)?;
+            let Some(quotas) = self.altered_quotas(&entity, quotas)? else {
+                return Ok(());
+            };
+            let size = limits::quota_usage(&entity, &quotas);
+            let owner = self.admit(Item::Quotas(entity.clone()), size, &request.requester)?;
             if !request.validate_only {
-                changes.extend(change);
+                let change = SecurityRecord::SetQuotas(entity, quotas);
+                self.write(MetadataRecord::Secure(change), records);
+                self.write_owner(owner, records);
             }
             Ok(())
         });
         results.collect()
     }
 
-    /// Validates the quota changes of one entity and returns the metadata record to write, if any.
-    /// Updates `usage`, the running total of stored quotas during this request.
-    pub(super) fn alter_quotas(
+    /// Validates the quota changes of one entity. Returns its new quotas, or `None` if nothing would
+    /// change.
+    fn altered_quotas(
         &self,
         entity: &Entity,
         alterations: QuotaChanges,
-        usage: &mut Usage,
-    ) -> SecurityResult<Option<SecurityRecord>> {
+    ) -> SecurityResult<Option<Quotas>> {
         let known = &self.security().quotas;
         let before = known.of(entity).cloned().unwrap_or_default();
         let mut quotas: Quotas = before.clone();
@@ -382,32 +387,28 @@ impl Controller {
                 check_name("entity name", name)?;
             }
         }
-        let after = self.security().with_quotas(*usage, entity, &quotas);
-        limits::QUOTAS.check(*usage, after)?;
-        *usage = after;
-
-        if quotas == before {
-            return Ok(None);
-        }
-        Ok(Some(SecurityRecord::SetQuotas(entity.clone(), quotas)))
+        Ok((quotas != before).then_some(quotas))
     }
 
-    pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> SecurityResult<()> {
+    pub(super) fn create_token(
+        &mut self,
+        request: CreateTokenRequest,
+        records: &mut Vec<MetadataRecord>,
+    ) -> SecurityResult<()> {
+        let CreateTokenRequest { token, requester } = request;
         check_name("token ID", &token.id)?;
         check_token_size(&token)?;
 
-        let tokens = || self.security().tokens.values().map(|token| &**token);
-        if check_token_totals(&token, tokens()).is_err() {
-            // Expired tokens stay stored until the periodic sweep, but must not count against the
-            // limits for a new token.
-            let (expired, live): (Vec<&Token>, Vec<&Token>) =
-                tokens().partition(|other| other.has_expired(token.issued_ms));
-            check_token_totals(&token, live)?;
-            let ids = expired.into_iter().map(|other| Arc::clone(&other.id));
-            changes.extend(ids.map(SecurityRecord::RemoveToken));
+        // Expired tokens stay stored until the periodic sweep, but must not keep a new one out.
+        if self.admit_token(&token, &requester).is_err() {
+            self.remove_expired_tokens(token.issued_ms, records);
+            self.admit_token(&token, &requester)?;
         }
 
-        changes.push(SecurityRecord::SetToken(token));
+        self.write(
+            MetadataRecord::Secure(SecurityRecord::SetToken(token)),
+            records,
+        );
         Ok(())
     }
 
@@ -441,10 +442,14 @@ impl Controller {
         Ok(expires_ms)
     }
 
-    pub(super) fn remove_expired_tokens(&self, now_ms: i64, changes: &mut Changes) {
-        let tokens = self.security().tokens.values();
-        let expired = tokens.filter(|token| token.has_expired(now_ms));
-        changes.extend(expired.map(|token| SecurityRecord::RemoveToken(Arc::clone(&token.id))));
+    pub(super) fn remove_expired_tokens(&mut self, now_ms: i64, records: &mut Vec<MetadataRecord>) {
+        let expired: Vec<Arc<str>> = self.security().expired_tokens(now_ms).cloned().collect();
+        for id in expired {
+            self.write(
+                MetadataRecord::Secure(SecurityRecord::RemoveToken(id)),
+                records,
+            );
+        }
     }
 }
 
@@ -475,7 +480,7 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
     for name in limits::token_principals(token) {
         check_name("principal", name)?;
     }
-    if limits::token_bytes(token) > limits::TOKEN_BYTES_MAX {
+    if limits::token_usage(token).bytes > limits::TOKEN_BYTES_MAX {
         let limit = format!(
             "{} bytes for the owner, requester and renewer names of one delegation token",
             limits::TOKEN_BYTES_MAX
@@ -483,32 +488,6 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
         return Err(SecurityError::TooMany(limit));
     }
     Ok(())
-}
-
-/// Checks that adding `new` to the `existing` tokens stays within the per-owner, per-requester and
-/// overall limits.
-fn check_token_totals<'a>(
-    new: &Token,
-    existing: impl IntoIterator<Item = &'a Token>,
-) -> SecurityResult<()> {
-    let mut of_owner = Usage::default();
-    let mut of_requester = Usage::default();
-    let mut overall = Usage::default();
-    for token in existing {
-        let bytes = Some(limits::token_bytes(token));
-        if token.owner == new.owner {
-            of_owner = of_owner.replacing(None, bytes);
-        }
-        if token.requester == new.requester {
-            of_requester = of_requester.replacing(None, bytes);
-        }
-        overall = overall.replacing(None, bytes);
-    }
-
-    let bytes = Some(limits::token_bytes(new));
-    limits::TOKENS_PER_OWNER.check(of_owner, of_owner.replacing(None, bytes))?;
-    limits::TOKENS_PER_REQUESTER.check(of_requester, of_requester.replacing(None, bytes))?;
-    limits::TOKENS.check(overall, overall.replacing(None, bytes))
 }
 
 fn check_user(user: &str, mechanism: i8) -> SecurityResult<Scram> {

@@ -5,7 +5,7 @@ use crate::config::{
     Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
 use crate::error_code as code;
-use crate::{CreatePartitions, CreateTopic, TopicKey};
+use crate::{CreatePartitions, CreateTopic, Requester, TopicKey};
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -48,7 +48,9 @@ impl World {
             (topic.clone(), Uuid::from_u128(self.next_id))
         };
         let topics: Vec<_> = topics.iter().map(with_id).collect();
-        let decision = self.controller.create_topics(&topics, false);
+        let decision = self
+            .controller
+            .create_topics(&topics, false, &Requester::Administrator);
         let outcomes = self.take(decision).into_iter();
         outcomes
             .map(|(name, outcome)| (name, outcome.map(|created| created.partitions)))
@@ -70,12 +72,16 @@ impl World {
             count,
             assignments,
         };
-        let decision = self.controller.create_partitions(&[request], false);
+        let decision =
+            self.controller
+                .create_partitions(&[request], false, &Requester::Administrator);
         self.take(decision).remove(0).1
     }
 
     fn delete(&mut self, keys: &[TopicKey]) -> Vec<(TopicKey, Result<(), MetadataError>)> {
-        let decision = self.controller.delete_topics(keys);
+        let decision = self
+            .controller
+            .delete_topics(keys, &Requester::Administrator);
         self.take(decision)
             .into_iter()
             .map(|outcome| (outcome.key, outcome.result))
@@ -99,7 +105,9 @@ impl World {
             resource,
             alteration: Alteration::Operations(operations),
         };
-        let decision = self.controller.alter_configs(&[change], false);
+        let decision = self
+            .controller
+            .alter_configs(&[change], false, &Requester::Administrator);
         self.take(decision).remove(0).1
     }
 
@@ -339,9 +347,11 @@ fn validates_configs_of_new_topic() {
 #[test]
 fn validate_only_changes_nothing() {
     let mut world = World::new();
-    let decision = world
-        .controller
-        .create_topics(&[(topic("t"), Uuid::from_u128(1))], true);
+    let decision = world.controller.create_topics(
+        &[(topic("t"), Uuid::from_u128(1))],
+        true,
+        &Requester::Administrator,
+    );
     let outcomes = world.take(decision);
     assert_eq!(outcomes[0].1.as_ref().unwrap().id, Uuid::nil());
     assert!(world.logged.is_empty());
@@ -458,7 +468,9 @@ fn overrides_are_set_deleted_and_replaced() {
         resource: of_topic("t"),
         alteration: Alteration::Replace(vec![("segment.ms".to_owned(), Some("9".to_owned()))]),
     };
-    let decision = world.controller.alter_configs(&[replacement], false);
+    let decision = world
+        .controller
+        .alter_configs(&[replacement], false, &Requester::Administrator);
     world.take(decision).remove(0).1.unwrap();
     assert_eq!(
         world.overrides("t"),

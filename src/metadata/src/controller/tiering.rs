@@ -20,8 +20,9 @@ use uuid::Uuid;
 
 use super::Controller;
 use crate::config::{BrokerScope, Overrides, TopicConfig, tiering};
+use crate::limits::Usage;
 use crate::{
-    JournalMark, JournalMarkUpdate, MetadataError, MetadataRecord, OFFSETS_TOPIC,
+    Item, JournalMark, JournalMarkUpdate, MetadataError, MetadataRecord, OFFSETS_TOPIC, Requester,
     TRANSACTIONS_TOPIC, Topic,
 };
 
@@ -90,12 +91,13 @@ impl Controller {
     /// gets such an entry if there is a bucket, because the topic may have been tiered or compacted
     /// earlier.
     ///
-    /// At [`REMOTE_DELETIONS_MAX`] entries, there is no room for another. The deletion then fails
-    /// if the topic's configuration suggests that it has objects in the bucket. Any other topic is
-    /// deleted without an entry.
+    /// The entries share a budget of [`REMOTE_DELETIONS_MAX`]. If it has no room for the requester,
+    /// the deletion fails if the topic's configuration suggests that it has objects in the bucket.
+    /// Any other topic is deleted without an entry.
     pub(super) fn begin_remote_deletion(
         &mut self,
         topic: &Topic,
+        requester: &Requester,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), MetadataError> {
         let image = self.state.image();
@@ -105,22 +107,23 @@ impl Controller {
             return Ok(());
         }
 
-        if image.remote_deletions().len() < REMOTE_DELETIONS_MAX {
-            self.write(
-                MetadataRecord::SetRemoteDeletion {
-                    id: topic.id,
-                    is_pending: true,
-                },
-                records,
-            );
-        } else if config.remote_storage_enable || config.remote_delete_on_disable || config.compact
-        {
-            // The topic is tiered, may have had tiering disabled, or has snapshots as a compacted
-            // topic. Without an entry, nothing would ever remove its objects.
-            return Err(MetadataError::PolicyViolation(format!(
-                "{REMOTE_DELETIONS_MAX} deleted topics are waiting to be removed from remote \
-                 storage. Check that the bucket is reachable and that no broker is fenced."
-            )));
+        // The topic is tiered, may have had tiering disabled, or has snapshots as a compacted
+        // topic. Without an entry, nothing would ever remove its objects.
+        let needs_entry =
+            config.remote_storage_enable || config.remote_delete_on_disable || config.compact;
+
+        let id = topic.id;
+        match self.admit(Item::RemoteDeletion(id), Usage::entry(0), requester) {
+            Ok(owner) => {
+                let is_pending = true;
+                self.write(
+                    MetadataRecord::SetRemoteDeletion { id, is_pending },
+                    records,
+                );
+                self.write_owner(owner, records);
+            }
+            Err(error) if needs_entry => return Err(error.into()),
+            Err(_) => {}
         }
         Ok(())
     }

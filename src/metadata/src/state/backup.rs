@@ -12,8 +12,8 @@ use super::MetadataState;
 use crate::config::{
     BrokerScope, BrokerSettings, Overrides, check_stored_broker, check_stored_topic,
 };
-use crate::controller::ALL_PARTITIONS_MAX;
-use crate::{MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
+use crate::limits::PARTITIONS;
+use crate::{Item, MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
 
 /// The topic keys that decide which records are deleted, each with the broker key of its default.
 const RETENTION_KEYS: [(&str, &str); 5] = [
@@ -103,6 +103,16 @@ impl MetadataImage {
                 .into_iter()
                 .map(MetadataRecord::Secure),
         );
+
+        // The deletions must come last, so they are restored without their owners.
+        for (item, owner) in self.ledger.owners() {
+            if !matches!(item, Item::RemoteDeletion(_)) {
+                records.push(MetadataRecord::SetOwner {
+                    item: item.clone(),
+                    owner: Arc::clone(owner),
+                });
+            }
+        }
         for id in self.remote_deletions() {
             records.push(MetadataRecord::SetRemoteDeletion {
                 id,
@@ -132,12 +142,13 @@ impl MetadataState {
                 MetadataRecord::SetBrokerValues { values, .. } => check_stored_broker(values)?,
                 MetadataRecord::Secure(_)
                 | MetadataRecord::SetResourceConfigs { .. }
+                | MetadataRecord::SetOwner { .. }
                 | MetadataRecord::SetRemoteDeletion { .. } => {}
                 _ => return invalid("unexpected record type in a backup"),
             }
 
             state.apply(&record)?;
-            if state.image.partition_count() > ALL_PARTITIONS_MAX {
+            if state.image.partition_count() > PARTITIONS.max.count {
                 return invalid("too many partitions in a backup");
             }
         }

@@ -13,17 +13,19 @@ use super::Origin;
 use super::image::{MetadataImage, Topic};
 use super::record::MetadataRecord;
 use super::security::SecurityRecord;
-use crate::MetadataError;
 use crate::config::{
     BrokerScope, BrokerSettings, Overrides, TopicConfig, check_stored_broker, check_stored_topic,
 };
+use crate::{Item, MetadataError};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-/// The snapshot format version.
+/// The format version of a snapshot without owners.
 const SNAPSHOT_VERSION: u8 = 1;
+/// The format version of a snapshot that ends with the owners of items.
+const OWNERS_SNAPSHOT_VERSION: u8 = 2;
 
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
@@ -127,6 +129,7 @@ impl MetadataState {
             MetadataRecord::SetJournalMarks { id, marks } => {
                 self.image.set_journal_marks(*id, marks)
             }
+            MetadataRecord::SetOwner { item, owner } => self.image.set_owner(item, owner),
             MetadataRecord::Secure(change) => self.image.apply_security_record(change),
             MetadataRecord::CreateMirror {
                 id,
@@ -229,7 +232,13 @@ impl MetadataState {
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
-        out.u8(SNAPSHOT_VERSION);
+        let owners = self.image.ledger.owners();
+        let has_owners = owners.len() > 0;
+        out.u8(if has_owners {
+            OWNERS_SNAPSHOT_VERSION
+        } else {
+            SNAPSHOT_VERSION
+        });
         out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
 
@@ -284,6 +293,14 @@ impl MetadataState {
         }
 
         self.image.encode_journal_marks(&mut out);
+
+        if has_owners {
+            out.count(owners.len());
+            for (item, owner) in owners {
+                item.encode(&mut out);
+                out.str(owner);
+            }
+        }
         out.into_vec().into()
     }
 
@@ -292,7 +309,7 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        if version != SNAPSHOT_VERSION {
+        if !matches!(version, SNAPSHOT_VERSION | OWNERS_SNAPSHOT_VERSION) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
@@ -350,6 +367,13 @@ impl MetadataState {
             state.image.set_resource(resource, values)?;
         }
         state.image.decode_journal_marks(&mut from)?;
+
+        if version == OWNERS_SNAPSHOT_VERSION {
+            for _ in 0..from.count(1)? {
+                let item = Item::decode(&mut from)?;
+                state.image.set_owner(&item, &from.str()?.into());
+            }
+        }
 
         from.finish()?;
         Ok(state)

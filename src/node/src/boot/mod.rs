@@ -260,6 +260,7 @@ fn series_limits(settings: &Settings) -> Result<SeriesLimits, SettingsError> {
         topics_max: limit("metrics-max-topics")?,
         partitions_max: limit("metrics-max-partitions")?,
         groups_max: limit("metrics-max-groups")?,
+        quotas_max: limit("metrics-max-quotas")?,
     })
 }
 

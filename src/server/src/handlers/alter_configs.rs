@@ -143,7 +143,10 @@ async fn alter(
     let outcomes = if allowed.is_empty() {
         Vec::new()
     } else {
-        shard.broker.alter_configs(allowed, validate_only).await
+        shard
+            .broker
+            .alter_configs(authorizer.requester(), allowed, validate_only)
+            .await
     };
 
     // Load a changed keystore now instead of at the next periodic check.

@@ -251,9 +251,10 @@ pub(crate) async fn alter(
     let altered = if alterations.is_empty() {
         Ok(Vec::new())
     } else {
+        let requester = context.authorizer(shard).requester();
         shard
             .broker
-            .alter_quotas(alterations, request.validate_only)
+            .alter_quotas(requester, alterations, request.validate_only)
             .await
     };
 

@@ -137,7 +137,10 @@ pub(super) fn authorize_config(
         ResourceKind::GROUP if !authorizer.authorize_group(operation, &resource.name) => {
             Some(BrokerError::GroupDenied)
         }
-        ResourceKind::Broker | ResourceKind::BROKER_LOGGER | ResourceKind::CLIENT_METRICS
+        ResourceKind::Broker
+        | ResourceKind::BROKER_LOGGER
+        | ResourceKind::CLIENT_METRICS
+        | ResourceKind::OWNERS
             if !authorizer.authorize_cluster(operation) =>
         {
             Some(BrokerError::ClusterDenied)

@@ -51,7 +51,12 @@ pub(crate) async fn handle(
     let timeout = milliseconds(request.timeout_ms);
     let outcomes = shard
         .broker
-        .create_partitions(topics, request.validate_only, timeout)
+        .create_partitions(
+            authorizer.requester(),
+            topics,
+            request.validate_only,
+            timeout,
+        )
         .await;
 
     let denied = denied

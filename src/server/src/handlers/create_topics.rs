@@ -67,7 +67,12 @@ pub(crate) async fn handle(
     let timeout = milliseconds(request.timeout_ms);
     let outcomes = shard
         .broker
-        .create_topics(topics, request.validate_only, timeout)
+        .create_topics(
+            authorizer.requester(),
+            topics,
+            request.validate_only,
+            timeout,
+        )
         .await;
 
     // Build the results: the broker's outcomes first, then the topics that were rejected here.

@@ -147,7 +147,11 @@ pub(crate) async fn create(
         .with_max_timestamp_ms(token.max_ms)
         .with_token_id(text(&*token.id))
         .with_hmac(hmac.into());
-    match shard.broker.create_token(token).await {
+    match shard
+        .broker
+        .create_token(authorizer.requester(), token)
+        .await
+    {
         Ok(()) => Response::CreateDelegationToken(reply),
         Err(error) => rejected(error.code()),
     }

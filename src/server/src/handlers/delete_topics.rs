@@ -76,7 +76,11 @@ pub(crate) async fn handle(
 
     let deleted = shard
         .broker
-        .delete_topics(keys, milliseconds(request.timeout_ms))
+        .delete_topics(
+            authorizer.requester(),
+            keys,
+            milliseconds(request.timeout_ms),
+        )
         .await;
     responses.append(&mut deleted.into_iter().map(response).collect_yielding().await);
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))

@@ -16,7 +16,7 @@ use tailwater_metadata::config::{
     OPTIMIZED_CONFIG, ResourceKind,
 };
 use tailwater_metadata::link::STATUS_CONFIG;
-use tailwater_metadata::{MetadataError, error_code};
+use tailwater_metadata::{Item, MetadataError, OwnedItems, error_code};
 use tailwater_security::Operation;
 use tailwater_shards::YieldBudget;
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
@@ -74,8 +74,10 @@ pub(crate) async fn handle(
 
         for (resource, outcome) in outcomes {
             let result = response(resource, outcome);
-            work.spend(KEYS_PER_RESOURCE + result.configs.len()).await;
-            results.push(if budget.try_charge(weight(&result)) {
+            let bytes = weight(&result);
+            work.spend(KEYS_PER_RESOURCE + bytes / size_of::<DescribeConfigsResourceResult>())
+                .await;
+            results.push(if budget.try_charge(bytes) {
                 result
             } else {
                 too_large(result.resource_type, result.resource_name)
@@ -97,6 +99,9 @@ async fn status_entries(
 ) -> Option<Result<Vec<ConfigEntry>, BrokerError>> {
     if requests_only(query, ResourceKind::LINK, STATUS_CONFIG) {
         return Some(Box::pin(link_status(shard, &query.resource.name)).await);
+    }
+    if requests_only(query, ResourceKind::OWNERS, OwnedItems::CONFIG) {
+        return Some(owned_items(shard, &query.resource.name));
     }
 
     let entries = if requests_only(query, ResourceKind::Broker, BalancerStatus::CONFIG) {
@@ -150,6 +155,18 @@ async fn link_status(shard: &Shard, link: &str) -> Result<Vec<ConfigEntry>, Brok
     let status = shard.broker.link_status(link).await?;
     let json = serde_json::to_string(&status).expect("the status is plain data");
     Ok(vec![read_only(STATUS_CONFIG, json)])
+}
+
+/// Returns one page of the metadata that is charged to users. `position` is the JSON of the page's
+/// first item.
+fn owned_items(shard: &Shard, position: &str) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let first: Option<Item> = serde_json::from_str(position).map_err(|_| {
+        let message = "The resource name must be `null`, or `next` of the previous page of owners.";
+        MetadataError::InvalidRequest(message.to_owned())
+    })?;
+    let page = shard.broker.image().owned_items(first.as_ref());
+    let json = serde_json::to_string(&page).expect("the page is plain data");
+    Ok(vec![read_only(OwnedItems::CONFIG, json)])
 }
 
 /// Returns the status of the balancer, which moves replicas between brokers automatically. Only the

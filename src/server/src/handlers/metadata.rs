@@ -12,7 +12,9 @@ use tailwater_metadata::error_code::{
     REQUEST_TIMED_OUT, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID,
     UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_metadata::{MetadataImage, NO_LEADER, PartitionState, Topic, check_topic_name};
+use tailwater_metadata::{
+    MetadataImage, NO_LEADER, PartitionState, Requester, Topic, check_topic_name,
+};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout};
 use tailwater_wire::messages::metadata_request::MetadataRequestTopic;
@@ -291,7 +293,7 @@ impl TopicDescriber<'_> {
             missing = missing.into_iter().filter_yielding(can_create).await;
         }
 
-        let created = auto_create(self.shard, missing).await;
+        let created = auto_create(self.shard, self.authorizer.requester(), missing).await;
 
         let is_cluster_node = self.shard.broker.is_cluster_node();
         for (name, result) in created {
@@ -366,18 +368,19 @@ impl TopicDescriber<'_> {
 /// Auto-creates topics. A cluster node waits only briefly, because there may be no quorum.
 async fn auto_create(
     shard: &Shard,
+    requester: Requester,
     names: Vec<Arc<str>>,
 ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
     let broker = &shard.broker;
     if !broker.is_cluster_node() {
-        return broker.auto_create_topics(names).await;
+        return broker.auto_create_topics(requester, names).await;
     }
 
     // After a timeout, fail at once for a while, so that requests do not queue up behind the
     // controller.
     let paused_until = &shard.auto_create_paused_until;
     if paused_until.get().is_none_or(|until| until <= now()) {
-        let creating = broker.auto_create_topics(names.clone());
+        let creating = broker.auto_create_topics(requester, names.clone());
         match timeout(CLUSTER_AUTO_CREATE_WAIT_MAX, creating).await {
             Ok(created) => return created,
             Err(_) => paused_until.set(Some(now() + CLUSTER_AUTO_CREATE_PAUSE)),

@@ -130,7 +130,7 @@ async fn create_internal_topics(
     let topics = topics.iter().map(to_create_topic).collect();
     let outcomes = shard
         .broker
-        .create_topics(topics, false, CREATE_WAIT_MAX)
+        .create_topics(authorizer.requester(), topics, false, CREATE_WAIT_MAX)
         .await;
 
     // Audit every outcome. A topic that already exists is no failure.

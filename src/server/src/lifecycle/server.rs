@@ -84,8 +84,11 @@ impl Server {
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
-        let metrics_collector =
-            MetricsCollector::new(&context.config, context.metrics_queries.clone());
+        let metrics_collector = MetricsCollector::new(
+            &context.config,
+            context.metrics_queries.clone(),
+            Arc::clone(&context.buckets),
+        );
         let links = context.links.clone();
         let node_status = context.node_status();
 

@@ -8,13 +8,15 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tailwater_broker::metrics::LogMetrics;
+use tailwater_security::Buckets;
 use uuid::Uuid;
 
 use super::consumer_lag::{GroupLag, LOOKUP_TIME_MAX, LagReport};
+use super::quota_series::{QuotaSelection, QuotaSeries};
 use super::request_errors::ErrorCounts;
 use super::series_limits::{
     GroupSelection, GroupSeries, SeriesLimits, TopicSelection, TopicSeries,
@@ -87,6 +89,10 @@ pub struct BrokerTotals {
     pub partitions: Vec<(Arc<str>, LogMetrics)>,
     /// The number of local replicas beyond the limit.
     pub partitions_omitted: usize,
+    /// The client quotas within the limit, and the sum of the others for each kind of quota.
+    pub quotas: Vec<QuotaSeries>,
+    /// The number of client quotas beyond the limit.
+    pub quotas_omitted: usize,
     /// The number of local replicas that have stopped tiering because the bucket does not match
     /// their logs.
     pub remote_conflicts: usize,
@@ -186,12 +192,19 @@ pub struct MetricsCollector {
     disk_reserve_bytes: u64,
     topic_selection: TopicSelection,
     group_selection: GroupSelection,
+    buckets: Arc<Buckets>,
+    /// Shared by all clones, because the buckets report each consumption only once.
+    quota_selection: Arc<Mutex<QuotaSelection>>,
     /// The last lag report, and the time until which it is reused.
     lag: Option<(Arc<LagReport>, Instant)>,
 }
 
 impl MetricsCollector {
-    pub(crate) fn new(config: &ServerConfig, queries: MetricsQueries) -> Self {
+    pub(crate) fn new(
+        config: &ServerConfig,
+        queries: MetricsQueries,
+        buckets: Arc<Buckets>,
+    ) -> Self {
         Self {
             queries,
             shards: config.cpus.len(),
@@ -200,6 +213,8 @@ impl MetricsCollector {
             disk_reserve_bytes: config.disk_reserve_bytes,
             topic_selection: TopicSelection::default(),
             group_selection: GroupSelection::default(),
+            buckets,
+            quota_selection: Arc::default(),
             lag: None,
         }
     }
@@ -227,7 +242,7 @@ impl MetricsCollector {
         report
     }
 
-    /// Adds up the reports of all shards, and applies the limits on topics and partitions.
+    /// Adds up the reports of all shards, and applies the limits on topics, quotas and partitions.
     fn totals(&mut self, reports: &[Arc<ShardReport>]) -> BrokerTotals {
         let mut totals = BrokerTotals::default();
 
@@ -252,6 +267,15 @@ impl MetricsCollector {
 
         totals.topics = self.topic_selection.update(&topics, self.limits.topics_max);
         totals.topics_omitted = self.topic_selection.omitted_count();
+
+        let mut selection = self
+            .quota_selection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let consumption = self.buckets.take_consumption();
+        let table = &image.security().quotas;
+        totals.quotas = selection.update(consumption, table, self.limits.quotas_max);
+        totals.quotas_omitted = selection.omitted_count();
 
         // Keep only the largest replicas.
         let partitions = &mut totals.partitions;
@@ -305,7 +329,8 @@ mod tests {
     #[test]
     fn totals_are_omitted_unless_every_shard_responds() {
         let config = crate::config::tests::config(64 << 20, None);
-        let report = MetricsCollector::new(&config, MetricsQueries::new(2)).collect();
+        let report =
+            MetricsCollector::new(&config, MetricsQueries::new(2), Arc::default()).collect();
         assert!(report.totals.is_none() && report.lag.is_none());
         assert_eq!(report.memory_limit_bytes, config.memory_bytes);
     }

@@ -8,6 +8,7 @@ pub(crate) mod cluster_gauges;
 pub(crate) mod consumer_lag;
 pub(crate) mod latency_target;
 pub(crate) mod metrics_collector;
+pub(crate) mod quota_series;
 pub(crate) mod request_errors;
 pub(crate) mod request_stages;
 pub(crate) mod series_limits;

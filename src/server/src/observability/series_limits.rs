@@ -17,10 +17,16 @@ use uuid::Uuid;
 use super::consumer_lag::GroupLag;
 
 /// The label value of everything beyond a limit. It is not a valid topic name.
-const OTHER: &str = "(other)";
+pub(super) const OTHER: &str = "(other)";
 
-/// The longest group ID that becomes a label value, in bytes.
-const GROUP_LABEL_BYTES_MAX: usize = 255;
+/// The longest name that becomes a label value, in bytes.
+const LABEL_BYTES_MAX: usize = 255;
+
+/// Returns whether a name that a client has chosen can be a label value. The text format has no
+/// escape for most control characters.
+pub(super) fn is_label(name: &str) -> bool {
+    name.len() <= LABEL_BYTES_MAX && !name.contains(char::is_control) && name != OTHER
+}
 
 /// The limits on the series in `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +37,8 @@ pub struct SeriesLimits {
     pub partitions_max: usize,
     /// The most pairs of group and topic with their own series.
     pub groups_max: usize,
+    /// The most combinations of quota, user and client ID with their own series.
+    pub quotas_max: usize,
 }
 
 impl Default for SeriesLimits {
@@ -39,6 +47,7 @@ impl Default for SeriesLimits {
             topics_max: 1_000,
             partitions_max: 1_000,
             groups_max: 1_000,
+            quotas_max: 1_000,
         }
     }
 }
@@ -200,11 +209,7 @@ impl GroupSelection {
         let mut omitted = 0;
         let mut other = GroupLag::zero(OTHER.into(), OTHER.into());
         for lag in known {
-            // A group ID with control characters cannot be a label, because the text format has no
-            // escape for most of them.
-            let is_label =
-                lag.group.len() <= GROUP_LABEL_BYTES_MAX && !lag.group.contains(char::is_control);
-            if is_label && self.selected.len() < groups_max {
+            if is_label(&lag.group) && self.selected.len() < groups_max {
                 self.selected.insert(pair(lag));
             }
             if self.selected.contains(&pair(lag)) {
@@ -289,7 +294,7 @@ mod tests {
             lag("large", Some(7)),
             lag("unknown", None),
             lag("line\nbreak", Some(20)),
-            lag(&"x".repeat(GROUP_LABEL_BYTES_MAX + 1), Some(10)),
+            lag(&"x".repeat(LABEL_BYTES_MAX + 1), Some(10)),
         ];
         let other = GroupLag {
             records: Some(31),

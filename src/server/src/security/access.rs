@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tailwater_fair_share::Priority;
-use tailwater_metadata::{MetadataImage, TopicTarget};
+use tailwater_metadata::{MetadataImage, Requester, TopicTarget};
 use tailwater_security::{
     CLUSTER_NAME, CachingAuthorizer, Operation, Principal, ResourceType, Rules,
 };
@@ -259,6 +259,17 @@ impl Authorizer<'_> {
             Priority::Reserved
         } else {
             Priority::Normal
+        }
+    }
+
+    /// Returns the requester that the controller charges for new metadata. All anonymous clients
+    /// are one user, because metadata outlives their addresses.
+    pub(crate) fn requester(&self) -> Requester {
+        match self.priority() {
+            Priority::Reserved => Requester::Administrator,
+            Priority::Normal => {
+                Requester::User(Arc::clone(self.context.session.access.principal().full()))
+            }
         }
     }
 

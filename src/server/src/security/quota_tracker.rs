@@ -128,10 +128,14 @@ impl RequestContext {
         let at = now().as_nanos();
         let wait = bucket.wait(window, at);
         if wait > Duration::ZERO && self.header.version >= rejects_from {
+            bucket.count(0, wait);
             quotas.throttle_at_least(wait);
             return false;
         }
-        quotas.throttle_at_least(bucket.take(partitions as f64, rate, window, at));
+
+        let wait = bucket.take(partitions as f64, rate, window, at);
+        bucket.count(partitions as u64, wait);
+        quotas.throttle_at_least(wait);
         true
     }
 
@@ -188,7 +192,9 @@ impl RequestContext {
             && let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, key)
         {
             let window = image.settings().quota_window;
-            quotas.throttle_at_least(bucket.take(bytes as f64, rate, window, now().as_nanos()));
+            let wait = bucket.take(bytes as f64, rate, window, now().as_nanos());
+            bucket.count(bytes as u64, wait);
+            quotas.throttle_at_least(wait);
         }
 
         let control = &self.session.control;
@@ -196,10 +202,12 @@ impl RequestContext {
         // timing for clients that have this quota.
         if let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, QuotaKey::Request) {
             // The quota is a percentage of one thread's time.
-            let spent = control.spent.take().as_secs_f64() * 100.0;
+            let spent = control.spent.take();
             let window = image.settings().quota_window;
-            let wait = bucket.take(spent, rate, window, now().as_nanos());
-            quotas.throttle_at_least(wait.min(REQUEST_QUOTA_WAIT_MAX));
+            let wait = bucket.take(spent.as_secs_f64() * 100.0, rate, window, now().as_nanos());
+            let wait = wait.min(REQUEST_QUOTA_WAIT_MAX);
+            bucket.count(u64::try_from(spent.as_nanos()).unwrap_or(u64::MAX), wait);
+            quotas.throttle_at_least(wait);
         }
 
         let wait = quotas.wait.take();

@@ -8,7 +8,7 @@ use tailwater_broker::offsets::{DeleteRecords, OffsetQuery};
 use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
-use tailwater_metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
+use tailwater_metadata::{CreatePartitions, CreateTopic, Requester, Topic, TopicKey, TopicTarget};
 use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
 
@@ -87,7 +87,9 @@ async fn create(
         assignments: Vec::new(),
         configs: configs.iter().map(some).collect(),
     };
-    let outcome = broker.create_topics(vec![request], false, TIMEOUT).await;
+    let outcome = broker
+        .create_topics(Requester::Administrator, vec![request], false, TIMEOUT)
+        .await;
     if let Some((name, Ok(created))) = outcome.into_iter().next() {
         client.world().report(Event::Created {
             id: created.id,
@@ -109,7 +111,9 @@ async fn delete(broker: &Broker, client: &Client, topic: &Topic) {
         .model
         .borrow_mut()
         .apply(&Event::DeleteBegan { id });
-    let outcome = broker.delete_topics(vec![TopicKey::Id(id)], TIMEOUT).await;
+    let outcome = broker
+        .delete_topics(Requester::Administrator, vec![TopicKey::Id(id)], TIMEOUT)
+        .await;
     if outcome
         .first()
         .is_some_and(|deleted| deleted.result.is_ok())
@@ -126,7 +130,7 @@ async fn grow(broker: &Broker, client: &Client, topic: &Topic) {
         assignments: None,
     };
     let outcome = broker
-        .create_partitions(vec![request], false, TIMEOUT)
+        .create_partitions(Requester::Administrator, vec![request], false, TIMEOUT)
         .await;
     if outcome.first().is_some_and(|(_, grown)| grown.is_ok()) {
         client.world().report(Event::Grown {
@@ -154,7 +158,9 @@ async fn configure(
         },
         alteration: Alteration::Operations(vec![ConfigOperation::set(name, value)]),
     };
-    let outcome = broker.alter_configs(vec![change], false).await;
+    let outcome = broker
+        .alter_configs(Requester::Administrator, vec![change], false)
+        .await;
     if outcome.first().is_some_and(|(_, altered)| altered.is_ok()) {
         client.world().report(Event::Configured { id, name, value });
     }

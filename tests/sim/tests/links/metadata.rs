@@ -29,6 +29,7 @@ fn replace(controller: &mut Controller, link: &str, values: &[(&str, &str)]) -> 
         AlterConfigsRequest {
             changes: vec![change],
             validate_only: false,
+            requester: Requester::Administrator,
         },
     )
     .remove(0)

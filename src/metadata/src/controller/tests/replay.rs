@@ -68,7 +68,9 @@ fn alter_configs_with_null_value_is_invalid_request() {
         resource: of_topic("t"),
         alteration: Alteration::Replace(vec![("segment.ms".to_owned(), None)]),
     };
-    let decision = world.controller.alter_configs(&[replacement], false);
+    let decision = world
+        .controller
+        .alter_configs(&[replacement], false, &Requester::Administrator);
     let rejected = world.take(decision).remove(0).1.unwrap_err();
     assert!(
         matches!(rejected, MetadataError::InvalidRequest(_)),

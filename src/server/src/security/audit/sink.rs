@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tailwater_broker::produce::{PartitionBatch, ProduceParams};
 use tailwater_broker::{Broker, BrokerError};
-use tailwater_metadata::{CreateTopic, MetadataError, TopicTarget};
+use tailwater_metadata::{CreateTopic, MetadataError, Requester, TopicTarget};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{shard, spawn_blocking_io, wall_clock_ms};
 
@@ -191,7 +191,7 @@ async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), SinkError> {
         configs: Vec::new(),
     };
     let outcomes = broker
-        .create_topics(vec![request], false, PRODUCE_MAX)
+        .create_topics(Requester::Administrator, vec![request], false, PRODUCE_MAX)
         .await;
     for (_, outcome) in outcomes {
         match outcome {

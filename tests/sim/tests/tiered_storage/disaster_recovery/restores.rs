@@ -3,7 +3,7 @@
 use tailwater_broker::BackupError;
 use tailwater_broker::restore::RestoreSource;
 use tailwater_encryption::{MasterKey, MasterKeys};
-use tailwater_metadata::Upsertion;
+use tailwater_metadata::{Requester, Upsertion};
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType, Token};
 use tailwater_shards::sim::{CutKind, CutMoment};
 use tailwater_shards::spawn;
@@ -92,7 +92,10 @@ fn add_user(tiered: &Tiered) {
         };
         let broker = broker.clone();
         spawn("add user", async move {
-            broker.create_token(token).await.unwrap();
+            broker
+                .create_token(Requester::Administrator, token)
+                .await
+                .unwrap();
             broker.create_acls(vec![acl]).await.unwrap();
             broker
                 .alter_credentials(Vec::new(), vec![user])

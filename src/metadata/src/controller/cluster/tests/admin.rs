@@ -15,6 +15,7 @@ fn standalone() -> Controller {
         CreateTopicsRequest {
             topics,
             validate_only: false,
+            requester: Requester::Administrator,
         }
         .into(),
     );
@@ -44,6 +45,7 @@ fn placement_spreads_leaders_over_brokers_and_shards() {
         .call(CreatePartitionsRequest {
             topics,
             validate_only: false,
+            requester: Requester::Administrator,
         })
         .remove(0)
         .1
@@ -152,6 +154,7 @@ fn nil_or_duplicate_topic_id_is_rejected() {
         let request = CreateTopicsRequest {
             topics: vec![(topic("u", 1, 1), id)],
             validate_only: false,
+            requester: Requester::Administrator,
         };
         assert_eq!(
             cluster.call(request).remove(0).1.unwrap_err().code(),

@@ -15,6 +15,7 @@ fn change_to_every_partition_of_a_large_topic_is_split_into_records() {
     let request = CreatePartitionsRequest {
         topics: vec![growth],
         validate_only: false,
+        requester: Requester::Administrator,
     };
     cluster.call(request).remove(0).1.unwrap();
     let records = cluster.controller.end_session(1);
@@ -38,6 +39,7 @@ fn broker_is_altered_once_however_its_id_is_spelled() {
     let results = cluster.call(AlterConfigsRequest {
         changes: changes.collect(),
         validate_only: false,
+        requester: Requester::Administrator,
     });
     let accepted = results.iter().map(|(_, result)| result.is_ok());
     assert_eq!(Vec::from_iter(accepted), [true, false, false]);
@@ -60,7 +62,10 @@ fn deleted_topic_leaves_no_scheduled_elections() {
         cluster.create(request).unwrap();
     }
     let topics = vec![TopicKey::Name("deleted".into())];
-    let deleted = cluster.call(DeleteTopicsRequest { topics });
+    let deleted = cluster.call(DeleteTopicsRequest {
+        topics,
+        requester: Requester::Administrator,
+    });
     assert_eq!(deleted[0].result, Ok(()));
     cluster.configure("1", "broker.maintenance", None).unwrap();
     assert_eq!(cluster.state().leader, 2);

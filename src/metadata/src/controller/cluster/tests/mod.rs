@@ -237,6 +237,7 @@ impl Cluster {
         let request = CreateTopicsRequest {
             topics: vec![(topic, id)],
             validate_only: false,
+            requester: Requester::Administrator,
         };
         self.call(request).remove(0).1
     }
@@ -334,6 +335,7 @@ fn config_request(resource: &str, key: &str, value: Option<&str>) -> AlterConfig
     AlterConfigsRequest {
         changes: vec![change],
         validate_only: false,
+        requester: Requester::Administrator,
     }
 }
 
