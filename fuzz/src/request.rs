@@ -114,6 +114,7 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
         Request::ReadShareGroupStateSummary(request) => by_codec(request, version),
         Request::StreamsGroupHeartbeat(request) => by_codec(request, version),
         Request::StreamsGroupDescribe(request) => by_codec(request, version),
+        Request::StreamsGroupTopologyDescriptionUpdate(request) => by_codec(request, version),
         Request::DescribeShareGroupOffsets(request) => by_codec(request, version),
         Request::AlterShareGroupOffsets(request) => by_codec(request, version),
         Request::DeleteShareGroupOffsets(request) => by_codec(request, version),

@@ -64,10 +64,11 @@ impl<R: Runtime> Client<R> {
             Flexible(m::StreamsGroupDescribeRequest {
                 group_ids: vec![group.into()],
                 include_authorized_operations: false,
+                include_topology_description: false,
             })
         };
         let found = self
-            .request_coordinator(group, 0, request)
+            .request_coordinator(group, 1, request)
             .await?
             .groups
             .pop()
@@ -117,8 +118,12 @@ impl<R: Runtime> Client<R> {
         Ok(Group {
             group: group.to_owned(),
             state: found.group_state.to_string(),
-            // The response does not name the assignor.
-            assignor: "sticky".to_owned(),
+            // A broker that does not name the assignor has only this one.
+            assignor: found
+                .assignor_name
+                .as_deref()
+                .unwrap_or("sticky")
+                .to_owned(),
             members: members.collect(),
             group_type: GroupType::Streams,
         })

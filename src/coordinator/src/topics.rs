@@ -21,9 +21,14 @@ pub trait Topics {
     /// whenever ACLs change.
     fn version(&self) -> u64;
 
-    /// Returns a numeric configuration of a group, such as `share.session.timeout.ms`, or else the
-    /// broker's default for it.
-    fn group_setting(&self, _group: &str, _key: &str) -> Option<i32> {
+    /// Returns a configuration of a group, such as `share.session.timeout.ms`, or else the broker's
+    /// default for it.
+    fn group_text(&self, _group: &str, _key: &str) -> Option<String> {
         None
+    }
+
+    /// Like [`Topics::group_text`], for a configuration of type `int`.
+    fn group_setting(&self, group: &str, key: &str) -> Option<i32> {
+        self.group_text(group, key)?.parse().ok()
     }
 }

@@ -166,6 +166,11 @@ pub enum GroupError {
     /// The topology of a streams group is inconsistent or too large.
     #[error("{0}")]
     InvalidTopology(String),
+    /// UNSUPPORTED_VERSION: the broker has no store for the processing graphs of KIP-1331.
+    #[error(
+        "This broker does not store topology descriptions. The application works without them."
+    )]
+    NoTopologyDescriptions,
     /// The limit of share sessions or their memory has been reached.
     #[error("The limit of share sessions or their memory has been reached.")]
     ShareSessionLimitReached,
@@ -238,9 +243,9 @@ impl GroupError {
             GroupError::Denied => code::GROUP_AUTHORIZATION_FAILED,
             GroupError::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
             GroupError::RebalanceInProgress => code::REBALANCE_IN_PROGRESS,
-            GroupError::UnsupportedVersion | GroupError::FeatureDisabled(_) => {
-                code::UNSUPPORTED_VERSION
-            }
+            GroupError::UnsupportedVersion
+            | GroupError::FeatureDisabled(_)
+            | GroupError::NoTopologyDescriptions => code::UNSUPPORTED_VERSION,
             // Clients do not retry a commit that fails with this code.
             GroupError::CommitLimitReached(_) => code::INVALID_COMMIT_OFFSET_SIZE,
             GroupError::InvalidRequest(_) => code::INVALID_REQUEST,

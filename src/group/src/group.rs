@@ -37,7 +37,8 @@ impl Group {
             Group::Classic(group) => group.bytes(),
             Group::Consumer(group) => group.bytes(),
             Group::Modern(group) => {
-                group_bytes(&group.base().store.group) + group.base().store.bytes()
+                let base = group.base();
+                group_bytes(&base.store.group) + base.store.bytes() + base.transient_bytes
             }
         }
     }

@@ -435,6 +435,9 @@ impl Groups {
     fn leave(&mut self, step: &mut Step<'_>, leave: &LeaveGroup) -> Reply {
         match self.change_classic(&leave.group, |group| group.leave(step, leave)) {
             Some(results) => Reply::Left(Ok(results)),
+            None if self.find_modern::<StreamsGroup>(&leave.group).is_ok() => {
+                Reply::Left(self.leave_streams(step, leave))
+            }
             None if self.by_id.contains_key(&leave.group) => self.leave_consumer(step, leave),
             None => Reply::Left(Err(unknown(&leave.group))),
         }

@@ -65,7 +65,7 @@ pub use share::{
     ShareState, StateOperation, StateRequest, StateWrite,
 };
 pub use snapshot::SnapshotCursor;
-pub use streams::{StreamsHeartbeatReply, topology_topics};
+pub use streams::{MISSING_CLIENT_TAGS, STREAMS_ASSIGNOR, StreamsHeartbeatReply, topology_topics};
 pub use topic_id_partition::TopicIdPartition;
 
 /// The result of one step of the group coordinator.

@@ -39,13 +39,20 @@ impl Topics for KnownTopics {
         self.0.len() as u64
     }
 
-    fn group_setting(&self, _: &str, key: &str) -> Option<i32> {
-        match key {
-            "share.heartbeat.interval.ms" => Some(5000),
-            "share.session.timeout.ms" => Some(45_000),
-            "share.max.size" => Some(1000),
-            _ => None,
-        }
+    fn group_text(&self, _group: &str, key: &str) -> Option<String> {
+        let value = match key {
+            "share.heartbeat.interval.ms" => "5000",
+            "share.max.size" => "1000",
+            "share.session.timeout.ms" => "45000",
+            "streams.heartbeat.interval.ms" => "5000",
+            "streams.initial.rebalance.delay.ms" => "3000",
+            "streams.max.size" => "3",
+            "streams.num.standby.replicas" => "1",
+            "streams.session.timeout.ms" => "45000",
+            "streams.task.offset.interval.ms" => "60000",
+            _ => return None,
+        };
+        Some(value.to_owned())
     }
 }
 

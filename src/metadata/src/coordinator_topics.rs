@@ -15,7 +15,7 @@ impl Topics for MetadataImage {
         self.topic_by_id(id).map(|topic| &*topic.name)
     }
 
-    fn group_setting(&self, group: &str, key: &str) -> Option<i32> {
+    fn group_text(&self, group: &str, key: &str) -> Option<String> {
         self.resource_value(crate::config::ResourceKind::GROUP, group, key)
     }
 

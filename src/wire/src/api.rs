@@ -302,11 +302,12 @@ api_table! {
     WriteShareGroupState(WriteShareGroupStateRequest, WriteShareGroupStateResponse) = 85: 0-1, flexible from 0, throttled never;
     DeleteShareGroupState(DeleteShareGroupStateRequest, DeleteShareGroupStateResponse) = 86: 0-0, flexible from 0, throttled never;
     ReadShareGroupStateSummary(ReadShareGroupStateSummaryRequest, ReadShareGroupStateSummaryResponse) = 87: 0-1, flexible from 0, throttled never;
-    StreamsGroupHeartbeat(StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse) = 88: 0-0, flexible from 0;
-    StreamsGroupDescribe(StreamsGroupDescribeRequest, StreamsGroupDescribeResponse) = 89: 0-0, flexible from 0;
+    StreamsGroupHeartbeat(StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse) = 88: 0-1, flexible from 0;
+    StreamsGroupDescribe(StreamsGroupDescribeRequest, StreamsGroupDescribeResponse) = 89: 0-1, flexible from 0;
     DescribeShareGroupOffsets(DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse) = 90: 0-1, flexible from 0;
     AlterShareGroupOffsets(AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse) = 91: 0-0, flexible from 0;
     DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse) = 92: 0-0, flexible from 0;
+    StreamsGroupTopologyDescriptionUpdate(StreamsGroupTopologyDescriptionUpdateRequest, StreamsGroupTopologyDescriptionUpdateResponse) = 93: 0-0, flexible from 0;
     UnregisterController(UnregisterControllerRequest, UnregisterControllerResponse) = 94: 0-0, flexible from 0;
 }
 
@@ -414,11 +415,12 @@ mod tests {
         (85, 0, 1),
         (86, 0, 0),
         (87, 0, 1),
-        (88, 0, 0),
-        (89, 0, 0),
+        (88, 0, 1),
+        (89, 0, 1),
         (90, 0, 1),
         (91, 0, 0),
         (92, 0, 0),
+        (93, 0, 0),
         (94, 0, 0),
     ];
 

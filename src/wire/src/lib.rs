@@ -86,7 +86,8 @@ mod client_messages {
         ShareFetchRequest, ShareFetchResponse, ShareGroupDescribeRequest,
         ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
         StreamsGroupDescribeRequest, StreamsGroupDescribeResponse, StreamsGroupHeartbeatRequest,
-        StreamsGroupHeartbeatResponse, UnregisterControllerRequest, UnregisterControllerResponse,
-        WriteShareGroupStateRequest, WriteShareGroupStateResponse,
+        StreamsGroupHeartbeatResponse, StreamsGroupTopologyDescriptionUpdateRequest,
+        StreamsGroupTopologyDescriptionUpdateResponse, UnregisterControllerRequest,
+        UnregisterControllerResponse, WriteShareGroupStateRequest, WriteShareGroupStateResponse,
     };
 }

@@ -239,6 +239,9 @@ mod tests {
             }
             ApiKey::StreamsGroupHeartbeat => Response::StreamsGroupHeartbeat(Default::default()),
             ApiKey::StreamsGroupDescribe => Response::StreamsGroupDescribe(Default::default()),
+            ApiKey::StreamsGroupTopologyDescriptionUpdate => {
+                Response::StreamsGroupTopologyDescriptionUpdate(Default::default())
+            }
             ApiKey::DescribeShareGroupOffsets => {
                 Response::DescribeShareGroupOffsets(Default::default())
             }

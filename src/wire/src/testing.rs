@@ -173,6 +173,7 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::ReadShareGroupStateSummary(request) => encoded(request, version),
         Request::StreamsGroupHeartbeat(request) => encoded(request, version),
         Request::StreamsGroupDescribe(request) => encoded(request, version),
+        Request::StreamsGroupTopologyDescriptionUpdate(request) => encoded(request, version),
         Request::DescribeShareGroupOffsets(request) => encoded(request, version),
         Request::AlterShareGroupOffsets(request) => encoded(request, version),
         Request::DeleteShareGroupOffsets(request) => encoded(request, version),

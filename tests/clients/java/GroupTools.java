@@ -8,11 +8,14 @@ import java.time.format.DateTimeFormatter;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Map;
 import java.util.Properties;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Collectors;
 import org.apache.kafka.clients.admin.Admin;
+import org.apache.kafka.clients.admin.MemberToRemove;
 import org.apache.kafka.clients.admin.NewTopic;
+import org.apache.kafka.clients.admin.RemoveMembersFromConsumerGroupOptions;
 import org.apache.kafka.clients.consumer.ConsumerRebalanceListener;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
@@ -40,7 +43,14 @@ public final class GroupTools {
         private volatile boolean ended;
 
         Member(String bootstrap, String group, String client, String protocol) {
+            this(bootstrap, group, client, protocol, false);
+        }
+
+        Member(String bootstrap, String group, String client, String protocol, boolean isStatic) {
             Properties config = new Properties();
+            if (isStatic) {
+                config.put("group.instance.id", client);
+            }
             config.put("bootstrap.servers", bootstrap);
             config.put("group.id", group);
             config.put("client.id", client);
@@ -104,6 +114,10 @@ public final class GroupTools {
             OUT.println((same ? "PASS" : "FAIL") + " consumer-groups " + step
                 + (same ? "" : ": " + ours.replace("\n", " / ") + " INSTEAD OF " + kafka.replace("\n", " / ")));
         }
+        for (String bootstrap : args) {
+            removeStaticMembers(bootstrap);
+        }
+        OUT.println("PASS the Admin client removes static members");
         for (Member each : members) {
             each.ended = true;
         }
@@ -111,6 +125,29 @@ public final class GroupTools {
             each.join();
         }
         Runtime.getRuntime().halt(differ == 0 ? 0 : 1);
+    }
+
+    /** Removes a stopped static member of each protocol, once by its instance ID and once with all members. */
+    private static void removeStaticMembers(String bootstrap) throws Exception {
+        var byInstance = new RemoveMembersFromConsumerGroupOptions(List.of(new MemberToRemove("static")));
+        try (Admin admin = Admin.create(Map.of("bootstrap.servers", bootstrap))) {
+            for (String protocol : List.of("classic", "consumer")) {
+                for (var options : List.of(byInstance, new RemoveMembersFromConsumerGroupOptions())) {
+                    String group = "static-" + protocol + "-" + options.removeAll();
+                    Member member = new Member(bootstrap, group, "static", protocol, true);
+                    member.start();
+                    await(() -> member.owns(2));
+                    member.ended = true;
+                    member.join();
+
+                    admin.removeMembersFromConsumerGroup(group, options).all().get();
+                    var left = admin.describeConsumerGroups(List.of(group)).all().get().get(group).members();
+                    if (!left.isEmpty()) {
+                        throw new AssertionError(group + " at " + bootstrap + " still has " + left);
+                    }
+                }
+            }
+        }
     }
 
     private static List<String> steps() {

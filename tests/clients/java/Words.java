@@ -6,7 +6,10 @@ import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.errors.StreamsUncaughtExceptionHandler.StreamThreadExceptionResponse;
 
-/** Counts the words of a topic with Kafka Streams, exactly once: Words BOOTSTRAP FROM TO STATE-DIRECTORY [GROUP-PROTOCOL]. */
+/**
+ * Counts the words of a topic with Kafka Streams, exactly once:
+ * Words BOOTSTRAP FROM TO STATE-DIRECTORY [GROUP-PROTOCOL [INSTANCE-ID]].
+ */
 public final class Words {
     private static final Pattern WORD = Pattern.compile("[A-Za-z]+");
 
@@ -24,6 +27,10 @@ public final class Words {
             error.printStackTrace();
             return StreamThreadExceptionResponse.SHUTDOWN_CLIENT;
         });
+        // A static instance has to announce its departure, or else its successor is rejected.
+        if (args.length > 5) {
+            Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
+        }
         streams.start();
     }
 
@@ -37,6 +44,9 @@ public final class Words {
         config.put("default.value.serde", Serdes.StringSerde.class);
         config.put("num.stream.threads", 2);
         config.put("auto.offset.reset", "earliest");
+        if (args.length > 5) {
+            config.put("group.instance.id", args[5]);
+        }
         if (args.length > 4) {
             config.put("group.protocol", args[4]);
             return config;

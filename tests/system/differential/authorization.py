@@ -32,7 +32,7 @@ REQUIRED_ACLS = {
     76: [(GROUP, READ), (TOPIC, DESCRIBE)], 77: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)], 78: [(GROUP, READ), (TOPIC, READ)], 79: [(GROUP, READ), (TOPIC, READ)],
     **dict.fromkeys(range(83, 88), [(CLUSTER, ACTION)]), 88: [(GROUP, READ), (TOPIC, DESCRIBE)], 89: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)],
     90: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)], 91: [(GROUP, READ), (TOPIC, READ)], 92: [(GROUP, DELETE), (TOPIC, READ)],
-    94: [(CLUSTER, ALTER)],
+    93: [(GROUP, READ)], 94: [(CLUSTER, ALTER)],
 }  # fmt: skip
 # SASL requests need no ACLs, and the delegation token APIs are tested by `tokens`.
 SKIPPED_APIS = {17, 36, 38, 39, 40, 41}

@@ -37,8 +37,12 @@ def offsets_request(group, topic=TOPIC, partition=0):
 
 def new_group(ctx, offset=0, topic=TOPIC):
     """Creates an empty share group that starts at `offset`."""
-    group = ctx.last_group = new_name(ctx)
+    ctx.last_group = new_name(ctx)
+    start_at(ctx, ctx.last_group, offset, topic)
+    return ctx.last_group
 
+
+def start_at(ctx, group, offset, topic=TOPIC):
     def has_offset():
         ctx.call(91, 0, alter_request(group, topic, offset=offset))
         return any(
@@ -47,7 +51,6 @@ def new_group(ctx, offset=0, topic=TOPIC):
         )
 
     wait_until(f"{ctx.name} has {group}", has_offset)
-    return group
 
 
 def heartbeat_request(group, member=MEMBER, epoch=0, topics=(TOPIC,), **more):

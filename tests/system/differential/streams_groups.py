@@ -8,13 +8,14 @@ from system.harness.waiting import wait_until
 
 APPLICATION = "d-application"  # a streams group with one member
 CLIENT_METRICS, GROUP = 16, 32
+NO_DELAY = {"streams.initial.rebalance.delay.ms": "0", "streams.assignment.interval.ms": "0"}
 CHANGELOG = {"name": f"{APPLICATION}-store-changelog", "topic_configs": [{"key": "cleanup.policy", "value": "compact"}]}
 
 
-def set_config(kind, name, key, value, validate_only=True):
+def set_config(kind, name, key, value):
     return {
         "resources": [{"resource_type": kind, "resource_name": name, "configs": [{"name": key, "value": value}]}],
-        "validate_only": validate_only,
+        "validate_only": True,
     }
 
 
@@ -22,12 +23,15 @@ def describe_config(kind, name, *keys):
     return {"resources": [{"resource_type": kind, "resource_name": name, "configuration_keys": keys}]}
 
 
-def configure(ctx, kind, name, key, value):
-    ctx.call(44, 1, set_config(kind, name, key, value, validate_only=False))
-    wait_until(
-        f"{ctx.name} has set {key}",
-        lambda: ctx.call(32, 4, describe_config(kind, name, key))["results"][0]["configs"][0]["value"] == value,
-    )
+def configure(ctx, kind, name, values):
+    configs = [{"name": key, "value": value} for key, value in values.items()]
+    ctx.call(44, 1, {"resources": [{"resource_type": kind, "resource_name": name, "configs": configs}]})
+
+    def are_set():
+        described = ctx.call(32, 4, describe_config(kind, name, *values))["results"][0]["configs"]
+        return {config["name"]: config["value"] for config in described} == values
+
+    wait_until(f"{ctx.name} has set {values}", are_set)
 
 
 def topology(epoch=0, **more):
@@ -61,21 +65,41 @@ def heartbeat(**more):
     }
 
 
-def join(**more):
+def join(configs=None, **more):
     def value(v, ctx):
-        group = new_name(ctx)
-        configure(ctx, GROUP, group, "streams.initial.rebalance.delay.ms", "0")
+        group = ctx.last_group = new_name(ctx)
+        configure(ctx, GROUP, group, NO_DELAY | (configs or {}))
         return join_request(group, **more)
 
     return value
 
 
+def after_static_join(*, departs=False, **more):
+    """Returns a request to a new group whose MEMBER is static. The request joins, unless `more` has another epoch."""
+
+    def value(v, ctx):
+        first = join(instance_id="first")(v, ctx)
+        ctx.call(88, v, first)
+        if departs:
+            ctx.call(88, v, {**first, "member_epoch": -2, "topology": None})
+        return {**first, "topology": None if more.get("member_epoch") else first["topology"], **more}
+
+    return value
+
+
+def last_group(v, ctx):
+    return ctx.call(89, 1, {"group_ids": [ctx.last_group]})["groups"]
+
+
 def set_up(ctx):
-    configure(ctx, GROUP, APPLICATION, "streams.initial.rebalance.delay.ms", "0")
-    configure(ctx, CLIENT_METRICS, "d-metrics", "interval.ms", "60000")
+    configure(ctx, GROUP, APPLICATION, NO_DELAY)
+    configure(ctx, CLIENT_METRICS, "d-metrics", {"interval.ms": "60000"})
 
 
 TASKS = [{"subtopology_id": "0", "partitions": [0]}]
+OFFSETS = [{"subtopology_id": subtopology, "partition": 1, "offset": 7} for subtopology in ("0", "obsolete")]
+TAGS = {"streams.rack.aware.assignment.tags": "zone,floor"}
+INTERVALS = {"streams.task.offset.interval.ms": "20000", "streams.acceptable.recovery.lag": "5000000000"}
 HEARTBEAT = [
     good("joins", join()),
     good("no change", heartbeat()),
@@ -99,7 +123,28 @@ HEARTBEAT = [
     bad("no topology", join(topology=None)),
     bad("no rebalance timeout", join(rebalance_timeout_ms=-1)),
     bad("joins with tasks", join(active_tasks=TASKS)),
-    bad("a static member", join(instance_id="first")),
+    good("a static member", join(instance_id="first"), after=last_group),
+    good("a static member departs", after_static_join(member_epoch=-2), after=last_group),
+    good("a static member leaves", after_static_join(member_epoch=-1), after=last_group),
+    good("a successor", after_static_join(departs=True, member_id=OTHER_MEMBER), after=last_group),
+    good("a successor with the same ID", after_static_join(departs=True), after=last_group),
+    good(
+        "a successor in another process",
+        after_static_join(departs=True, member_id=OTHER_MEMBER, process_id="other"),
+        after=last_group,
+    ),
+    good("a static member joins again", after_static_join()),
+    bad("an instance ID in use", after_static_join(member_id=OTHER_MEMBER)),
+    bad("a fenced instance", after_static_join(member_id=OTHER_MEMBER, member_epoch=2)),
+    bad("a fenced instance departs", after_static_join(member_id=OTHER_MEMBER, member_epoch=-2)),
+    bad("an unknown instance", after_static_join(instance_id="other", member_epoch=2)),
+    bad("a departed member", after_static_join(departs=True, member_epoch=2)),
+    bad("departs without an instance ID", heartbeat(member_epoch=-2)),
+    bad("an empty instance ID", join(instance_id="")),
+    good("task offsets", join(task_offsets=OFFSETS, task_end_offsets=OFFSETS[:1]), after=last_group),
+    bad("duplicate task offsets", join(task_offsets=OFFSETS * 2)),
+    good("configured intervals", join(INTERVALS)),
+    good("a missing client tag", join(TAGS, client_tags=[{"key": "zone", "value": "a"}])),
     bad("a source pattern", join(topology=topology(source_topic_regex=["d-.*"]))),
     bad("a huge topology", join(topology=topology(source_topics=[f"d-source-{number}" for number in range(3000)]))),
     bad("an invalid topic name", join(topology=topology(source_topics=["not a name"]))),
@@ -122,12 +167,34 @@ DESCRIBE = [
     ),
     bad("an unknown group", lambda v, ctx: {"group_ids": ["d-nowhere"]}),
     bad("a classic group", lambda v, ctx: {"group_ids": [STABLE_GROUP]}),
+    good(
+        "topology descriptions",
+        lambda v, ctx: joined(ctx) and {"group_ids": [APPLICATION, "d-nowhere"], "include_topology_description": True},
+    ),
+]
+
+
+def description(group):
+    source = {"name": "source", "node_type": 1, "source_topics": ["d-two"], "successors": ["store"]}
+    processor = {"name": "store", "node_type": 2, "stores": ["counts"]}
+    graph = {
+        "subtopologies": [{"subtopology_id": "0", "nodes": [source, processor]}],
+        "global_stores": [{"source": source, "processor": processor}],
+    }
+    return lambda v, ctx: joined(ctx) and {"group_id": group, "member_id": MEMBER, "topology_description": graph}
+
+
+UPDATE_DESCRIPTION = [
+    good("a member", description(APPLICATION)),
+    bad("an unknown group", description("d-nowhere")),
+    bad("no group ID", description("")),
 ]
 
 GROUP_KEYS = """consumer.heartbeat.interval.ms consumer.session.timeout.ms share.auto.offset.reset share.delivery.count.limit
 share.heartbeat.interval.ms share.isolation.level share.partition.max.record.locks share.record.lock.duration.ms
 share.renew.acknowledge.enable share.session.timeout.ms streams.heartbeat.interval.ms streams.initial.rebalance.delay.ms
-streams.num.standby.replicas streams.session.timeout.ms""".split()
+streams.num.standby.replicas streams.session.timeout.ms streams.assignor.name streams.rack.aware.assignment.tags
+streams.acceptable.recovery.lag streams.num.warmup.replicas streams.task.offset.interval.ms""".split()
 DESCRIBE_CONFIGS = [
     good("a group", lambda v, ctx: describe_config(GROUP, APPLICATION, *GROUP_KEYS)),
     good(
@@ -150,6 +217,15 @@ ALTER_CONFIGS = [
     setting(bad, GROUP, "share.partition.max.record.locks", "1000000"),
     setting(bad, GROUP, "share.delivery.count.limit", "many"),
     setting(bad, GROUP, "streams.num.standby.replicas", "9"),
+    setting(good, GROUP, "streams.assignor.name", "sticky"),
+    setting(bad, GROUP, "streams.assignor.name", "other"),
+    setting(good, GROUP, "streams.rack.aware.assignment.tags", "zone, floor"),
+    setting(bad, GROUP, "streams.rack.aware.assignment.tags", "zone,zone"),
+    setting(bad, GROUP, "streams.rack.aware.assignment.tags", "zone,,floor"),
+    setting(good, GROUP, "streams.num.warmup.replicas", "20"),
+    setting(bad, GROUP, "streams.num.warmup.replicas", "21"),
+    setting(bad, GROUP, "streams.task.offset.interval.ms", "1000"),
+    setting(bad, GROUP, "streams.acceptable.recovery.lag", "-1"),
     setting(bad, GROUP, "no.such.key", "1"),
     setting(bad, CLIENT_METRICS, "interval.ms", "1"),
     setting(bad, CLIENT_METRICS, "match", "colour=red"),
@@ -161,4 +237,11 @@ LIST_CONFIG_RESOURCES = [
     bad("an unknown type", lambda v, ctx: {"resource_types": [99]}, versions=(1, 99)),
 ]
 
-CASES = {88: HEARTBEAT, 89: DESCRIBE, 32: DESCRIBE_CONFIGS, 44: ALTER_CONFIGS, 74: LIST_CONFIG_RESOURCES}
+CASES = {
+    88: HEARTBEAT,
+    89: DESCRIBE,
+    93: UPDATE_DESCRIPTION,
+    32: DESCRIBE_CONFIGS,
+    44: ALTER_CONFIGS,
+    74: LIST_CONFIG_RESOURCES,
+}

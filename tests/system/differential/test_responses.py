@@ -11,7 +11,7 @@ import contextlib
 
 import pytest
 
-from system.differential import cases, cluster, compare
+from system.differential import cases, cluster, compare, group_kinds
 from system.differential.case import Case
 from system.differential.compare import APIS, SECTIONS
 from system.harness.cluster import StableCluster, TwoShardBroker
@@ -101,6 +101,18 @@ def test_responses_match(pair, title, key):
         print(
             f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different"
         )
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.parametrize("kind", group_kinds.KINDS)
+def test_administration_matches_for_every_kind_of_group(pair, kind):
+    pair.set_up("share-groups")
+    differences = []
+    for operation, key, request in group_kinds.OPERATIONS:
+        case = group_kinds.case(kind, operation, request)
+        version = compare.common_versions(pair.kafka, pair.ours, key)[-1]
+        unexplained, _ = compare.check_case(pair.comparator, (pair.kafka, pair.ours), key, version, case)
+        differences += [f"{case.name}: {line}" for line in unexplained]
     assert not differences, "\n".join(differences)
 
 

@@ -187,14 +187,15 @@ impl Field for RecordSlices {
 
 /// Defines structures that implement [`Field`](crate::kafka::flexible::Field).
 ///
-/// `name: Type [since 2]` is absent before version 2, and then has its default. Optional tagged
-/// fields may follow the others in ascending order, as `[tag 0] name: Type`.
+/// `name: Type [since 2]` is absent before version 2, and then has its default. `[until 2]` is
+/// absent after version 2. Optional tagged fields may follow the others in ascending order, as
+/// `[tag 0] name: Type`.
 #[macro_export]
 macro_rules! flexible_structs {
     ($(
         $(#[$attribute:meta])*
         $visibility:vis struct $name:ident {
-            $($field:ident: $type:ty $([since $since:literal])?,)*
+            $($field:ident: $type:ty $([since $since:literal])? $([until $until:literal])?,)*
             $([tag $tag:literal] $tagged:ident: $tagged_type:ty,)*
         }
     )*) => {$(
@@ -211,7 +212,7 @@ macro_rules! flexible_structs {
                 let mut value = Self::default();
                 // Read the fields that this version has. The range of versions starts at 0, or at
                 // `0 + 2` for a field with `[since 2]`.
-                $(if (0 $(+ $since)?..).contains(&version) {
+                $(if (0 $(+ $since)?..).contains(&version) $(&& version <= $until)? {
                     value.$field = $crate::kafka::flexible::Field::read(from, version)?;
                 })*
                 from.tagged(|_from, _tag| {
@@ -226,7 +227,7 @@ macro_rules! flexible_structs {
 
             fn write(&self, out: &mut $crate::kafka::flexible::Output, version: i16) {
                 use $crate::kafka::{Write, flexible::Field};
-                $(if (0 $(+ $since)?..).contains(&version) {
+                $(if (0 $(+ $since)?..).contains(&version) $(&& version <= $until)? {
                     Field::write(&self.$field, out, version);
                 })*
 

@@ -92,12 +92,14 @@ crate::flexible_structs! {
         member_id: Text,
         member_epoch: i32,
         heartbeat_interval_ms: i32,
-        acceptable_recovery_lag: i32,
+        acceptable_recovery_lag_legacy: i32 [until 0],
         task_offset_interval_ms: i32,
+        acceptable_recovery_lag: i64 [since 1],
         status: Option<Vec<StreamsStatus>>,
         active_tasks: Option<Vec<TaskIds>>,
         standby_tasks: Option<Vec<TaskIds>>,
         warmup_tasks: Option<Vec<TaskIds>>,
+        topology_description_required: bool [since 1],
         endpoint_information_epoch: i32,
         partitions_by_user_endpoint: Option<Vec<EndpointPartitions>>,
     }
@@ -119,6 +121,7 @@ crate::flexible_structs! {
     pub struct StreamsGroupDescribeRequest {
         group_ids: Vec<Text>,
         include_authorized_operations: bool,
+        include_topology_description: bool [since 1],
     }
 
     /// The response of StreamsGroupDescribe.
@@ -138,6 +141,9 @@ crate::flexible_structs! {
         topology: Option<DescribedTopology>,
         members: Vec<DescribedStreamsMember>,
         authorized_operations: i32,
+        topology_description: Option<TopologyDescription> [since 1],
+        topology_description_status: i8 [since 1],
+        assignor_name: Option<Text> [since 1],
     }
 
     /// A topology with the partition counts of its internal topics, as far as they are decided.
@@ -179,5 +185,48 @@ crate::flexible_structs! {
         active_tasks: Vec<TaskIds>,
         standby_tasks: Vec<TaskIds>,
         warmup_tasks: Vec<TaskIds>,
+    }
+
+    /// The request of StreamsGroupTopologyDescriptionUpdate (KIP-1331).
+    pub struct StreamsGroupTopologyDescriptionUpdateRequest {
+        group_id: Text,
+        member_id: Text,
+        topology_epoch: i32,
+        topology_description: TopologyDescription,
+    }
+
+    /// The response of StreamsGroupTopologyDescriptionUpdate.
+    pub struct StreamsGroupTopologyDescriptionUpdateResponse {
+        throttle_time_ms: i32,
+        error_code: i16,
+        error_message: Option<Text>,
+    }
+
+    /// The processing graph of an application, for display (KIP-1331).
+    pub struct TopologyDescription {
+        subtopologies: Vec<SubtopologyDescription>,
+        global_stores: Vec<GlobalStoreDescription>,
+    }
+
+    /// The processing graph of a subtopology.
+    pub struct SubtopologyDescription {
+        subtopology_id: Text,
+        nodes: Vec<ProcessingNode>,
+    }
+
+    /// The nodes that fill a global state store.
+    pub struct GlobalStoreDescription {
+        source: ProcessingNode,
+        processor: ProcessingNode,
+    }
+
+    /// A source (type 1), a processor (2) or a sink (3).
+    pub struct ProcessingNode {
+        name: Text,
+        node_type: i8,
+        source_topics: Vec<Text>,
+        sink_topic: Option<Text>,
+        stores: Vec<Text>,
+        successors: Vec<Text>,
     }
 }

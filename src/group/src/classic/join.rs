@@ -52,7 +52,7 @@ pub(crate) fn reject(step: &mut Step<'_>, to: ReplyTo, error: GroupError, member
 impl ClassicGroup {
     /// Handles JoinGroup. The reply may be deferred until the other members have joined.
     pub(crate) fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
-        if !self.accepts(step, &join.member) {
+        if !self.accepts(step, join) {
             // The remaining members may have been waiting only for this one.
             self.remove(step, &join.member);
             self.maybe_complete_join(step);
@@ -107,7 +107,15 @@ impl ClassicGroup {
     /// that have rejoined count, so the last to arrive are rejected. Member IDs that were issued
     /// but have not joined yet are limited too, so that a client cannot allocate them without
     /// bound.
-    fn accepts(&self, step: &Step<'_>, member: &str) -> bool {
+    fn accepts(&self, step: &Step<'_>, join: &JoinGroup) -> bool {
+        // A restarted static member has no ID, and takes the place of its predecessor.
+        let member = match &join.instance {
+            Some(instance) if join.member.is_empty() => {
+                self.static_members.get(instance).unwrap_or(&join.member)
+            }
+            _ => &join.member,
+        };
+
         let max = step.config.classic_members_max;
         if member.is_empty() && self.pending.len() >= max {
             return false;

@@ -23,6 +23,7 @@ use super::group::{ConsumerGroup, after};
 use super::heartbeat::{Context, ProtocolChange, ResolvedMember, sorted};
 use super::member::{Member, MemberState, named};
 use super::timers::DeadlineKind;
+use crate::config::MigrationPolicy;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
 use crate::reply::{JoinRejection, Joined, MemberResult, Synced};
@@ -131,7 +132,10 @@ impl ConsumerGroup {
         if request.has_denied_topics {
             return Err(GroupError::TopicDenied);
         }
-        self.check_group_size(id, config)?;
+        if config.consumer_migration == MigrationPolicy::Disabled {
+            return Err(GroupError::InconsistentGroupProtocol);
+        }
+        self.check_group_size(id, request.instance.as_ref(), config)?;
 
         // The member must support a protocol that all the other classic members support.
         let classic = || {
@@ -299,7 +303,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// Handles LeaveGroup.
+    /// Handles LeaveGroup, with which an administrator can also remove consumer-protocol members.
     pub(crate) fn classic_leave(
         &mut self,
         context: &Context<'_>,
@@ -323,7 +327,7 @@ impl ConsumerGroup {
         (results, protocol_change)
     }
 
-    /// Returns the ID of the classic-protocol member that a LeaveGroup entry names.
+    /// Returns the ID of the member that a LeaveGroup entry names.
     fn find_leaving_member(
         &self,
         id: &Arc<str>,
@@ -340,10 +344,8 @@ impl ConsumerGroup {
                 static_member
             }
         };
-        match self.members.get(id) {
-            Some(member) if member.is_classic() => Ok(id.clone()),
-            _ => Err(GroupError::UnknownMemberId),
-        }
+        let member = self.members.get(id).ok_or(GroupError::UnknownMemberId)?;
+        Ok(member.id.clone())
     }
 
     /// Looks up the classic-protocol member that sent a request, and validates its instance ID and

@@ -57,7 +57,7 @@ impl ConsumerGroup {
             client_host: meta.client_host.clone(),
             topic_names: meta.topic_names.to_vec(),
             topic_regex: meta.topic_regex.clone(),
-            assignment: named(topics, member.assignment()),
+            assignment: named(topics, member.owned()),
             target: named(topics, target),
             classic: member.is_classic(),
         }

@@ -141,7 +141,7 @@ impl ConsumerGroup {
             "" => Arc::from(context.inputs.new_id.to_string()),
             _ => request.member.clone(),
         };
-        self.check_group_size(&id, context.config)?;
+        self.check_group_size(&id, request.instance.as_ref(), context.config)?;
         let found = self.resolve_member(&id, request)?;
         let meta = merged_metadata(request, &found.member.meta);
         let session_deadline = self.session_deadline(context);
@@ -162,9 +162,18 @@ impl ConsumerGroup {
         // Apply the subscription, bump the group epoch if necessary, and move the member towards
         // its target.
         let assigned_before = found.member.assigned.clone();
+        let has_new_preference = meta.assignor != found.member.meta.assignor;
+        let assignor_before = has_new_preference.then(|| self.assignor(context.config));
         self.replace_static_member(&found, out);
         let changed = self.subscribe(context, found.member, meta, matches, out);
-        self.refresh(context, changed, out);
+
+        // The member's preference may have given another assignor the majority.
+        let has_new_assignor =
+            assignor_before.is_some_and(|before| before != self.assignor(context.config));
+        if has_new_assignor && !changed {
+            state_log::rebalance_started(&self.id, Some(&id), "preferred assignor changed");
+        }
+        self.refresh(context, changed || has_new_assignor, out);
         self.update_target_assignment(context, out);
         let member = self.reconcile(context, &id, changed, request.owned.as_deref(), out);
 
@@ -239,13 +248,17 @@ impl ConsumerGroup {
             .unwrap_or(context.config.consumer_heartbeat_interval_ms)
     }
 
-    /// Rejects a new member if the group is at its maximum size.
+    /// Rejects a new member if the group is at its maximum size. A restarted static member takes
+    /// the place of its predecessor, and is not new.
     pub(super) fn check_group_size(
         &self,
         id: &str,
+        instance: Option<&Arc<str>>,
         config: &GroupConfig,
     ) -> Result<(), GroupError> {
-        if self.members.len() >= config.consumer_members_max && !self.members.contains_key(id) {
+        let is_known = self.members.contains_key(id)
+            || instance.is_some_and(|instance| self.static_members.contains_key(instance));
+        if !is_known && self.members.len() >= config.consumer_members_max {
             return Err(GroupError::GroupMaxSizeReached);
         }
         Ok(())
@@ -467,6 +480,11 @@ impl ConsumerGroup {
         // Bump the group epoch. The next heartbeat then reassigns the members' partitions.
         self.metadata_hash = self.hash_of_topics(context.topics);
         self.set_epoch(self.epoch + 1, out);
+
+        // An empty group gets no heartbeat, but its target assignment is known: it is empty.
+        if self.members.is_empty() {
+            self.finish_assignment(self.epoch, out);
+        }
         ProtocolChange::Unchanged
     }
 

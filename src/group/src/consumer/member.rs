@@ -153,6 +153,17 @@ impl Member {
             .map(|(topic, partitions)| (*topic, partitions.keys().copied().collect()))
             .collect()
     }
+
+    /// Like [`Member::assignment`], but includes the partitions that the member has yet to revoke.
+    pub(super) fn owned(&self) -> BTreeMap<Uuid, Vec<i32>> {
+        let mut owned = BTreeMap::<Uuid, Vec<i32>>::new();
+        for (topic, partitions) in self.assigned.iter().chain(&self.to_revoke) {
+            let indexes = owned.entry(*topic).or_default();
+            indexes.extend(partitions.keys());
+            indexes.sort_unstable();
+        }
+        owned
+    }
 }
 
 fn topics_of_owned(owned: &Owned) -> Vec<AssignedTopic> {

@@ -181,10 +181,16 @@ impl ConsumerGroup {
         }
 
         self.partition_counts = computed.partition_counts;
+        self.finish_assignment(computed.epoch, out);
+        state_log::assigned(&self.id, computed.epoch, self.members.len());
+    }
+
+    /// Records that the targets are those of the group epoch `epoch`. The result of a job that is
+    /// still in flight will be dropped.
+    pub(super) fn finish_assignment(&mut self, epoch: i32, out: &mut Vec<Record>) {
         self.awaits_job = false;
         self.reserved_bytes = 0;
-        self.set_target_epoch(computed.epoch, out);
-        state_log::assigned(&self.id, computed.epoch, self.members.len());
+        self.set_target_epoch(epoch, out);
     }
 
     /// Returns the number of partitions to assign for each subscribed topic. Without memory for

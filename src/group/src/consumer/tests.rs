@@ -578,6 +578,10 @@ fn migration_respects_policy() {
     upgrade_only.heartbeat(joining("n", &["alpha"])).unwrap();
     upgrade_only.heartbeat(request("n", -1)).unwrap();
     assert_eq!(upgrade_only.kind(), "consumer");
+    let mut disabled = harness(MigrationPolicy::Disabled);
+    disabled.heartbeat(joining("n", &["alpha"])).unwrap();
+    let rejected = disabled.rejected_join(classic_join("", &[]));
+    assert_eq!(rejected.error, GroupError::InconsistentGroupProtocol);
     let mut others = harness(MigrationPolicy::Bidirectional);
     let connect = JoinGroup {
         protocol_type: "connect".into(),
@@ -637,6 +641,7 @@ fn rejected_classic_join_keeps_the_offsets_of_an_empty_group() {
     assert_eq!(harness.offset("g", "alpha", 0), 5);
 }
 
+mod admin;
 mod heartbeats;
 mod memory;
 mod offload;

@@ -32,7 +32,7 @@ use crate::{CommitOffsets, GroupError, Listed, state_log};
 
 /// The longest group ID, member ID or other name in a heartbeat. A group's ID is in each of its
 /// records.
-const NAME_BYTES_MAX: usize = 1024;
+pub(crate) const NAME_BYTES_MAX: usize = 1024;
 /// The most members of a group, whatever its configuration. Some steps visit them all.
 const MEMBERS_MAX: i32 = 1000;
 
@@ -68,6 +68,8 @@ pub(crate) struct Membership {
     pub(crate) deadlines: BTreeMap<Arc<str>, Duration>,
     /// The group's timer, which is due no later than the earliest deadline.
     pub(crate) timer: Option<TimerId>,
+    /// The estimated memory of the state that is in no record.
+    pub(crate) transient_bytes: u64,
 }
 
 /// A share group or a streams group.

@@ -8,12 +8,14 @@
 //! - A *standby* is a further copy of a stateful task, which keeps the task's state warm.
 //!
 //! [`assign`] works in three passes. It first returns each task to a member that had it before, as
-//! far as that member's quota allows, because such a member already has the task's state. It then
-//! gives the remaining tasks to the least loaded members. Finally it places the standby copies.
+//! far as that member's quota allows, because such a member already has the task's state. That
+//! includes a restarted member that reports state on its disk. It then gives the remaining tasks to
+//! the least loaded members. Finally it places the standby copies.
 //!
 //! Invariants: each task is active on exactly one member, the members' active tasks differ by at
 //! most one in number, and no process has two copies of a task.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_codec::kafka::flexible::Text;
@@ -21,11 +23,16 @@ use tailwater_codec::kafka::flexible::Text;
 use super::member::{Task, Tasks};
 use super::topology::SubtopologyTasks;
 
+/// The name of this assignor, which is the only one for streams groups.
+pub const STREAMS_ASSIGNOR: &str = "sticky";
+
 /// The assignor's view of a member.
 pub(super) struct Assignee<'a> {
     pub(super) process_id: &'a Text,
     /// The member's previous target assignment.
     pub(super) previous: &'a Tasks,
+    /// The tasks whose state the member has reported, each with the sum of its changelog offsets.
+    pub(super) local_state: &'a BTreeMap<Task, i64>,
 }
 
 /// Returns the tasks of each of `members`, with up to `standbys` standby copies of each stateful
@@ -55,7 +62,8 @@ pub(super) fn assign(
 /// An assignment under construction.
 struct DraftAssignment<'a> {
     members: &'a [Assignee<'a>],
-    /// The members that had each task before: first as an active task, then as a standby.
+    /// The members that had each task before: first as an active task, then as a standby, and then
+    /// those that only report its state, with the most recent state first.
     holders: BTreeMap<&'a Task, Vec<usize>>,
     /// The member on which each task is now active.
     owners: BTreeMap<&'a Task, usize>,
@@ -74,6 +82,16 @@ impl<'a> DraftAssignment<'a> {
             for task in &member.previous.standby {
                 holders.entry(task).or_default().push(index);
             }
+        }
+
+        let mut reported = Vec::new();
+        for (index, member) in members.iter().enumerate() {
+            let states = member.local_state.iter();
+            reported.extend(states.map(|(task, offset)| (Reverse(*offset), index, task)));
+        }
+        reported.sort_unstable();
+        for (_, index, task) in reported {
+            holders.entry(task).or_default().push(index);
         }
 
         Self {
@@ -99,7 +117,7 @@ impl<'a> DraftAssignment<'a> {
         let quota = tasks.len() / self.members.len();
         let mut extras = tasks.len() % self.members.len();
 
-        // Serve the members on which a task was active first, and then those that had a standby.
+        // Serve the members on which a task was active first, and then the other holders.
         for was_active in [true, false] {
             for task in tasks {
                 if self.owners.contains_key(task) {
@@ -245,6 +263,7 @@ mod tests {
         let subtopologies = BTreeMap::from([("0".into(), stateless), ("1".into(), stateful)]);
         let processes = ["a", "a", "b", "c", "b", "d"].map(Text::from);
 
+        let no_state = BTreeMap::new();
         let mut targets = Vec::new();
         for count in 1..=processes.len() {
             targets.push(Tasks::default());
@@ -252,6 +271,7 @@ mod tests {
             let members = members.map(|(process_id, previous)| Assignee {
                 process_id,
                 previous,
+                local_state: &no_state,
             });
             let next = assign(&subtopologies, &Vec::from_iter(members), 2);
 

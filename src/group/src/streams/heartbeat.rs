@@ -6,9 +6,10 @@
 //! released them.
 //!
 //! [`Groups::streams_heartbeat`] validates the request and finds or creates the group. Member epoch
-//! 0 joins, and -1 leaves. The group then stores the member's changes, recomputes the target
-//! assignment if necessary, and moves the member by one step. The response has the member's tasks
-//! and any *statuses*, which report conditions such as missing topics.
+//! 0 joins, -1 leaves, and -2 leaves temporarily (static members only). The group then stores the
+//! member's changes, recomputes the target assignment if necessary, and moves the member by one
+//! step. The response has the member's tasks and any *statuses*, which report conditions such as
+//! missing topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use std::sync::Arc;
 use tailwater_codec::kafka::flexible::Field as _;
 use tailwater_codec::messages::{
     EndpointPartitions, InternalTopic, StreamsGroupHeartbeatRequest as Request,
-    StreamsGroupHeartbeatResponse as Response, TopicNamePartitions, Topology,
+    StreamsGroupHeartbeatResponse as Response, StreamsStatus, TopicNamePartitions, Topology,
 };
 
-use super::StreamsGroup;
 use super::assignor::{self, Assignee};
-use super::member::{MemberValue, Task, Tasks, task_ids};
+use super::member::{MemberValue, STATIC_LEAVE_EPOCH, Task, Tasks, task_ids};
 use super::topology::{ConfiguredTopology, Status, sources, topology_topics, validated};
+use super::{StreamsGroup, task_offsets};
 use crate::groups::Groups;
 use crate::modern::{
-    MemberEpochs, ModernGroup as _, RecordType, check_names, hash_topics, require,
+    MemberEpochs, ModernGroup as _, NAME_BYTES_MAX, RecordType, check_names, hash_topics, require,
 };
 use crate::step::Step;
 use crate::{GroupError, Identity, state_log};
@@ -53,22 +54,17 @@ fn check(request: &Request) -> Result<(), GroupError> {
         request.rack_id.as_deref(),
     )?;
 
+    let instance = request.instance_id.as_ref();
     require(
-        request.instance_id.is_none(),
-        "group.instance.id cannot be used with group.protocol=streams.",
-    )?;
-    let has_warmup_tasks = request
-        .warmup_tasks
-        .as_ref()
-        .is_some_and(|tasks| !tasks.is_empty());
-    require(
-        request.task_offsets.is_none() && request.task_end_offsets.is_none() && !has_warmup_tasks,
-        "Warm-up tasks and task offsets are not supported.",
+        instance.is_none_or(|id| !id.trim().is_empty() && id.len() <= NAME_BYTES_MAX),
+        "The instance ID must have 1 to 1024 bytes.",
     )?;
     require(
-        request.member_epoch >= -1,
-        "The member epoch must be -1 or more.",
+        request.member_epoch >= -1
+            || (request.member_epoch == STATIC_LEAVE_EPOCH && instance.is_some()),
+        "The member epoch must be -1 or more, or -2 for a member with an instance ID.",
     )?;
+    task_offsets::check(request)?;
 
     let task_lists = [
         &request.active_tasks,
@@ -93,6 +89,42 @@ fn check(request: &Request) -> Result<(), GroupError> {
         !joins || (has_empty_lists && request.rebalance_timeout_ms != -1),
         "A joining member must send a rebalance timeout and empty lists of tasks.",
     )
+}
+
+/// Returns a member's metadata after a heartbeat. Omitted fields keep their `stored` values, except
+/// in a join. An instance ID is always kept.
+fn merged_metadata(
+    identity: &Identity,
+    request: &Request,
+    stored: Option<&MemberValue>,
+) -> MemberValue {
+    let old = match stored {
+        Some(stored) if request.member_epoch != 0 => stored.clone(),
+        _ => MemberValue::default(),
+    };
+    let old_instance_id = stored.and_then(|stored| stored.instance_id.clone());
+
+    // Sort the tags, so that their order is no change.
+    let mut client_tags = request.client_tags.clone().unwrap_or(old.client_tags);
+    client_tags.sort_by(|left, right| left.key.cmp(&right.key));
+
+    MemberValue {
+        instance_id: request.instance_id.clone().or(old_instance_id),
+        rack_id: request.rack_id.clone().or(old.rack_id),
+        client_id: identity.client_id.clone(),
+        client_host: identity.client_host.clone(),
+        rebalance_timeout_ms: match request.rebalance_timeout_ms {
+            -1 => old.rebalance_timeout_ms,
+            timeout => timeout,
+        },
+        topology_epoch: request
+            .topology
+            .as_ref()
+            .map_or(old.topology_epoch, |topology| topology.epoch),
+        process_id: request.process_id.clone().unwrap_or(old.process_id),
+        user_endpoint: request.user_endpoint.clone().or(old.user_endpoint),
+        client_tags,
+    }
 }
 
 impl Groups {
@@ -127,7 +159,12 @@ impl StreamsGroup {
             (Some(active), Some(standby)) => Some(Tasks::new(active, standby)),
             _ => None,
         };
-        self.check_member(step, request, owned.as_ref())?;
+
+        // The successor of a static member owns nothing yet, and fits even in a full group.
+        let predecessor = self.find_predecessor(request)?;
+        if predecessor.is_none() {
+            self.check_member(step, request, owned.as_ref())?;
+        }
 
         // While the disk is full, keep the session alive but change nothing. A member that reports
         // tasks gets a retriable error, and will report them again.
@@ -142,14 +179,19 @@ impl StreamsGroup {
             };
         }
 
-        let has_changed = epoch >= 0 && self.update_member(step, identity, request)?;
+        let needs_rebalance =
+            epoch >= 0 && self.update_member(step, identity, request, predecessor.as_ref())?;
         if request.shutdown_application {
             self.shutdown_requester.get_or_insert_with(|| id.clone());
         }
 
         // A negative epoch means that the member is leaving.
         if epoch < 0 {
-            self.end_session(step, id, state_log::MEMBER_LEFT);
+            if epoch == STATIC_LEAVE_EPOCH {
+                self.depart(step, id);
+            } else {
+                self.end_session(step, id, state_log::MEMBER_LEFT);
+            }
             let response = Response {
                 member_id: id.clone(),
                 member_epoch: epoch,
@@ -163,7 +205,8 @@ impl StreamsGroup {
         }
 
         self.base.touch(step, id, None);
-        self.update_target(step, has_changed)?;
+        self.update_task_offsets(step, request);
+        self.update_target(step, needs_rebalance)?;
         let has_new_tasks = self.reconcile(step, id, owned.as_ref());
 
         // A member that has lost a response reports tasks that differ from its assignment, and
@@ -208,54 +251,55 @@ impl StreamsGroup {
         )
     }
 
-    /// Stores the member, and the topology of a group's first member. Returns whether the member
-    /// has changed.
+    /// Stores the member, in place of its `predecessor` if it has one, and the topology of a group's
+    /// first member. Returns whether the change needs a rebalance.
     fn update_member(
         &mut self,
         step: &mut Step<'_>,
         identity: &Identity,
         request: &Request,
+        predecessor: Option<&Arc<str>>,
     ) -> Result<bool, GroupError> {
         let id = &request.member_id;
         let topology = request.topology.as_ref().map(validated).transpose()?;
+        let stored = self.members.get(predecessor.unwrap_or(id));
+        let stored = stored.map(|member| &member.metadata);
+        let metadata = merged_metadata(identity, request, stored);
 
-        // Omitted fields keep their values, except in a join, which is the only request with a
-        // topology.
-        let stored = self.members.get(id).map(|member| &member.metadata);
-        let old = match stored {
-            Some(stored) if topology.is_none() => stored.clone(),
-            _ => MemberValue::default(),
-        };
-        let metadata = MemberValue {
-            instance_id: None,
-            rack_id: request.rack_id.clone().or(old.rack_id),
-            client_id: identity.client_id.clone(),
-            client_host: identity.client_host.clone(),
-            rebalance_timeout_ms: match request.rebalance_timeout_ms {
-                -1 => old.rebalance_timeout_ms,
-                timeout => timeout,
-            },
-            topology_epoch: topology
-                .as_ref()
-                .map_or(old.topology_epoch, |topology| topology.epoch),
-            process_id: request.process_id.clone().unwrap_or(old.process_id),
-            user_endpoint: request.user_endpoint.clone().or(old.user_endpoint),
-            client_tags: request.client_tags.clone().unwrap_or(old.client_tags),
+        // A static member's restart changes its client ID and perhaps its address, but its tasks
+        // should stay.
+        let has_changed = predecessor.is_some() || stored != Some(&metadata);
+        let needs_rebalance = match stored {
+            Some(stored) if metadata.instance_id.is_some() => {
+                stored.differs_for_assignor(&metadata)
+            }
+            _ => has_changed,
         };
 
-        let has_changed = stored != Some(&metadata);
+        // Validate the change and reserve its memory.
         let bytes = metadata.encoded(0).len();
+        let has_moved = stored.is_some_and(|stored| stored.process_id != metadata.process_id);
         require(
-            stored.is_none_or(|stored| stored.process_id == metadata.process_id),
+            !has_moved || predecessor.is_some(),
             "A member cannot move to another process.",
         )?;
         require(
             bytes <= MEMBER_BYTES_MAX,
             "The member's IDs, endpoint and tags exceed 8 KiB.",
         )?;
-        if has_changed {
-            step.memory_budget
-                .reserve_new(3 * self.base.store.cost(id.len(), bytes))?;
+        let cost = self.base.store.cost(id.len(), bytes);
+        match stored {
+            None => step.memory_budget.reserve_new(3 * cost)?,
+            Some(stored) if has_changed => {
+                let stored_id = predecessor.unwrap_or(id);
+                let before = self
+                    .base
+                    .store
+                    .cost(stored_id.len(), stored.encoded(0).len());
+                step.memory_budget
+                    .reserve_growth(3 * cost.saturating_sub(before))?;
+            }
+            Some(_) => {}
         }
 
         if let Some(topology) = topology {
@@ -267,6 +311,9 @@ impl StreamsGroup {
                 step.after_ms(self.base.setting(step, "initial.rebalance.delay.ms"));
         }
 
+        if let Some(predecessor) = predecessor {
+            self.replace(step, predecessor, id);
+        }
         if has_changed {
             self.base
                 .store
@@ -274,7 +321,7 @@ impl StreamsGroup {
             self.members.entry(id.clone()).or_default().metadata = metadata;
             self.raise_endpoint_epoch(step);
         }
-        Ok(has_changed)
+        Ok(needs_rebalance)
     }
 
     /// Stores a joining member's topology if the group is empty. A member with an older topology
@@ -291,7 +338,7 @@ impl StreamsGroup {
         require(
             self.members.is_empty(),
             "The topology differs from that of the group's members. Stop them all before you \
-             start a changed application.",
+             start a changed application. Static members stay until their sessions expire.",
         )?;
 
         // Reject a topology that cannot be configured or does not fit in memory.
@@ -341,6 +388,7 @@ impl StreamsGroup {
         let members = self.members.values().map(|member| Assignee {
             process_id: &member.metadata.process_id,
             previous: &member.target,
+            local_state: &member.offsets.local,
         });
         let members: Vec<_> = members.collect();
         let targets = assignor::assign(&self.configured.tasks, &members, standbys as usize);
@@ -362,10 +410,7 @@ impl StreamsGroup {
             member.target = target;
         }
 
-        self.target.epoch = self.base.epoch.epoch;
-        self.base
-            .store
-            .put(step, RecordType::StreamsTargetEpoch, "", &self.target);
+        self.set_target_epoch(step);
         state_log::assigned(
             &self.base.store.group,
             self.target.epoch,
@@ -446,6 +491,7 @@ impl StreamsGroup {
         if step.inputs.now < self.delayed_until {
             statuses.push(Status::AssignmentDelayed.with("The group is waiting for more members."));
         }
+        statuses.extend(self.missing_tags_status(step, &member.metadata));
         statuses.extend(self.configured.status.clone());
 
         // The endpoints are sent only if they have changed since the member last saw them.
@@ -460,10 +506,15 @@ impl StreamsGroup {
         };
         let has_new_endpoints = endpoint_information_epoch != request.endpoint_information_epoch;
 
+        let lag = step
+            .topics
+            .group_text(&self.base.store.group, "streams.acceptable.recovery.lag");
         let response = Response {
             member_id: request.member_id.clone(),
             member_epoch: member.epoch,
             heartbeat_interval_ms: self.base.setting(step, "heartbeat.interval.ms"),
+            task_offset_interval_ms: self.base.setting(step, "task.offset.interval.ms"),
+            acceptable_recovery_lag: lag.and_then(|lag| lag.parse().ok()).unwrap_or(-1),
             status: Some(statuses),
             active_tasks: with_tasks.then(|| task_ids(&member.assigned.active)),
             standby_tasks: with_tasks.then(|| task_ids(&member.assigned.standby)),
@@ -476,6 +527,26 @@ impl StreamsGroup {
             response,
             missing_topics: self.configured.missing.clone(),
         }
+    }
+
+    /// Returns a status if a member lacks some of the client tags that the group asks for.
+    fn missing_tags_status(&self, step: &Step<'_>, member: &MemberValue) -> Option<StreamsStatus> {
+        const KEY: &str = "streams.rack.aware.assignment.tags";
+        let required = step.topics.group_text(&self.base.store.group, KEY)?;
+        let present: BTreeSet<&str> = member.client_tags.iter().map(|tag| &*tag.key).collect();
+        let missing: Vec<&str> = required
+            .split_terminator(',')
+            .filter(|key| !present.contains(key))
+            .collect();
+        if missing.is_empty() {
+            return None;
+        }
+
+        Some(Status::MissingClientTags.with(format!(
+            "The group's {KEY} names tags that this member lacks. Set client.tag.NAME for each of: \
+             {}.",
+            missing.join(", ")
+        )))
     }
 
     /// Returns the source partitions of each member that has an endpoint for interactive queries.

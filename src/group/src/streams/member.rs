@@ -6,12 +6,20 @@
 //! calls [`Member::reconcile`]. That first moves the tasks outside the target from `assigned` to
 //! `revoked`. Once the member reports that it has given them up, it enters the target's epoch and
 //! gets the tasks that other members have released.
+//!
+//! A member never drops the state of a task that only changes its role. It keeps a standby until the
+//! task becomes active, and gets the standby of an active task together with the revocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tailwater_codec::kafka::flexible::Text;
 use tailwater_codec::messages::{Endpoint, KeyValue, TaskAssignment, TaskIds};
+
+use super::task_offsets::TaskOffsets;
+
+/// The epoch of a static member that has stopped, and whose tasks are kept for its successor.
+pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// A unit of work: one subtopology on one partition of its input topics.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,6 +76,16 @@ tailwater_codec::flexible_structs! {
         subtopology_id: Text,
         partitions: Vec<i32>,
         [tag 0] assignment_epochs: Vec<i32>,
+    }
+}
+
+impl MemberValue {
+    /// Returns whether `other` differs in anything that an assignor may take into account.
+    pub(super) fn differs_for_assignor(&self, other: &Self) -> bool {
+        self.topology_epoch != other.topology_epoch
+            || self.process_id != other.process_id
+            || self.rack_id != other.rack_id
+            || self.client_tags != other.client_tags
     }
 }
 
@@ -161,9 +179,26 @@ pub(super) struct Member {
     pub(super) active_since: BTreeMap<Task, i32>,
     /// When the member is removed unless it has given up its revoked tasks.
     pub(super) revocation_deadline: Option<Duration>,
+    pub(super) offsets: TaskOffsets,
 }
 
 impl Member {
+    /// Returns whether this is a static member that has stopped.
+    pub(super) fn has_departed(&self) -> bool {
+        self.epoch == STATIC_LEAVE_EPOCH
+    }
+
+    /// Marks a static member as stopped. It keeps its assignment, but runs no task any more, so its
+    /// revocation is complete.
+    pub(super) fn depart(&mut self) {
+        self.epoch = STATIC_LEAVE_EPOCH;
+        self.previous_epoch = STATIC_LEAVE_EPOCH;
+        self.revoked = Tasks::default();
+        self.revocation_deadline = None;
+        self.active_since
+            .retain(|task, _| self.assigned.active.contains(task));
+    }
+
     pub(super) fn is_reconciled(&self, target_epoch: i32) -> bool {
         self.epoch == target_epoch && self.revoked.is_empty() && self.assigned == self.target
     }
@@ -182,9 +217,14 @@ impl Member {
             return;
         }
 
-        // Revoke the tasks that are not in the target.
+        // Revoke the tasks that are not in the target, except for standbys that will become active.
+        // An active task that will become a standby does so at once.
+        let promoted = &self.assigned.standby & &self.target.active;
+        let demoted = &self.assigned.active & &self.target.standby;
         self.revoked = self.assigned.without(&self.target);
+        self.revoked.standby.retain(|task| !promoted.contains(task));
         self.assigned = self.assigned.without(&self.revoked);
+        self.assigned.standby.extend(demoted);
         self.revocation_deadline = None;
 
         // With nothing left to revoke, enter the target epoch and take the tasks that are free.
@@ -194,6 +234,8 @@ impl Member {
             // Assign the whole target, except for blocked tasks that the member does not have
             // already.
             self.assigned = self.target.without(&blocked.without(&self.assigned));
+            let still_standby = &promoted - &self.assigned.active;
+            self.assigned.standby.extend(still_standby);
             if self.epoch != target_epoch {
                 self.previous_epoch = std::mem::replace(&mut self.epoch, target_epoch);
             }

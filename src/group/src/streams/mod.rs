@@ -7,7 +7,8 @@
 //! - A *standby* is a copy of a task on a member in another process.
 //!
 //! The `topology` module derives the tasks from the topics, `assignor` computes a target
-//! assignment, and `heartbeat` moves each member towards its target as in KIP-848.
+//! assignment, and `heartbeat` moves each member towards its target as in KIP-848. With
+//! `static_members`, a member that restarts keeps its tasks.
 //!
 //! Invariant: a task becomes active on a member only after its previous owner has released it or
 //! was removed, and a process never has two copies of a task.
@@ -15,6 +16,10 @@
 mod assignor;
 mod heartbeat;
 mod member;
+mod static_members;
+mod task_offsets;
+#[cfg(test)]
+mod tests;
 mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,10 +33,11 @@ use tailwater_codec::messages::{
 use tailwater_coordinator::RecordError;
 use uuid::Uuid;
 
+pub use self::assignor::STREAMS_ASSIGNOR;
 pub use self::heartbeat::StreamsHeartbeatReply;
 use self::member::{Member, Task, Tasks};
-pub use self::topology::topology_topics;
 use self::topology::{ConfiguredTopology, sources};
+pub use self::topology::{MISSING_CLIENT_TAGS, topology_topics};
 use crate::modern::{GroupKind, Membership, ModernGroup, RecordType, decode};
 use crate::step::Step;
 use crate::{CommitOffsets, GroupError};
@@ -75,6 +81,37 @@ impl StreamsGroup {
         self.endpoint_epoch = (step.inputs.log_end % i64::from(i32::MAX)) as i32 + 1;
     }
 
+    /// Deletes a member and its records without starting a rebalance, and returns it.
+    fn delete_member(&mut self, step: &mut Step<'_>, id: &Arc<str>) -> Member {
+        for record_type in [
+            RecordType::StreamsCurrent,
+            RecordType::StreamsTarget,
+            RecordType::StreamsMember,
+        ] {
+            self.base.store.remove(step, record_type, id);
+        }
+
+        let member = self.members.remove(id).unwrap_or_default();
+        self.base.transient_bytes -= member.offsets.bytes();
+        member
+    }
+
+    /// Records that the members' targets are those of the current group epoch.
+    fn set_target_epoch(&mut self, step: &mut Step<'_>) {
+        self.target.epoch = self.base.epoch.epoch;
+        self.base
+            .store
+            .put(step, RecordType::StreamsTargetEpoch, "", &self.target);
+    }
+
+    /// Withdraws a request to shut down once all members have stopped, so that the application can
+    /// start again.
+    fn forget_completed_shutdown(&mut self) {
+        if self.members.values().all(Member::has_departed) {
+            self.shutdown_requester = None;
+        }
+    }
+
     /// Returns the group's StreamsGroupDescribe entry.
     pub(crate) fn describe(&self) -> DescribedStreamsGroup {
         // Report each internal topic with the partition count that the coordinator has derived.
@@ -106,6 +143,7 @@ impl StreamsGroup {
             DescribedStreamsMember {
                 member_id: id.clone(),
                 member_epoch: member.epoch,
+                instance_id: metadata.instance_id,
                 rack_id: metadata.rack_id,
                 client_id: metadata.client_id,
                 client_host: metadata.client_host,
@@ -113,9 +151,11 @@ impl StreamsGroup {
                 process_id: metadata.process_id,
                 user_endpoint: metadata.user_endpoint,
                 client_tags: metadata.client_tags,
+                task_offsets: task_offsets::to_list(&member.offsets.local),
+                task_end_offsets: task_offsets::to_list(&member.offsets.end),
                 assignment: member.assigned.to_assignment(),
                 target_assignment: member.target.to_assignment(),
-                ..Default::default()
+                is_classic: false,
             }
         });
 
@@ -128,6 +168,7 @@ impl StreamsGroup {
                 subtopologies: Some(parts.collect()),
             }),
             members: members.collect(),
+            assignor_name: Some(STREAMS_ASSIGNOR.into()),
             ..Default::default()
         }
     }
@@ -184,23 +225,18 @@ impl ModernGroup for StreamsGroup {
     }
 
     fn remove_member(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
-        self.members.remove(member);
-        for record_type in [
-            RecordType::StreamsCurrent,
-            RecordType::StreamsTarget,
-            RecordType::StreamsMember,
-        ] {
-            self.base.store.remove(step, record_type, member);
-        }
-
+        self.delete_member(step, member);
         self.base.raise_epoch(
             step,
             RecordType::StreamsEpoch,
             self.base.epoch.metadata_hash,
         );
         self.raise_endpoint_epoch(step);
+        self.forget_completed_shutdown();
+
+        // An empty group gets no heartbeat, but its target assignment is known: it is empty.
         if self.members.is_empty() {
-            self.shutdown_requester = None;
+            self.set_target_epoch(step);
         }
     }
 
@@ -246,7 +282,8 @@ impl ModernGroup for StreamsGroup {
         let in_transaction = commit.transaction.is_some();
 
         // A non-member may commit to an empty group, or in a transaction.
-        if epoch < 0 && (self.members.is_empty() || in_transaction && commit.member.is_empty()) {
+        let is_anonymous = commit.member.is_empty() && commit.instance.is_none();
+        if epoch < 0 && (self.members.is_empty() || in_transaction && is_anonymous) {
             return Ok(());
         }
 
@@ -283,16 +320,30 @@ impl ModernGroup for StreamsGroup {
     fn check_invariants(&self) {
         let mut active = BTreeSet::new();
         let mut copies = BTreeSet::new();
+        let mut instances = BTreeSet::new();
         for member in self.members.values() {
             assert!(
                 member.active_since.keys().all(|task| active.insert(task)),
                 "a task is active twice"
             );
-            let mut tasks = member.assigned.all().chain(member.revoked.all());
+
+            // A task that is becoming a standby is both assigned and revoked.
+            let tasks: BTreeSet<_> = member.assigned.all().chain(member.revoked.all()).collect();
             assert!(
-                tasks.all(|task| copies.insert((&member.metadata.process_id, task))),
+                tasks
+                    .into_iter()
+                    .all(|task| copies.insert((&member.metadata.process_id, task))),
                 "a process has a task twice"
             );
+            if let Some(instance) = &member.metadata.instance_id {
+                assert!(
+                    instances.insert(instance),
+                    "two members have one instance ID"
+                );
+            }
         }
+
+        let offsets = self.members.values().map(|member| member.offsets.bytes());
+        assert_eq!(self.base.transient_bytes, offsets.sum::<u64>());
     }
 }

@@ -54,7 +54,11 @@ pub(super) enum Status {
     MissingInternalTopics,
     ShutdownApplication,
     AssignmentDelayed,
+    MissingClientTags,
 }
+
+/// The code of the status that only clients of StreamsGroupHeartbeat version 1 and later know.
+pub const MISSING_CLIENT_TAGS: i8 = Status::MissingClientTags as i8;
 
 impl Status {
     pub(super) fn with(self, detail: impl Into<Text>) -> StreamsStatus {

@@ -6,13 +6,14 @@
 //! and must lie between `group.KIND.min.NAME` and `group.KIND.max.NAME`. For example,
 //! `consumer.session.timeout.ms` defaults to `group.consumer.session.timeout.ms`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tailwater_group::Matcher;
 
 use super::alter::{check_operations, merged_list};
 use super::broker_keys::broker_key;
-use super::key::{ANY, BOOLEAN, Check, INT, Key, LIST, STRING, at_least, between};
+use super::key::{ANY, BOOLEAN, Check, INT, Key, LIST, LONG, STRING, at_least, between};
 use super::{
     Alteration, BrokerSettings, ConfigEntry, ConfigOperation, ConfigResource, ConfigSource,
     ConfigSynonym, DELETE, Listing, Overrides, ResourceKind, SET, describe,
@@ -40,6 +41,8 @@ pub const CLIENT_SELECTORS: [&str; 6] = [
     "client_source_address",
     "client_source_port",
 ];
+
+const STREAMS_TAGS_CONFIG: &str = "streams.rack.aware.assignment.tags";
 
 const SESSION: &str = "A member is removed after this many milliseconds without a heartbeat.";
 const HEARTBEAT: &str = "Milliseconds between a member's heartbeats.";
@@ -140,12 +143,24 @@ const GROUP_KEYS: &[Key] = &[
         "Whether members can renew their locks.",
     ),
     Key::works_null("share.session.timeout.ms", INT, at_least(1), SESSION),
+    Key::works_null(
+        "streams.acceptable.recovery.lag",
+        LONG,
+        at_least(0),
+        "The lag in offsets up to which a member regards its copy of a task as caught up.",
+    ),
     Key::no_effect(
         "streams.assignment.interval.ms",
         INT,
         "1000",
         at_least(0),
         IMMEDIATE,
+    ),
+    Key::works_null(
+        "streams.assignor.name",
+        STRING,
+        Check::OneOf(&[tailwater_group::STREAMS_ASSIGNOR]),
+        "The assignor of a streams group's tasks.",
     ),
     Key::no_effect(
         "streams.assignor.offload.enable",
@@ -167,7 +182,33 @@ const GROUP_KEYS: &[Key] = &[
         at_least(0),
         "The number of standby copies of each task with state.",
     ),
+    Key::no_effect(
+        "streams.num.warmup.replicas",
+        INT,
+        "2",
+        at_least(0),
+        "Has no effect: tasks move without being warmed up first.",
+    ),
+    Key::works_null(
+        STREAMS_TAGS_CONFIG,
+        LIST,
+        ANY,
+        "The client tags that every member should have. A member that lacks some is told so.",
+    ),
     Key::works_null("streams.session.timeout.ms", INT, at_least(1), SESSION),
+    Key::works_null(
+        "streams.task.offset.interval.ms",
+        INT,
+        at_least(1),
+        "Milliseconds between a member's reports of the offsets of its local state.",
+    ),
+];
+
+/// The group keys that are described only if they are set, because Kafka treats them as internal.
+const UNLISTED_GROUP_KEYS: [&str; 3] = [
+    "streams.acceptable.recovery.lag",
+    "streams.num.warmup.replicas",
+    "streams.task.offset.interval.ms",
 ];
 
 const SUBSCRIPTION_KEYS: &[Key] = &[
@@ -287,6 +328,10 @@ impl MetadataImage {
                 continue;
             }
             let is_set = values.is_some_and(|values| values.contains_key(key.name));
+            if !is_set && UNLISTED_GROUP_KEYS.contains(&key.name) {
+                continue;
+            }
+
             let source = if !is_set {
                 ConfigSource::Default
             } else if resource.kind == ResourceKind::GROUP {
@@ -444,6 +489,8 @@ enum ValueError {
     DeadLetterTopic,
     #[error("Expected NAME=REGEX for some of {}", CLIENT_SELECTORS.join(", "))]
     ClientMatch,
+    #[error("Expected tag keys that are not empty and differ from each other")]
+    ClientTags,
     #[error("Value must be at least {min}, the broker's group.{min_key}")]
     BelowMinimum { min: i64, min_key: String },
     #[error("Value must be at most {max}, the broker's group.{max_key}")]
@@ -460,6 +507,15 @@ fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(),
             if value.starts_with('_') || !value.is_empty() && check_topic_name(value).is_err() =>
         {
             return Err(ValueError::DeadLetterTopic);
+        }
+        STREAMS_TAGS_CONFIG if !value.is_empty() => {
+            let mut seen = BTreeSet::new();
+            if !value
+                .split(',')
+                .all(|tag| !tag.is_empty() && seen.insert(tag))
+            {
+                return Err(ValueError::ClientTags);
+            }
         }
         "match" => {
             let is_valid = |condition: &str| {

@@ -1,17 +1,19 @@
-//! Handles StreamsGroupHeartbeat and StreamsGroupDescribe (KIP-1071), the group protocol of Kafka
-//! Streams.
+//! Handles the group protocol of Kafka Streams (KIP-1071).
 //!
-//! Both handlers authorize the group and the topics of its topology, and call the group's
-//! coordinator. The reply to a heartbeat lists the topology's internal topics (changelog and
-//! repartition topics) that do not exist yet. The handler then creates those topics with the
+//! Heartbeats and descriptions authorize the group and the topics of its topology, and call the
+//! group's coordinator. The reply to a heartbeat lists the topology's internal topics (changelog
+//! and repartition topics) that do not exist yet. The handler then creates those topics with the
 //! member's permissions.
+//!
+//! Kafka stores the processing graphs of KIP-1331 only in a Java plug-in, and has none by default.
+//! Like such a broker, this one never asks for a graph, and reports that none is stored.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_codec::messages as m;
-use tailwater_group::{GroupError, Reply, Request, topology_topics};
+use tailwater_group::{GroupError, MISSING_CLIENT_TAGS, Reply, Request, topology_topics};
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 use tailwater_metadata::{
     CreateTopic, OFFSETS_TOPIC, STREAMS_FEATURE, TRANSACTIONS_TOPIC, check_topic_name,
@@ -31,6 +33,8 @@ use crate::shard::Shard;
 
 /// The longest wait for the creation of internal topics. The next heartbeat tries again.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The `topology_description_status` of a group whose processing graph is not stored.
+const DESCRIPTION_NOT_STORED: i8 = 1;
 
 /// Handles StreamsGroupHeartbeat.
 pub(crate) async fn heartbeat(
@@ -49,8 +53,16 @@ pub(crate) async fn heartbeat(
         ..result.unwrap_or_default()
     };
 
-    // The list of statuses is never null.
-    response.status.get_or_insert_default();
+    // Only a member that stays in the group is told the acceptable lag.
+    if response.member_epoch <= 0 {
+        response.acceptable_recovery_lag = -1;
+    }
+
+    // The list of statuses is never null. A client fails on a status that its version lacks.
+    let statuses = response.status.get_or_insert_default();
+    if context.header.version == 0 {
+        statuses.retain(|status| status.status_code != MISSING_CLIENT_TAGS);
+    }
     Response::StreamsGroupHeartbeat(Flexible(response))
 }
 
@@ -186,11 +198,14 @@ pub(crate) async fn describe(
 
     let groups = outcomes.into_iter().map(|outcome| {
         let result = outcome.reply.and_then(|reply| {
-            let group = match reply {
+            let mut group = match reply {
                 Reply::StreamsDescribed(group) => group?,
                 other => unexpected_response(&other),
             };
             authorize_topology(&authorizer, &group)?;
+            if request.include_topology_description {
+                group.topology_description_status = DESCRIPTION_NOT_STORED;
+            }
             Ok(group)
         });
 
@@ -210,6 +225,33 @@ pub(crate) async fn describe(
         throttle_time_ms: 0,
         groups: groups.collect_yielding().await,
     }))
+}
+
+/// Handles StreamsGroupTopologyDescriptionUpdate, which a client sends only if it was asked to.
+pub(crate) fn update_topology_description(
+    shard: &Shard,
+    context: &RequestContext,
+    Flexible(request): Flexible<m::StreamsGroupTopologyDescriptionUpdateRequest>,
+) -> Response {
+    let authorizer = context.authorizer(shard);
+    let admitted = admit(
+        &authorizer,
+        STREAMS_FEATURE,
+        Operation::Read,
+        &request.group_id,
+    );
+    let result: Result<(), _> = admitted.and(Err(GroupError::NoTopologyDescriptions));
+
+    let ErrorFields {
+        error_code,
+        error_message,
+    } = error_fields(&result);
+    let response = m::StreamsGroupTopologyDescriptionUpdateResponse {
+        throttle_time_ms: 0,
+        error_code,
+        error_message,
+    };
+    Response::StreamsGroupTopologyDescriptionUpdate(Flexible(response))
 }
 
 /// Checks that the client may describe every topic in a group's topology.

@@ -189,6 +189,7 @@ fn visit_error_codes(response: &Response, visit: &dyn Fn(i16)) {
         ReadShareGroupStateSummary: results.partitions.error_code;
         StreamsGroupHeartbeat: error_code;
         StreamsGroupDescribe: groups.error_code;
+        StreamsGroupTopologyDescriptionUpdate: error_code;
         GetTelemetrySubscriptions: error_code;
         PushTelemetry: error_code;
         ListConfigResources: error_code;

@@ -223,6 +223,8 @@ api_table! {
             => streams_groups::heartbeat.await;
         StreamsGroupDescribe: Exclusive, Budgeted, [Describe Group, Describe Topic]
             => streams_groups::describe.await;
+        StreamsGroupTopologyDescriptionUpdate: Exclusive, Small, [Read Group]
+            => streams_groups::update_topology_description;
         GetTelemetrySubscriptions: Exclusive, Small, []
             => telemetry::subscribe.await;
         PushTelemetry: Exclusive, Small, []

@@ -242,6 +242,9 @@ elements! {
     StreamsGroupHeartbeat "client_tags" => own::KeyValue;
     StreamsGroupHeartbeat "task_offsets" => own::TaskOffset;
     StreamsGroupHeartbeat "task_end_offsets" => own::TaskOffset;
+    StreamsGroupTopologyDescriptionUpdate "topology_description.subtopologies" => own::SubtopologyDescription;
+    StreamsGroupTopologyDescriptionUpdate "topology_description.subtopologies.nodes" => own::ProcessingNode;
+    StreamsGroupTopologyDescriptionUpdate "topology_description.global_stores" => own::GlobalStoreDescription;
     DescribeShareGroupOffsets "groups" => own::ShareOffsetsQuery;
     DescribeShareGroupOffsets "groups.topics" => own::TopicNamePartitions;
     AlterShareGroupOffsets "topics" => own::TopicStartOffsets;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tailwater_coordinator::CoordinatorShard;
 
 use crate::testing::{
-    Harness, join, leave, old_join, simple_commit, subscription, sync, to_commit,
+    Harness, join, leave, old_join, simple_commit, static_join, subscription, sync, to_commit,
 };
 use crate::{GroupConfig, GroupError, JoinGroup, Reply, Request};
 
@@ -260,4 +260,21 @@ fn rejects_join_with_too_many_protocols() {
     assert_eq!(error, GroupError::MemberIdRequired);
     let error = harness.rejected_join(with(101)).error;
     assert!(matches!(error, GroupError::InvalidRequest(_)), "{error}");
+}
+
+#[test]
+fn static_member_of_a_full_group_restarts() {
+    let mut harness = Harness::new(GroupConfig {
+        classic_members_max: 1,
+        initial_rebalance_delay_ms: 0,
+        ..GroupConfig::default()
+    });
+    for _ in 0..2 {
+        let to = harness.send(Request::Join(static_join("g", "", "i")));
+        harness.advance(0);
+        harness.joined(to);
+    }
+
+    let error = harness.rejected_join(static_join("g", "", "j")).error;
+    assert_eq!(error, GroupError::GroupMaxSizeReached);
 }

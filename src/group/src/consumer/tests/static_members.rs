@@ -98,3 +98,24 @@ fn classic_static_rejoin_does_not_downgrade_mixed_group() {
     assert!(members.iter().any(|member| member.member == joined.member));
     assert!(harness.description().group_epoch >= epoch);
 }
+
+#[test]
+fn static_member_of_a_full_group_restarts_with_either_protocol() {
+    let mut harness = Harness::new(GroupConfig {
+        consumer_members_max: 2,
+        ..GroupConfig::default()
+    });
+    let join_as = |member, instance| with_instance_id(joining(member, &["alpha"]), instance);
+    harness.heartbeat(join_as("a", "i")).unwrap();
+    harness.heartbeat(joining("m", &["alpha"])).unwrap();
+    harness
+        .heartbeat(with_instance_id(request("a", -2), "i"))
+        .unwrap();
+
+    let stranger = harness.heartbeat(join_as("c", "j"));
+    assert_eq!(stranger, Err(GroupError::GroupMaxSizeReached));
+    harness.heartbeat(join_as("b", "i")).unwrap();
+    let to = harness.send(Request::Join(static_classic_join("", &[])));
+    harness.joined(to);
+    assert_eq!(harness.description().members.len(), 2);
+}

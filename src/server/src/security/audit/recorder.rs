@@ -488,6 +488,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::ReadShareGroupStateSummary(_)
         | Request::StreamsGroupHeartbeat(_)
         | Request::StreamsGroupDescribe(_)
+        | Request::StreamsGroupTopologyDescriptionUpdate(_)
         | Request::GetTelemetrySubscriptions(_)
         | Request::PushTelemetry(_)
         | Request::ListConfigResources(_)

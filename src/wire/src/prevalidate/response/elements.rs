@@ -169,6 +169,9 @@ elements! {
     StreamsGroupDescribe "groups.members.target_assignment.active_tasks" => own::TaskIds;
     StreamsGroupDescribe "groups.members.target_assignment.standby_tasks" => own::TaskIds;
     StreamsGroupDescribe "groups.members.target_assignment.warmup_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.topology_description.subtopologies" => own::SubtopologyDescription;
+    StreamsGroupDescribe "groups.topology_description.subtopologies.nodes" => own::ProcessingNode;
+    StreamsGroupDescribe "groups.topology_description.global_stores" => own::GlobalStoreDescription;
     DescribeShareGroupOffsets "groups" => own::ShareGroupOffsets;
     DescribeShareGroupOffsets "groups.topics" => own::ShareTopicOffsets;
     DescribeShareGroupOffsets "groups.topics.partitions" => own::SharePartitionOffsets;
