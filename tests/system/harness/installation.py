@@ -5,6 +5,7 @@ python3 -m system.harness.installation base    only pytest and the Kafka clients
 """
 
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -33,6 +34,8 @@ VENV, MYSQL = CACHE / "python", CACHE / "mysql-9.6"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
 GRPCURL = CACHE / "grpcurl-1.9.3"
 RABBITMQ = CACHE / "rabbitmq-4.2"
+SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
+SARAMA = CACHE / f"sarama-{SARAMA_VERSION}-toxiproxy-{TOXIPROXY_VERSION}"
 GUESTS, RUST_WASM = TESTS / "system/analytics/guests", "rust-wasm-1.96"
 
 
@@ -125,6 +128,21 @@ def rabbitmq(directory):
     """Only slow tests need it, so `RabbitMq` installs it at its first start. Without micromamba, it must be in the PATH."""
     if shutil.which("micromamba"):
         run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "rabbitmq-server=4.2")
+
+
+def sarama_module():
+    """Downloads Sarama if necessary, and returns its directory in Go's module cache."""
+    download = ["go", "mod", "download", "-json", f"github.com/IBM/sarama@{SARAMA_VERSION}"]
+    return Path(json.loads(subprocess.check_output(download, cwd=CACHE))["Dir"])
+
+
+def sarama(directory):
+    """Compiles Sarama's functional tests and Toxiproxy. Only one slow test needs them, and installs them itself."""
+    flags = ["-vet=off", "-buildvcs=false", "-tags=functional"]
+    run("go", "test", "-c", *flags, "-o", directory / "tests", cwd=sarama_module())
+
+    toxiproxy = f"github.com/Shopify/toxiproxy/v2/cmd/server@{TOXIPROXY_VERSION}"
+    run("env", f"GOBIN={directory / 'toxiproxy'}", "go", "install", toxiproxy, cwd=directory)
 
 
 def jar(artifact):

@@ -1,0 +1,1 @@
+"""Sarama's functional tests."""
