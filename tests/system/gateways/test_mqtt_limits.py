@@ -281,14 +281,13 @@ def test_unreleased_messages_are_limited(gateway):
     ]
 
 
-def test_growing_session_is_disconnected_above_the_state_quota(deploy):
+def test_session_that_outgrows_its_share_is_disconnected_and_resumes(deploy):
     with deploy("quota", Standalone) as broker:
         gateway = Gateway(broker.start(), "--mqtt-state-memory=8KiB").start()
-        client = gateway.subscriber("unacknowledged", **PERSISTENT)
-        with pytest.raises(ConnectionError):
-            for _ in range(200):
-                client.publish("unacknowledged", qos=1)
-        assert gateway.open().connect(client.client_id, **PERSISTENT).reason == QUOTA
+        client = gateway.connect(**PERSISTENT)
+        client.send(*(client.encode.publish("unreleased", qos=2, id=id + 1) for id in range(1000)))
+        assert client.until_closed()[-1].reason == QUOTA
+        gateway.resume(client).ping()
         gateway.connect(client.client_id)
         broker.wait("the clean start frees the state", lambda: gateway.metric("state_bytes") == 0)
 

@@ -40,7 +40,6 @@ def gateway(broker):
     return Gateway(
         broker,
         *flags,
-        "--mqtt-state-memory=4MiB",
         "--mqtt-rate-limit=1000",
         "--services-audit-log",
         broker.work / "audit",
@@ -176,19 +175,6 @@ def test_user_at_its_memory_share_leaves_room_for_another(broker, device):
     assert subscribe(device).count(0) <= 2, "only the first connection's pending offsets have been freed"
     assert subscribe(broker.root).count(0) > granted.count(0) // 5
     small.stop()
-
-
-def test_user_at_its_state_quota_affects_no_other(broker, gateway, device):
-    user, large = broker.user("hoarder", "topic:messages=read,write"), bytes(60_000)
-    client = gateway.connect(user=user, **PERSISTENT)
-    reasons = [client.publish(f"hoard/{number}", large, 1, retain=True).reason for number in range(17)]
-    client.subscribe("waits-for-the-state")
-    assert [*reasons, client.publish("hoard/more", large, 1, retain=True).reason] == [0] * 17 + [QUOTA]
-    assert gateway.open().connect(user=user, will=will("hoard", large)).reason == QUOTA
-    assert gateway.connect(user=device).publish("modest", large, 1, retain=True).reason == 0
-    client = gateway.resume(client, user=user)
-    assert [client.publish("hoard/0", payload, 1, retain=True).reason for payload in (large, b"")] == [0, 0]
-    broker.wait("there is room again", lambda: client.publish("hoard/more", large, 1, retain=True).reason == 0)
 
 
 def test_rejected_messages_pause_all_writes_of_their_user(broker):

@@ -23,7 +23,7 @@ def topic():
 
 @pytest.fixture
 def gateway(broker, topic):
-    gateway = Gateway(broker, f"--services-routes=kept=kept,#={topic}", "--mqtt-state-memory=400KiB").start()
+    gateway = Gateway(broker, f"--services-routes=kept=kept,#={topic}", "--mqtt-state-memory=200KiB").start()
     yield gateway
     gateway.stop()
 

@@ -5,6 +5,7 @@ import os
 from system.harness.cli import BINARY
 from system.harness.deployment import AUTHORIZER_CLASS, Deployment
 from system.harness.node import NamespaceNode, Node
+from system.harness.ports import free_address
 
 # The voters of a `NamespaceCluster`.
 VOTERS = "1@h1:9093,2@h2:9093,3@h3:9093"
@@ -44,6 +45,10 @@ class Cluster(Deployment):
     def start(self, *flags):
         """Starts a cluster of three voters."""
         for node in self.add_voters(*flags):
+            if self.sasl_bootstrap:
+                sasl = self.sasl_bootstrap if node.id == 1 else free_address()
+                node.listeners = f"PLAINTEXT://{node.address},SASL_PLAINTEXT://{sasl}"
+                node.flags += ["--cluster-secret-file", self.secret_file()]
             node.start()
         self.wait_until_replicated()
         self.say("the cluster has formed")

@@ -96,7 +96,7 @@ class Deployment:
         return ",".join(f"{name}://{address}" for name, address in listeners.items())
 
     def enable_acls(self):
-        """Gives a single broker ACLs, and a SASL listener at `sasl_bootstrap`. Clients of `bootstrap` may do everything."""
+        """Gives the brokers ACLs, and a SASL listener at `sasl_bootstrap`. Clients of `bootstrap` may do everything."""
         self.sasl_bootstrap = self.add_listener("SASL_PLAINTEXT")
         return self.configure(ACL_SETTINGS)
 

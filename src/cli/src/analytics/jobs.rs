@@ -124,6 +124,7 @@ const COLUMNS: [Column; 26] = [
         "rejected",
         "records skipped or sent to the dead-letter topic",
     ),
+    Column("owner", "principal that created the job"),
     Column("output", "what the job writes"),
     Column("error", "why the job is retrying or has failed"),
     Column(
@@ -160,7 +161,6 @@ const COLUMNS: [Column; 26] = [
         "time of the last checksum comparison of a MySQL capture's least recently compared table",
     ),
     Column("last_commit", "time of the last commit"),
-    Column("owner", "principal that created the job"),
     Column("instance", "service instance that runs the job"),
     Column("settings", "object with the keys that `apply` uses"),
     Column(
@@ -173,7 +173,7 @@ const COLUMNS: [Column; 26] = [
     ),
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
-const LIST_COLUMNS: usize = 7;
+const LIST_COLUMNS: usize = 8;
 const SUMMARY_COLUMNS: usize = 23;
 
 /// Returns a job's row of [`COLUMNS`]. Cells that do not apply to the kind of job are null.
@@ -194,6 +194,7 @@ fn row(job: &Job) -> Row {
         lag,
         json!(status.records_written),
         json!(status.records_rejected),
+        json!(job.owner),
         json!(spec.output_summary()),
         json!(status.error),
         json!(status.warning),
@@ -213,7 +214,6 @@ fn row(job: &Job) -> Row {
         json!(source.map(|source| source.diverged_tables)),
         json!(source.and_then(|source| source.compared_ms.map(format_time))),
         json!(status.last_commit_ms.map(format_time)),
-        json!(job.owner),
         json!(job.instance),
         json!(spec.settings()),
         json!(status.partitions),

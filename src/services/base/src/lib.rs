@@ -70,6 +70,7 @@ mod server;
 mod share;
 mod sign_in_queue;
 mod socket;
+mod state_budget;
 mod state_topic;
 #[cfg(test)]
 mod tests;
@@ -107,6 +108,7 @@ pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
 pub use share::{Administrator, check_share};
 pub use socket::{ClientStream, Socket};
+pub use state_budget::StateKind;
 pub use state_topic::{create_state_topic, missing_topic_permission};
 pub use tailwater_fair_share::{Priority, Usage};
 pub use workers::{Cancellation, WorkerPool};

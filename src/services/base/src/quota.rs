@@ -7,9 +7,9 @@
 //! (see `tailwater_fair_share`). Dropping the [`QuotaPermit`] releases its units. It is unrelated
 //! to Kafka's client quotas.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use tailwater_fair_share::{FairBudget, Usage};
+use tailwater_fair_share::{FairBudget, Priority, Rejection, Usage};
 
 use crate::{check_share, lock};
 
@@ -61,6 +61,32 @@ impl Quota {
     pub fn try_acquire_many(&self, owner: String, units: usize) -> Option<QuotaPermit> {
         let mut permit = self.empty_permit(owner);
         self.try_grow(&mut permit, units).then_some(permit)
+    }
+
+    /// Returns a permit for `units` of [durable state](crate::StateKind). The caller states the
+    /// priority, because such state outlives the login of an administrator, and an administrator
+    /// that has stored much still needs the reserve. [`Quota::with_owner_max`] does not apply.
+    ///
+    /// # Errors
+    /// The units do not fit in the quota, or in the owner's share of it.
+    pub fn reserve(
+        &self,
+        owner: &str,
+        units: usize,
+        priority: Priority,
+    ) -> Result<QuotaPermit, Rejection> {
+        self.counts().try_charge(owner, units, priority)?;
+        Ok(QuotaPermit {
+            held: Arc::clone(&self.held),
+            owner: owner.to_owned(),
+            units,
+        })
+    }
+
+    /// Locks the counts, to list them or to count stored state that has no permit. Do not drop a
+    /// permit of this quota while they are locked.
+    pub fn counts(&self) -> MutexGuard<'_, FairBudget<String>> {
+        lock(&self.held)
     }
 
     pub(crate) fn empty_permit(&self, owner: String) -> QuotaPermit {

@@ -12,6 +12,7 @@
 //! | `catalog`, `worker` | Lookups and compatibility checks on blocking threads, and the processes that parse schemas for them |
 //! | `references`, `cache` | The schemas that a schema references, and the cache that saves parsing a schema again |
 //! | `planner` | The records that a write appends, and the batching of writes |
+//! | `owners` | Who owns what is stored, and the budgets that owners share |
 //! | `storage` | The tasks that read and write the topic |
 //! | `api` | Routing, authorization and response bodies |
 //! | `subject` | The validation of subject names, and the topic whose ACLs apply to a subject |
@@ -37,6 +38,7 @@ mod error;
 mod keys;
 mod metrics;
 mod model;
+mod owners;
 mod planner;
 mod record;
 mod references;

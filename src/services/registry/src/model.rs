@@ -93,6 +93,8 @@ pub(crate) struct Version {
     pub(crate) schema: Arc<StoredSchema>,
     /// The other members of the version's record, which another registry wrote.
     pub(crate) extra: Option<Arc<Extra>>,
+    /// The principal that registered the version, or empty if another registry did.
+    pub(crate) owner: Arc<str>,
 }
 
 /// A version in a request.

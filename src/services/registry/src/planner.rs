@@ -6,8 +6,7 @@
 //! module does no I/O and parses no schemas.
 //!
 //! A *scope* is what a configuration or mode applies to: a subject, or [`GLOBAL`] for the whole
-//! registry. An *edge site* is a remote installation that forwards its topics to this cluster, and
-//! registers their schemas under the subjects `sites.SITE.*`.
+//! registry.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,16 +19,12 @@ use tailwater_schema::CompatibilityLevel;
 use crate::catalog::Placement;
 use crate::error::ApiError;
 use crate::model::{Fingerprint, Mode, ScopeConfig, StoredSchema, Version, VersionSelector};
+use crate::owners::{Author, Cost, Holdings, owner_header};
 use crate::record::Change;
 use crate::references::{Resolved, resolve};
-use crate::state::State;
+use crate::state::{State, setting_cost, version_cost};
 use crate::subject::GLOBAL;
 
-/// The size of the state at which only deletions are accepted.
-pub(crate) const STATE_BYTES_MAX: usize = 1 << 30;
-/// The size at which the subjects `sites.SITE.*` of one edge site accept only deletions. They may
-/// exceed it by one batch.
-const SITE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of versions of a subject, including soft-deleted ones.
 pub(crate) const VERSIONS_MAX: usize = 10_000;
 /// The maximum size of a record, which is below Kafka's default `max.message.bytes`.
@@ -109,6 +104,8 @@ pub(crate) struct Batch {
     subjects: BTreeSet<String>,
     /// The ids of the batch's registrations, which the state does not have yet.
     ids: HashMap<Fingerprint, i32>,
+    /// What the batch adds for each owner.
+    added: Holdings,
     /// The highest id of the batch's registrations.
     max_id: i32,
 }
@@ -123,7 +120,12 @@ struct Plan {
 
 impl Batch {
     /// Adds a command's records, unless it is rejected, stale or deferred.
-    pub(crate) fn plan(&mut self, state: &State, command: &Command) -> Result<Decision, ApiError> {
+    pub(crate) fn plan(
+        &mut self,
+        state: &State,
+        command: &Command,
+        author: &Author,
+    ) -> Result<Decision, ApiError> {
         let is_independent = match command {
             Command::Register(new) => {
                 let is_taken = |id| self.ids.values().any(|taken| *taken == id);
@@ -136,7 +138,7 @@ impl Batch {
         }
 
         let Plan { changes, response } = match command {
-            Command::Register(new) => return self.register(state, new),
+            Command::Register(new) => return self.register(state, new, author),
             Command::DeleteVersion {
                 subject,
                 version,
@@ -164,14 +166,15 @@ impl Batch {
         // the same JSON key with other spacing or order. A deletion therefore needs a tombstone for
         // each such alias.
         for change in changes {
+            let owner = self.admit(state, &change, author)?;
             let key = change.key();
             let value = change.value();
             if value.is_none() {
                 for alias in state.key_aliases(&key) {
-                    self.push(alias.to_vec(), None);
+                    self.push(alias.to_vec(), None, "");
                 }
             }
-            self.push(key, value);
+            self.push(key, value, owner);
         }
 
         // Later commands would be planned against a state that lacks these changes.
@@ -179,24 +182,58 @@ impl Batch {
         Ok(Decision::Accepted(response))
     }
 
-    fn push(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+    /// Returns the owner of a change's record, which is empty if it stores nothing. Fails if the
+    /// change creates something for which the author has no room. What exists keeps its owner, and
+    /// can always be changed.
+    fn admit<'a>(
+        &mut self,
+        state: &'a State,
+        change: &Change,
+        author: &'a Author,
+    ) -> Result<&'a str, ApiError> {
+        let cost = match change {
+            Change::Schema(subject, _, Some(version)) => {
+                let cost = version_cost(subject, version);
+                match state.all_versions(subject).next() {
+                    Some(_) => cost,
+                    None => cost.plus(Cost::of_subject(subject)),
+                }
+            }
+            Change::Config(scope, Some(config)) => setting_cost(scope, &author.name, config),
+            Change::Mode(scope, Some(mode)) => setting_cost(scope, &author.name, mode),
+            _ => return Ok(""),
+        };
+        if let Some(owner) = state.owner_of(change) {
+            return Ok(owner);
+        }
+
+        state.holdings.check(&self.added, author, cost)?;
+        self.added.charge(&author.name, cost);
+        Ok(&author.name)
+    }
+
+    fn push(&mut self, key: Vec<u8>, value: Option<Vec<u8>>, owner: &str) {
         self.bytes += key.len() + value.as_ref().map_or(0, Vec::len);
         self.is_closed |= self.bytes >= BATCH_BYTES_MAX;
         self.records.push(Record {
             key: Some(key.into()),
             value: value.map(Bytes::from),
+            headers: Vec::from_iter((!owner.is_empty()).then(|| owner_header(owner))),
             ..Record::default()
         });
     }
 
     /// Adds the record of a new version, unless the registration is stale or exceeds a limit.
-    fn register(&mut self, state: &State, new: &Registration) -> Result<Decision, ApiError> {
+    fn register(
+        &mut self,
+        state: &State,
+        new: &Registration,
+        author: &Author,
+    ) -> Result<Decision, ApiError> {
         if !new.is_current(state) {
             return Ok(Decision::Stale);
         }
 
-        check_capacity(state.bytes() + self.bytes)?;
-        check_site_capacity(state, &new.subject)?;
         let number = new.version_number(state)?;
         let id = self.id_for(state, new)?;
 
@@ -206,6 +243,7 @@ impl Batch {
             is_deleted: false,
             schema: Arc::clone(&new.schema),
             extra: None,
+            owner: author.name.as_str().into(),
         };
         let change = Change::Schema(new.subject.clone(), number, Some(version));
         let key = change.key();
@@ -217,7 +255,8 @@ impl Batch {
             )));
         }
 
-        self.push(key, value);
+        let owner = self.admit(state, &change, author)?;
+        self.push(key, value, owner);
         self.subjects.insert(new.subject.clone());
         // Close the batch if an import gives one schema two ids, because `ids` remembers only one
         // of them.
@@ -350,37 +389,6 @@ pub(crate) fn check_registration_mode(
     Err(ApiError::NotPermitted(format!("{scope} {problem}")))
 }
 
-/// Checks that a state of this size may grow.
-pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
-    if bytes < STATE_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(ApiError::NotPermitted(format!(
-            "The registry has reached its limit of {STATE_BYTES_MAX} bytes. Delete schemas \
-             permanently"
-        )))
-    }
-}
-
-/// Checks that an edge site's subjects may grow, so that an attacker with one site's credentials
-/// cannot fill the registry.
-fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
-    let Some((site, _)) = subject
-        .strip_prefix("sites.")
-        .and_then(|rest| rest.split_once('.'))
-    else {
-        return Ok(());
-    };
-
-    if state.bytes_with_prefix(&format!("sites.{site}.")) >= SITE_BYTES_MAX {
-        return Err(ApiError::NotPermitted(format!(
-            "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. \
-             Delete schemas permanently"
-        )));
-    }
-    Ok(())
-}
-
 /// Returns the tombstones for a subject's configuration and mode, which end with its last version.
 fn delete_settings(state: &State, subject: &str) -> Vec<Change> {
     let mut changes = Vec::new();
@@ -508,9 +516,6 @@ fn set_config(
 ) -> Result<Plan, ApiError> {
     check_writable(scope, state.mode(scope))?;
     let old = state.own_config(scope);
-    if old.is_none() {
-        check_capacity(state.bytes())?;
-    }
 
     // Apply the given settings, and write a record only if that changes something.
     let mut config = old.cloned().unwrap_or_default();
@@ -568,10 +573,6 @@ fn set_mode(state: &State, scope: &str, mode: Mode, is_forced: bool) -> Result<P
     }
 
     let old = state.own_mode(scope);
-    if old.is_none() {
-        check_capacity(state.bytes())?;
-    }
-
     let mut changes = Vec::new();
     if old != Some(mode) {
         changes.push(Change::Mode(scope.to_owned(), Some(mode)));

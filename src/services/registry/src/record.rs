@@ -149,6 +149,8 @@ impl SchemaValue {
             is_deleted: self.deleted,
             schema: StoredSchema::new(source, contract),
             extra: (!self.extra.is_empty()).then(|| Arc::new(self.extra)),
+            // The owner is in a header, which `State::apply` adds.
+            owner: Arc::default(),
         }
     }
 }

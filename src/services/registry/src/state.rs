@@ -13,12 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use tailwater_schema::Reference;
 
 use crate::error::ApiError;
 use crate::model::{
     Fingerprint, Mode, ScopeConfig, StoredSchema, Version, VersionSelector, to_json,
 };
+use crate::owners::{Cost, Holdings};
 use crate::record::{Change, RecordError};
 use crate::subject::GLOBAL;
 
@@ -48,6 +50,15 @@ struct Subject {
     versions: BTreeMap<i32, Version>,
     /// The state's revision when the subject's versions last changed.
     revision: u64,
+    /// The owner of the version with which the subject was created or loaded.
+    owner: Arc<str>,
+}
+
+/// The configuration or mode of a scope.
+#[derive(Debug)]
+struct Setting<T> {
+    value: T,
+    owner: Arc<str>,
 }
 
 /// All subjects, schemas, configurations and modes.
@@ -62,8 +73,8 @@ pub(crate) struct State {
     versions_by_id: BTreeSet<(i32, VersionKey)>,
     /// Pairs of a referenced version and a version that references it.
     referrers: BTreeSet<(VersionKey, VersionKey)>,
-    configs: BTreeMap<String, ScopeConfig>,
-    modes: BTreeMap<String, Mode>,
+    configs: BTreeMap<String, Setting<ScopeConfig>>,
+    modes: BTreeMap<String, Setting<Mode>>,
     /// Pairs of a record key as this registry encodes it and an *alias*: the same JSON key with
     /// other bytes, as another registry wrote it.
     ///
@@ -74,14 +85,14 @@ pub(crate) struct State {
     max_id: i32,
     /// The number of changes applied so far.
     revision: u64,
-    /// The estimated memory use.
-    bytes: usize,
+    /// The estimated memory use of each owner.
+    pub(crate) holdings: Holdings,
     /// The offset of the next record to apply.
     pub(crate) position: i64,
 }
 
 /// Returns the estimated memory of one version.
-fn version_bytes(subject: &str, version: &Version) -> usize {
+pub(crate) fn version_cost(subject: &str, version: &Version) -> Cost {
     let source = &version.schema.source;
     let contract = &version.schema.contract;
     let reference_bytes = |reference: &Reference| {
@@ -92,21 +103,33 @@ fn version_bytes(subject: &str, version: &Version) -> usize {
     let extras = version.extra.as_deref().into_iter().chain([contract]);
     let extras = extras.filter(|extra| !extra.is_empty());
     let extras: usize = extras.map(|extra| ENTRY_BYTES + to_json(extra).len()).sum();
-    ENTRY_BYTES + subject.len() + source.schema.len() + references + extras
+    let names = subject.len() + version.owner.len();
+    Cost::of_version(
+        subject,
+        ENTRY_BYTES + names + source.schema.len() + references + extras,
+    )
 }
 
-/// Sets or removes the configuration or mode of a scope, and updates the memory estimate `bytes`.
+/// Returns the estimated memory of a scope's configuration or mode.
+pub(crate) fn setting_cost(scope: &str, owner: &str, value: &impl serde::Serialize) -> Cost {
+    Cost::of_memory(ENTRY_BYTES + scope.len() + owner.len() + to_json(value).len())
+}
+
+/// Sets or removes the configuration or mode of a scope, and updates the `holdings`.
 fn set_scoped<T: serde::Serialize>(
-    map: &mut BTreeMap<String, T>,
-    bytes: &mut usize,
+    map: &mut BTreeMap<String, Setting<T>>,
+    holdings: &mut Holdings,
     scope: String,
     value: Option<T>,
+    owner: &str,
 ) {
-    let size = |value: &T| ENTRY_BYTES + scope.len() + to_json(value).len();
-    *bytes += value.as_ref().map_or(0, size);
-    *bytes -= map.remove(&scope).as_ref().map_or(0, size);
+    if let Some(old) = map.remove(&scope) {
+        holdings.release(&old.owner, setting_cost(&scope, &old.owner, &old.value));
+    }
     if let Some(value) = value {
-        map.insert(scope, value);
+        holdings.charge(owner, setting_cost(&scope, owner, &value));
+        let owner = owner.into();
+        map.insert(scope, Setting { value, owner });
     }
 }
 
@@ -122,11 +145,12 @@ impl State {
         };
     }
 
-    /// Applies the result of decoding a record that has this key. `Ok(None)` stands for a record
-    /// without an effect. An error means that the record was skipped.
+    /// Applies the result of decoding a record that has this key and owner. `Ok(None)` stands for a
+    /// record without an effect. An error means that the record was skipped.
     pub(crate) fn apply(
         &mut self,
         key: &[u8],
+        owner: &str,
         decoded: Result<Option<Change>, RecordError>,
     ) -> Result<(), RecordError> {
         if let Err(RecordError::UnreadableSchema(id)) = decoded {
@@ -141,12 +165,17 @@ impl State {
         self.revision += 1;
         self.track_alias(key, &change);
         match change {
-            Change::Schema(subject, _, Some(version)) => self.insert(&subject, version)?,
+            Change::Schema(subject, _, Some(mut version)) => {
+                version.owner = owner.into();
+                self.insert(&subject, version)?;
+            }
             Change::Schema(subject, number, None) => self.remove(&subject, number),
             Change::Config(scope, config) => {
-                set_scoped(&mut self.configs, &mut self.bytes, scope, config);
+                set_scoped(&mut self.configs, &mut self.holdings, scope, config, owner);
             }
-            Change::Mode(scope, mode) => set_scoped(&mut self.modes, &mut self.bytes, scope, mode),
+            Change::Mode(scope, mode) => {
+                set_scoped(&mut self.modes, &mut self.holdings, scope, mode, owner)
+            }
             Change::DeleteSubject(subject, last) => {
                 if let Some(last) = last
                     && let Some(subject) = self.subjects.get_mut(&*subject)
@@ -169,7 +198,7 @@ impl State {
         if own == key {
             return;
         }
-        let size = REFERENCE_BYTES + own.len() + key.len();
+        let cost = Cost::of_memory(REFERENCE_BYTES + own.len() + key.len());
         let pair = (own, key.to_vec());
         let is_tombstone = matches!(
             change,
@@ -179,12 +208,13 @@ impl State {
                 | Change::DeleteSubject(_, None)
         );
 
+        // Only another registry writes aliases, so their owner has no name.
         if is_tombstone {
             if self.key_aliases.remove(&pair) {
-                self.bytes -= size;
+                self.holdings.release("", cost);
             }
         } else if self.key_aliases.insert(pair) {
-            self.bytes += size;
+            self.holdings.charge("", cost);
         }
     }
 
@@ -223,8 +253,16 @@ impl State {
         }
         self.versions_by_id.insert((id, key));
 
-        self.bytes += version_bytes(subject, &version);
-        let subject = self.subjects.entry(name).or_default();
+        self.holdings
+            .charge(&version.owner, version_cost(subject, &version));
+        let subject = self.subjects.entry(name).or_insert_with(|| {
+            self.holdings
+                .charge(&version.owner, Cost::of_subject(subject));
+            Subject {
+                owner: Arc::clone(&version.owner),
+                ..Subject::default()
+            }
+        });
         subject.revision = self.revision;
         subject.versions.insert(number, version);
         Ok(())
@@ -240,10 +278,13 @@ impl State {
         };
         subject.revision = self.revision;
         if subject.versions.is_empty() {
+            self.holdings
+                .release(&subject.owner, Cost::of_subject(name));
             self.subjects.remove(name);
         }
 
-        self.bytes -= version_bytes(name, &version);
+        self.holdings
+            .release(&version.owner, version_cost(name, &version));
         let key = VersionKey::new(name, number);
         for reference in &version.schema.source.references {
             let target = VersionKey::new(&*reference.subject, reference.version);
@@ -399,13 +440,13 @@ impl State {
 
     /// Returns the configuration that is set for exactly this scope.
     pub(crate) fn own_config(&self, scope: &str) -> Option<&ScopeConfig> {
-        self.configs.get(scope)
+        Some(&self.configs.get(scope)?.value)
     }
 
     /// Returns the configuration that applies to a scope. It always has a compatibility level.
     pub(crate) fn config(&self, scope: &str) -> ScopeConfig {
-        let global = self.configs.get(GLOBAL);
-        let own = self.configs.get(scope).or(global);
+        let global = self.own_config(GLOBAL);
+        let own = self.own_config(scope).or(global);
         let mut config = own.cloned().unwrap_or_default();
 
         // A setting that the subject's configuration lacks falls back to the global one.
@@ -418,7 +459,7 @@ impl State {
 
     /// Returns the mode that is set for exactly this scope.
     pub(crate) fn own_mode(&self, scope: &str) -> Option<Mode> {
-        self.modes.get(scope).copied()
+        Some(self.modes.get(scope)?.value)
     }
 
     /// Returns the mode that applies to a scope.
@@ -443,21 +484,50 @@ impl State {
 
     /// Returns the estimated memory use. A schema counts once for each of its versions.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.holdings.memory.total()
     }
 
-    /// Returns the estimated memory use of the subjects that begin with `prefix`.
-    pub(crate) fn bytes_with_prefix(&self, prefix: &str) -> usize {
-        self.subjects
-            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(|(name, _)| name.starts_with(prefix))
-            .flat_map(|(name, subject)| {
-                subject
+    /// Returns the owner of the version, configuration or mode that a change would replace.
+    pub(crate) fn owner_of(&self, change: &Change) -> Option<&str> {
+        let owner = match change {
+            Change::Schema(subject, number, _) => {
+                &self
+                    .subjects
+                    .get(subject.as_str())?
                     .versions
-                    .values()
-                    .map(move |version| version_bytes(name, version))
+                    .get(number)?
+                    .owner
+            }
+            Change::Config(scope, _) => &self.configs.get(scope)?.owner,
+            Change::Mode(scope, _) => &self.modes.get(scope)?.owner,
+            Change::DeleteSubject(..) | Change::ClearSubject(_) | Change::MaxId(_) => return None,
+        };
+        Some(owner)
+    }
+
+    /// Describes the versions, configurations and modes of an owner. This visits those of all.
+    pub(crate) fn owned_by(&self, owner: &str) -> impl Iterator<Item = Value> {
+        let versions = self.subjects.iter().flat_map(move |(name, subject)| {
+            let owned = subject
+                .versions
+                .values()
+                .filter(move |version| *version.owner == *owner);
+            owned.map(move |version| {
+                json!({"type": "version", "subject": name, "version": version.number})
             })
-            .sum()
+        });
+
+        let configs = self
+            .configs
+            .iter()
+            .filter(move |(_, config)| *config.owner == *owner);
+        let configs = configs.map(|(scope, _)| json!({"type": "config", "subject": scope}));
+        let modes = self
+            .modes
+            .iter()
+            .filter(move |(_, mode)| *mode.owner == *owner);
+        let modes = modes.map(|(scope, _)| json!({"type": "mode", "subject": scope}));
+        versions.chain(configs).chain(modes)
     }
 
     pub(crate) fn schema_count(&self) -> usize {
@@ -473,9 +543,10 @@ impl State {
     pub(crate) fn check_invariants(&self) {
         let mut ids = BTreeSet::new();
         let mut referrers = BTreeSet::new();
-        let mut bytes = 0;
+        let mut holdings = Holdings::default();
         for (name, subject) in &self.subjects {
             assert!(!subject.versions.is_empty());
+            holdings.charge(&subject.owner, Cost::of_subject(name));
             for version in subject.versions.values() {
                 let key = VersionKey::new(Arc::clone(name), version.number);
                 for reference in &version.schema.source.references {
@@ -486,7 +557,7 @@ impl State {
                 }
                 ids.insert((version.id, key));
                 assert!(version.id <= self.max_id);
-                bytes += version_bytes(name, version);
+                holdings.charge(&version.owner, version_cost(name, version));
             }
         }
         assert_eq!((&ids, &referrers), (&self.versions_by_id, &self.referrers));
@@ -498,6 +569,7 @@ impl State {
 
         // The estimate exceeds the versions' share exactly if there are other entries.
         let others = self.configs.len() + self.modes.len() + self.key_aliases.len();
-        assert_eq!(self.bytes.cmp(&bytes), others.cmp(&0));
+        assert_eq!(self.bytes().cmp(&holdings.memory.total()), others.cmp(&0));
+        assert!(self.holdings.index.owners().eq(holdings.index.owners()));
     }
 }

@@ -6,12 +6,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tailwater_client::Record;
 use tailwater_schema::{CompatibilityLevel, Reference, SchemaSource};
+use tailwater_service::Priority;
 use tokio::time::Instant;
 
 use crate::catalog::{Candidate, Catalog, Placement, Prepared};
 use crate::error::ApiError;
 use crate::model::Mode;
-use crate::planner::{Batch, Command, Decision, STATE_BYTES_MAX, VERSIONS_MAX, check_capacity};
+use crate::owners::{Author, owner_of};
+use crate::planner::{Batch, Command, Decision, VERSIONS_MAX};
 use crate::record::{Change, RecordError};
 use crate::subject::GLOBAL;
 use crate::worker::run_here;
@@ -23,6 +25,8 @@ type Outcome = Result<Value, i32>;
 struct Fixture {
     catalog: Catalog,
     log: Vec<Record>,
+    /// The sender of the next writes.
+    author: Author,
 }
 
 fn avro(text: &str) -> SchemaSource {
@@ -56,9 +60,9 @@ fn id(id: i32) -> Outcome {
 impl Fixture {
     fn append(&mut self, record: Record) -> Result<(), RecordError> {
         self.log.push(record.clone());
-        let key = record.key.unwrap();
+        let key = record.key.clone().unwrap();
         let change = Change::decode(&key, record.value.as_deref());
-        self.catalog.write().apply(&key, change)
+        self.catalog.write().apply(&key, owner_of(&record), change)
     }
 
     fn load(&mut self, key: &str, value: &Value) -> Result<(), RecordError> {
@@ -94,7 +98,7 @@ impl Fixture {
 
     fn execute(&mut self, command: &Command) -> Outcome {
         let mut batch = Batch::default();
-        let decision = batch.plan(&self.catalog.read(), command);
+        let decision = batch.plan(&self.catalog.read(), command, &self.author);
         self.commit(batch);
         match decision.map_err(|error| error.error_code())? {
             Decision::Accepted(body) => Ok(body),
@@ -183,6 +187,20 @@ impl Fixture {
             .versions(subject, with_deleted)
             .map(|it| it.number)
             .collect()
+    }
+
+    fn sign_in(&mut self, user: &str) {
+        user.clone_into(&mut self.author.name);
+    }
+
+    /// Registers subjects as a user until that is rejected.
+    fn fill(&mut self, user: &str) {
+        self.sign_in(user);
+        let register = |number| self.register(&format!("{user}{number}-value"), fixed(1));
+        assert_eq!(
+            (0..10_000).map(register).find(Result::is_err),
+            Some(Err(42205))
+        );
     }
 
     fn last_value(&self) -> Value {
@@ -378,7 +396,11 @@ fn batches_only_independent_writes() {
         },
     ];
     let mut batch = Batch::default();
-    let plan = |command| batch.plan(&registry.catalog.read(), command).unwrap();
+    let plan = |command| {
+        batch
+            .plan(&registry.catalog.read(), command, &registry.author)
+            .unwrap()
+    };
     let decisions = commands.each_ref().map(plan);
     assert_eq!(
         decisions[..3],
@@ -407,7 +429,7 @@ fn detects_each_change_that_invalidates_a_check() {
         registry.register("f", fixed(1)).unwrap();
         let command = registry.registration("a", referring("f", 1), None);
         change(&mut registry).unwrap();
-        let decision = Batch::default().plan(&registry.catalog.read(), &command);
+        let decision = Batch::default().plan(&registry.catalog.read(), &command, &registry.author);
         assert_eq!(decision, Ok(Decision::Stale));
     }
 }
@@ -500,7 +522,7 @@ fn clear_subject_removes_only_soft_deleted_versions() {
 }
 
 #[test]
-fn limits_records_versions_memory_and_comparison_time() {
+fn limits_records_versions_and_comparison_time() {
     let mut registry = Fixture::default();
     let large = json!({"type": "record", "name": "R", "fields": [], "doc": "\"".repeat(260_000)});
     assert_eq!(registry.register("a", avro(&large.to_string())), Err(42201));
@@ -508,7 +530,6 @@ fn limits_records_versions_memory_and_comparison_time() {
         registry.load_schema("a", version, &json!({"id": 1, "schema": "\"int\""}));
     }
     assert_eq!(registry.register("a", avro(r#""long""#)), Err(42205));
-    assert!(check_capacity(STATE_BYTES_MAX).is_err());
     let late = Candidate::new(
         &registry.catalog.read(),
         "a",
@@ -523,4 +544,77 @@ fn limits_records_versions_memory_and_comparison_time() {
         .check(&late.unwrap(), None)
         .unwrap_err();
     assert!(error.to_string().contains("took too long"));
+}
+
+#[test]
+fn greedy_users_leave_room_for_a_newcomer_also_after_a_restart() {
+    let limits: [fn(&Fixture); 2] = [
+        |registry| registry.catalog.write().holdings.memory.set_limit(100_000),
+        |registry| registry.catalog.write().holdings.index.set_limit(50_000),
+    ];
+    for set_limit in limits {
+        let mut registry = Fixture::default();
+        set_limit(&registry);
+        for user in ["a", "b", "c", "d", "e", "f"] {
+            registry.fill(user);
+        }
+
+        let mut restarted = registry.compacted();
+        set_limit(&restarted);
+        assert_eq!(
+            restarted.catalog.read().holdings,
+            registry.catalog.read().holdings
+        );
+        restarted.sign_in("a");
+        assert_eq!(restarted.register("more-value", fixed(1)), Err(42205));
+        restarted.sign_in("newcomer");
+        assert_eq!(restarted.register("new-value", fixed(1)), id(1));
+
+        restarted.sign_in("a");
+        restarted.author.priority = Priority::Reserved;
+        assert_eq!(restarted.register("more-value", fixed(1)), id(1));
+    }
+}
+
+#[test]
+fn changes_keep_their_owner_and_need_no_room() {
+    let mut registry = Fixture::default();
+    registry.sign_in("owner");
+    registry.register("a", fixed(1)).unwrap();
+    registry.set_level("b", CompatibilityLevel::None).unwrap();
+    registry.set_mode("c", Mode::ReadOnly, false).unwrap();
+
+    registry.catalog.write().holdings.memory.set_limit(1);
+    registry.sign_in("other");
+    assert_eq!(
+        registry.set_level("d", CompatibilityLevel::None),
+        Err(42205)
+    );
+    assert_eq!(registry.set_mode("d", Mode::ReadOnly, false), Err(42205));
+    registry.delete("a", Some(1), false).unwrap();
+    registry
+        .set_level("b", CompatibilityLevel::Backward)
+        .unwrap();
+    registry.set_mode("c", Mode::ReadWrite, false).unwrap();
+
+    let owned = Vec::from_iter(registry.compacted().catalog.read().owned_by("owner"));
+    let expected = [
+        json!({"type": "version", "subject": "a", "version": 1}),
+        json!({"type": "config", "subject": "b"}),
+        json!({"type": "mode", "subject": "c"}),
+    ];
+    assert_eq!(owned, expected);
+    registry.delete("a", Some(1), true).unwrap();
+}
+
+#[test]
+fn uncommitted_registrations_count_for_their_owner() {
+    let registry = Fixture::default();
+    registry.catalog.write().holdings.memory.set_limit(10_000);
+    let mut batch = Batch::default();
+    for number in 0..10 {
+        let command = registry.registration(&number.to_string(), fixed(1), None);
+        let decision = batch.plan(&registry.catalog.read(), &command, &registry.author);
+        assert_eq!(decision.is_ok(), number < 6, "{number}");
+    }
 }

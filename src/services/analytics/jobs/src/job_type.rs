@@ -18,7 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
 use tailwater_client::{Client, Config, Record, Tokio};
-use tailwater_service::Caller;
+use tailwater_service::{Caller, Priority};
 use tailwater_source::{Fingerprints, Offsets, RecordChunk, RegistryClient, TopicSnapshot};
 use uuid::Uuid;
 
@@ -169,6 +169,10 @@ pub struct Rejection {
 pub struct JobContext {
     /// The job's ID.
     pub id: Uuid,
+    /// The name of the job's owner.
+    pub owner: String,
+    /// Whether the job may use the reserve of a budget, because an administrator has created it.
+    pub priority: Priority,
     /// The job's settings, with the name of the source topic in place of a list or a pattern.
     pub spec: JobSpec,
     /// Whether the job has a writer for each of several topics. They commit one at a time.

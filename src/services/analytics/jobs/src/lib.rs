@@ -28,6 +28,7 @@
 //! ```
 
 mod access;
+mod budget;
 mod counts;
 mod dead_letters;
 mod directory;

@@ -25,11 +25,12 @@ use serde_json::json;
 use tailwater_analytics_api::{ConnectorConfig, Job, JobKind, JobSpec, StartPosition, TargetState};
 use tailwater_client::{Client, Record, Tokio};
 use tailwater_security::Operation;
-use tailwater_service::{Caller, ServiceError};
+use tailwater_service::{Caller, Priority, ServiceError};
 use tailwater_source::{Fingerprint, Fingerprints, Offsets, TopicSnapshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
+use crate::budget::JobBudget;
 use crate::instance::random_id;
 use crate::loss::show_loss;
 use crate::processing::provision;
@@ -38,9 +39,6 @@ use crate::runner::STOP_TIMEOUT;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
 use crate::{JobError, JobRuntime, Prepared, access, history, lineage, topics, validation};
 
-const JOBS_MAX: usize = 256;
-/// Maximum jobs of an owner who lacks `Alter` on the cluster.
-const JOBS_PER_OWNER_MAX: usize = 8;
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit
 /// in a record.
@@ -55,13 +53,6 @@ const FINGERPRINTS_TIMEOUT: Duration = Duration::from_secs(15);
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 type Result<T> = std::result::Result<T, JobError>;
-
-/// Whether [`JOBS_PER_OWNER_MAX`] applies to a new job.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OwnerLimit {
-    Enforced,
-    Waived,
-}
 
 /// Offsets in all topics of a job, in the form in which they are stored.
 #[derive(Default)]
@@ -220,12 +211,13 @@ impl JobRequest {
         };
         let id = random_id();
         let name = spec.name.clone();
-        let owner_limit = if access::is_administrator(caller).await? {
-            OwnerLimit::Waived
+        let is_reserved = access::is_administrator(caller).await?;
+        let priority = if is_reserved {
+            Priority::Reserved
         } else {
-            OwnerLimit::Enforced
+            Priority::Normal
         };
-        self.check_name_and_limits(&name, &owner, owner_limit)?;
+        self.check_name_and_limits(&name, &owner, 0, priority)?;
 
         // Fail now if this instance cannot use its directory.
         runtime.instance_id().await?;
@@ -254,6 +246,7 @@ impl JobRequest {
         let is_paused = connector.is_some_and(|connector| connector.target != TargetState::Running);
         let mut definition = Definition {
             owner,
+            is_reserved,
             topic_id: only_topic(&spec, &topics).map_or(Uuid::nil(), |topic| topic.id),
             start_offsets: start.of_only_topic,
             start_offsets_by_topic: start.by_topic,
@@ -268,7 +261,7 @@ impl JobRequest {
                 accepted_losses: BTreeMap::new(),
             }),
         };
-        let stored = self.store_definition(id, &definition, owner_limit).await;
+        let stored = self.store_definition(id, &definition).await;
 
         // If another request was faster, delete the topics of this job again.
         if let Err(JobError::Conflict(_)) = stored {
@@ -333,20 +326,17 @@ impl JobRequest {
 
     /// Appends a new job's definition. Fails with a conflict if its name or its connector's name is
     /// taken.
-    async fn store_definition(
-        &self,
-        id: Uuid,
-        definition: &Definition,
-        owner_limit: OwnerLimit,
-    ) -> Result<()> {
+    async fn store_definition(&self, id: Uuid, definition: &Definition) -> Result<()> {
         // Check again under the lock, because other requests may have created jobs meanwhile.
         let _changing = self.runtime.changing.lock().await;
         let spec = &definition.initial.spec;
-        self.check_name_and_limits(&spec.name, &definition.owner, owner_limit)?;
+        let record = definition.record(id);
+        let bytes = record.value.as_deref().map_or(0, <[u8]>::len);
+        self.check_name_and_limits(&spec.name, &definition.owner, bytes, definition.priority())?;
         let check_connector = || self.runtime.state().check_connector(id, spec);
         check_connector()?;
 
-        self.write("create", spec, definition.record(id)).await?;
+        self.write("create", spec, record).await?;
 
         // Another instance may have created the same name first.
         let winner = self.runtime.state().find(self.kind, &spec.name);
@@ -433,8 +423,8 @@ impl JobRequest {
         }
         // Look for conflicts before a capture is prepared, because that changes its database.
         if spec.capture().is_some() && old.is_none() {
-            // `create` checks the owner's limit later.
-            self.check_name_and_limits(&spec.name, self.caller.name(), OwnerLimit::Waived)?;
+            // `create` checks the owner's share later.
+            self.check_name_and_limits(&spec.name, self.caller.name(), 0, Priority::Reserved)?;
             lineage::check_flows(&self.runtime.state().jobs(), spec)?;
         }
         if self.kind == JobKind::Cdc {
@@ -488,30 +478,19 @@ impl JobRequest {
         Ok(spec)
     }
 
-    /// Fails if the name is taken, or the cluster or the owner has too many jobs.
+    /// Fails if the name is taken, or the owner has no room for a job whose definition has `bytes`.
     fn check_name_and_limits(
         &self,
         name: &str,
         owner: &str,
-        owner_limit: OwnerLimit,
+        bytes: usize,
+        priority: Priority,
     ) -> Result<()> {
         let state = self.runtime.state();
-        let jobs = state.jobs();
-        let owned = jobs.iter().filter(|job| job.definition.owner == owner);
-
         if state.find(self.kind, name).is_some() {
-            Err(self.already_exists(name))
-        } else if jobs.len() >= JOBS_MAX {
-            Err(JobError::Conflict(format!(
-                "the cluster has reached its limit of {JOBS_MAX} jobs"
-            )))
-        } else if owner_limit == OwnerLimit::Enforced && owned.count() >= JOBS_PER_OWNER_MAX {
-            Err(JobError::Conflict(format!(
-                "a user without Alter on the cluster can own at most {JOBS_PER_OWNER_MAX} jobs"
-            )))
-        } else {
-            Ok(())
+            return Err(self.already_exists(name));
         }
+        JobBudget::of(&state).check(owner, bytes, priority)
     }
 
     fn already_exists(&self, name: &str) -> JobError {

@@ -123,6 +123,8 @@ impl<'a> Session<'a> {
         let registry = runtime.config.registry.as_ref();
         let context = JobContext {
             id: job.id,
+            owner: job.definition.owner.clone(),
+            priority: job.definition.priority(),
             spec: JobSpec {
                 topic: name.to_owned(),
                 ..spec.clone()

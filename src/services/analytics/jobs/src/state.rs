@@ -27,6 +27,7 @@ use tailwater_analytics_api::{
 };
 use tailwater_client::Record;
 use tailwater_client::now_ms;
+use tailwater_service::Priority;
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -63,6 +64,9 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
     pub(crate) owner: String,
+    /// Whether the owner was an administrator when it created the job.
+    #[serde(default)]
+    pub(crate) is_reserved: bool,
     /// The ID of the job's only topic, or nil if the job can have several.
     pub(crate) topic_id: Uuid,
     /// Where the job starts in its only topic.
@@ -88,6 +92,15 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
+    /// Returns whether the job may use the reserve of a budget.
+    pub(crate) fn priority(&self) -> Priority {
+        if self.is_reserved {
+            Priority::Reserved
+        } else {
+            Priority::Normal
+        }
+    }
+
     /// Returns whether the job had this topic when it was created.
     pub(crate) fn had_topic(&self, topic_id: Uuid) -> bool {
         topic_id == self.topic_id || self.start_offsets_by_topic.contains_key(&topic_id)
@@ -228,6 +241,8 @@ impl Entry for Heartbeat {
 #[derive(Debug)]
 pub(crate) struct StoredEntry<T> {
     offset: i64,
+    /// The size of the record's value.
+    bytes: usize,
     pub(crate) value: Arc<T>,
 }
 
@@ -426,6 +441,14 @@ impl ClusterState {
         }
     }
 
+    /// Returns the size of a job's definition, settings and status.
+    pub(crate) fn bytes_of(&self, id: Uuid) -> usize {
+        let definition = self.definitions.get(&id).map_or(0, |entry| entry.bytes);
+        let settings = self.settings.get(&id).map_or(0, |entry| entry.bytes);
+        let report = self.reports.get(&id).map_or(0, |entry| entry.bytes);
+        definition + settings + report
+    }
+
     pub(crate) fn find(&self, kind: JobKind, name: &str) -> Option<StoredJob> {
         self.jobs()
             .into_iter()
@@ -552,11 +575,13 @@ impl ClusterState {
 fn store<T: Entry>(entries: &mut Entries<T>, id: Uuid, record: &Record) -> serde_json::Result<()> {
     entries.remove(&id);
     if let Some(value) = &record.value {
+        let bytes = value.len();
         let value = serde_json::from_slice(value)?;
         entries.insert(
             id,
             StoredEntry {
                 offset: record.offset,
+                bytes,
                 value,
             },
         );
@@ -597,6 +622,7 @@ mod tests {
                 own_topics: BTreeMap::new(),
                 plan: Arc::default(),
                 owner: "alice".to_owned(),
+                is_reserved: false,
                 topic_id: id,
                 start_offsets: Offsets::new(),
                 start_offsets_by_topic: BTreeMap::new(),

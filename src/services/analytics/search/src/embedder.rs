@@ -11,17 +11,25 @@ use std::sync::{Arc, Weak};
 use tailwater_analytics_api::{IndexSpec, VectorSpec};
 use tailwater_embeddings::{EmbeddingEndpoint, EmbeddingError, LocalModel, ModelHub};
 use tailwater_jobs::Secrets;
+use tailwater_service::{Priority, Quota, QuotaPermit};
 use tokio::sync::Mutex;
 
 use crate::error::{RecordError, Result, SearchError, invalid};
 use crate::{SearchConfig, blocking};
 
-/// The maximum number of local models in memory. A job that needs another model retries.
+/// The maximum number of local models in memory, which users share. A job that needs another model
+/// retries.
 const MODELS_MAX: usize = 4;
+
+/// A local model in memory. It counts for the user that needed it first.
+pub(crate) struct LoadedModel {
+    model: LocalModel,
+    _permit: QuotaPermit,
+}
 
 /// An embedding model. Its methods block.
 pub(crate) enum Embedder {
-    Local(Arc<LocalModel>),
+    Local(Arc<LoadedModel>),
     Remote {
         endpoint: EmbeddingEndpoint,
         secrets: Secrets,
@@ -33,7 +41,7 @@ impl Embedder {
     /// Returns the hash of a local model's files. An index is rebuilt when the hash changes.
     pub(crate) fn digest(&self) -> Option<String> {
         match self {
-            Self::Local(model) => Some(model.digest().to_owned()),
+            Self::Local(loaded) => Some(loaded.model.digest().to_owned()),
             Self::Remote { .. } => None,
         }
     }
@@ -42,7 +50,7 @@ impl Embedder {
     pub(crate) fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>> {
         match self {
             _ if texts.is_empty() => Ok(Vec::new()),
-            Self::Local(model) => Ok(model.embed(texts)?),
+            Self::Local(loaded) => Ok(loaded.model.embed(texts)?),
             Self::Remote {
                 endpoint,
                 secrets,
@@ -84,7 +92,8 @@ pub(crate) struct EmbedderLoader {
     allows_insecure: bool,
     /// The local models by name. The lock is held during a download or load, so that only one runs
     /// at a time.
-    loaded: Arc<Mutex<HashMap<String, Weak<LocalModel>>>>,
+    loaded: Arc<Mutex<HashMap<String, Weak<LoadedModel>>>>,
+    models: Quota,
 }
 
 impl EmbedderLoader {
@@ -94,6 +103,7 @@ impl EmbedderLoader {
             secrets: config.secrets.clone(),
             allows_insecure: config.allows_insecure,
             loaded: Arc::default(),
+            models: Quota::new(MODELS_MAX),
         }
     }
 
@@ -132,8 +142,13 @@ impl EmbedderLoader {
         }
     }
 
-    /// Returns an index's model, if it has one.
-    pub(crate) async fn load(&self, spec: &IndexSpec) -> Result<Option<Arc<Embedder>>> {
+    /// Returns an index's model, if it has one. Loading a local model needs room for `owner`.
+    pub(crate) async fn load(
+        &self,
+        spec: &IndexSpec,
+        owner: &str,
+        priority: Priority,
+    ) -> Result<Option<Arc<Embedder>>> {
         let Some(VectorSpec {
             model: Some(model),
             endpoint,
@@ -149,23 +164,30 @@ impl EmbedderLoader {
                 secrets: self.secrets.clone(),
                 api_key_secret,
             },
-            None => Embedder::Local(self.load_local(model).await?),
+            None => Embedder::Local(self.load_local(model, owner, priority).await?),
         })))
     }
 
     /// Returns the local model with this ID or absolute path, and loads it unless it is in memory.
-    async fn load_local(&self, name: String) -> Result<Arc<LocalModel>> {
+    async fn load_local(
+        &self,
+        name: String,
+        owner: &str,
+        priority: Priority,
+    ) -> Result<Arc<LoadedModel>> {
         let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
         if let Some(model) = loaded.get(&name).and_then(Weak::upgrade) {
             return Ok(model);
         }
 
         loaded.retain(|_, model| model.strong_count() > 0);
-        if loaded.len() >= MODELS_MAX {
-            return Err(SearchError::Unavailable(format!(
-                "this instance is at its limit of {MODELS_MAX} local models"
-            )));
-        }
+        let reserved = self.models.reserve(owner, 1, priority);
+        let permit = reserved.map_err(|rejection| {
+            SearchError::Unavailable(format!(
+                "no room in this instance's number of local models: {rejection}; use a model that \
+                 another index has, or an endpoint"
+            ))
+        })?;
 
         // Move the lock into the task, so that it is held until the load ends even if the caller is
         // cancelled.
@@ -176,7 +198,10 @@ impl EmbedderLoader {
             } else {
                 hub.download(&name)?
             };
-            let model = Arc::new(LocalModel::load(&folder)?);
+            let model = Arc::new(LoadedModel {
+                model: LocalModel::load(&folder)?,
+                _permit: permit,
+            });
             loaded.insert(name, Arc::downgrade(&model));
             Ok(model)
         })

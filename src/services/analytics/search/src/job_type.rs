@@ -6,7 +6,7 @@
 //! process of the analytics service.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,9 +16,9 @@ use tailwater_jobs::{
     CommitReport, JobContext, JobError, JobType, JobWriter, OpenedWriter, SessionPolicy,
     WriteReport,
 };
-use tailwater_service::Caller;
+use tailwater_service::{Caller, Quota, QuotaPermit};
 use tailwater_source::{Fingerprints, Offsets, RecordChunk};
-use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 use crate::decoder::RecordDecoder;
@@ -29,9 +29,10 @@ use crate::{SearchService, blocking};
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(750);
 const FIELDS_MAX: usize = 100;
-/// The maximum number of running indexes in this process. Further jobs retry.
+/// The maximum number of running indexes in this process, which their owners share. Further jobs
+/// retry.
 const WRITERS_MAX: usize = 32;
-static WRITERS: Semaphore = Semaphore::const_new(WRITERS_MAX);
+static WRITERS: LazyLock<Quota> = LazyLock::new(|| Quota::new(WRITERS_MAX));
 
 pub(crate) fn index_spec(spec: &JobSpec) -> &IndexSpec {
     match &spec.output {
@@ -69,12 +70,13 @@ impl JobType for SearchService {
     }
 
     async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError> {
-        let at_limit = |_| {
+        let reserved = WRITERS.reserve(&context.owner, 1, context.priority);
+        let permit = reserved.map_err(|rejection| {
             JobError::Unavailable(format!(
-                "this instance is at its limit of {WRITERS_MAX} running indexes"
+                "no room in this instance's number of running indexes: {rejection}; pause or \
+                 delete an index, or add an instance"
             ))
-        };
-        let permit = WRITERS.try_acquire().map_err(at_limit)?;
+        })?;
 
         // Find everything that determines the index's content.
         let spec = index_spec(&context.spec);
@@ -82,7 +84,10 @@ impl JobType for SearchService {
         let mut client = context.connect().await?;
         let is_compacted = is_compacted(&mut client, &topic).await?;
         check_encryption(self, &mut client, &topic).await?;
-        let embedder = self.embedders.load(spec).await?;
+        let embedder = self
+            .embedders
+            .load(spec, &context.owner, context.priority)
+            .await?;
         let identity = IndexIdentity {
             topic_id: context.topic.id,
             spec: spec.clone(),
@@ -190,7 +195,7 @@ async fn check_encryption(
 struct LockedIndexer {
     indexer: Indexer,
     _writer_lock: OwnedMutexGuard<()>,
-    _permit: SemaphorePermit<'static>,
+    _permit: QuotaPermit,
 }
 
 /// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so

@@ -426,7 +426,12 @@ impl Search<'_> {
         // Load the model if the index's job has not. It must be the model that made the stored
         // vectors.
         let load = || async {
-            let embedder = self.service.embedders.load(index_spec(&job.spec)).await?;
+            let owner = self.caller.principal();
+            let embedder = self
+                .service
+                .embedders
+                .load(index_spec(&job.spec), &owner, self.caller.priority())
+                .await?;
             let is_same = embedder.as_ref().and_then(|embedder| embedder.digest())
                 == index.last_commit().identity.model_digest;
             if is_same {

@@ -1,9 +1,11 @@
-//! The HTTP endpoints that list and delete the stored MQTT sessions of all gateways.
+//! The HTTP endpoints that list and delete the stored MQTT state of all gateways, by session or by
+//! owner.
 //!
 //! Any gateway can respond, because each keeps a copy of all sessions (`store`). A handler first
 //! waits until that copy is up to date. To delete a session, it takes the session's *claim*, the
 //! cluster-wide lock on a client ID, which also disconnects the client.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use tailwater_feed::api::error::{DENIED, UNAVAILABLE};
 
@@ -11,6 +13,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{ErrorResponse, Result};
 use axum::{Extension, Json};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tailwater_security::Operation;
@@ -18,12 +21,17 @@ use tailwater_service::{Caller, error_response};
 
 use crate::error::MqttError;
 use crate::gateway::Gateway;
+use crate::instance::Instance;
 use crate::store::{SessionOwner, SessionSummary, session_name, split_session_name};
 
 const LISTED_MAX: usize = 1000;
 /// The `error_code` in the response's body for a session that is not stored. Its first three digits
 /// are the HTTP status.
 const UNKNOWN_SESSION: i32 = 40401;
+/// The same for an owner that has stored more during the deletion of its state.
+const OWNER_ACTIVE: i32 = 40901;
+/// The most sessions that one request deletes at once.
+const DELETIONS_MAX: usize = 512;
 
 #[derive(Deserialize)]
 pub(crate) struct ListParams {
@@ -35,6 +43,11 @@ pub(crate) struct ListParams {
 pub(crate) struct DeleteParams {
     user: String,
     client_id: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct OwnerParams {
+    user: String,
 }
 
 fn unavailable(error: impl ToString) -> ErrorResponse {
@@ -120,13 +133,72 @@ async fn discard(
 
     // Audit first, because the following writes take effect even if the request is cancelled.
     caller.audit_change("Delete", "MqttSession", client_id, json!({"user": user}));
+    expire(&instance, name).await?;
+    Ok(true)
+}
 
-    // End the session's connection, if it has one, and let the session expire now.
+/// Ends a session's connection, if it has one, and lets the session expire now.
+async fn expire(instance: &Instance, name: Arc<str>) -> Result<(), MqttError> {
     let claim = instance.store.claim_for_deletion(&name).await?;
     let stored = instance.store.table().session(&name)?;
     if let Some(mut session) = stored {
         session.expiry_s = 0;
         instance.settle(&claim, session).await?;
     }
-    Ok(true)
+    Ok(())
+}
+
+/// Handles `GET /owners`, which lists the users that hold the most of `--mqtt-state-memory`.
+pub(crate) async fn list_owners(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Value>> {
+    authorize(&caller, Operation::Describe).await?;
+    let instance = gateway.instance().await.map_err(unavailable)?;
+    instance.store.catch_up().await.map_err(unavailable)?;
+
+    let mut holdings = Vec::from_iter(instance.store.memory.holdings());
+    holdings.sort_by_key(|(_, holding)| Reverse(holding.content + holding.progress));
+    let owners = holdings.iter().take(LISTED_MAX).map(|(user, holding)| {
+        json!({"user": user, "bytes": holding.content, "progress_bytes": holding.progress})
+    });
+    Ok(Json(
+        json!({"total": holdings.len(), "owners": Vec::from_iter(owners)}),
+    ))
+}
+
+/// Handles `DELETE /owners?user=USER`. The user need not exist.
+pub(crate) async fn delete_owner(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Query(OwnerParams { user }): Query<OwnerParams>,
+) -> Result<StatusCode> {
+    authorize(&caller, Operation::Alter).await?;
+    let instance = gateway.instance().await.map_err(unavailable)?;
+    caller.audit_change("Delete", "MqttOwner", &user, json!({}));
+    Box::pin(discard_all(&instance, &user))
+        .await
+        .map_err(unavailable)?;
+
+    let table = instance.store.table();
+    if table.sessions_of(&user).is_empty() && table.retained_of(&user).is_empty() {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let message = "the user's clients have stored more meanwhile; revoke its ACLs, and try again";
+    Err(error_response(StatusCode::CONFLICT, OWNER_ACTIVE, message).into())
+}
+
+/// Deletes a principal's sessions and retained messages. The janitor then deletes the shared
+/// subscriptions that no other session has.
+async fn discard_all(instance: &Instance, principal: &str) -> Result<(), MqttError> {
+    instance.store.catch_up().await?;
+    let names = instance.store.table().sessions_of(principal);
+    stream::iter(names)
+        .map(Ok)
+        .try_for_each_concurrent(DELETIONS_MAX, |name| expire(instance, name))
+        .await?;
+
+    // The sessions come first, because their wills may be retained.
+    instance.store.catch_up().await?;
+    instance.delete_retained_of(principal).await
 }

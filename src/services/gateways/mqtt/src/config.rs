@@ -19,7 +19,8 @@ pub(crate) struct MqttConfig {
     pub(crate) prefixes: Prefixes,
     pub(crate) packets_per_s: NonZeroU32,
     pub(crate) session_expiry_max_s: u32,
-    pub(crate) state_bytes_max: u64,
+    /// `--mqtt-state-memory`, if it is set.
+    pub(crate) state_bytes_max: Option<u64>,
 }
 
 /// The reason why the value of one of the gateway's keys is invalid.
@@ -31,6 +32,13 @@ enum InvalidValue {
     MalformedRule { rule: String },
     #[error("`{user}` has two rules")]
     DuplicateUser { user: String },
+    #[error("expected a size, such as 512MiB")]
+    NotSize,
+    #[error(
+        "it exceeds a quarter of --services-memory, whose rest connections and requests need; \
+         raise that to at least {needed_mib}MiB"
+    )]
+    TooMuchState { needed_mib: u64 },
 }
 
 impl MqttConfig {
@@ -44,6 +52,16 @@ impl MqttConfig {
         let routes = |text: &str| Routes::parse(text).map(|_| text.to_owned());
         let expiry = settings.parse("mqtt-session-expiry", positive)?;
 
+        let services_bytes = settings.parse("services-memory", size)?.expect(HAS_DEFAULT);
+        let state_bytes = |text: &str| {
+            let bytes = size(text).map_err(|_| InvalidValue::NotSize)?;
+            if bytes > services_bytes / 4 {
+                let needed_mib = 4 * bytes.div_ceil(1 << 20);
+                return Err(InvalidValue::TooMuchState { needed_mib });
+            }
+            Ok(bytes)
+        };
+
         Ok(Self {
             routes: settings
                 .parse("services-routes", routes)?
@@ -55,9 +73,7 @@ impl MqttConfig {
                 .parse("mqtt-rate-limit", positive)?
                 .expect(HAS_DEFAULT),
             session_expiry_max_s: expiry.map_or(u32::MAX, NonZeroU32::get),
-            state_bytes_max: settings
-                .parse("mqtt-state-memory", size)?
-                .expect(HAS_DEFAULT),
+            state_bytes_max: settings.parse("mqtt-state-memory", state_bytes)?,
         })
     }
 }

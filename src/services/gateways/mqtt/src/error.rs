@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use tailwater_client::{Error, ErrorCode};
+use tailwater_fair_share::Rejection;
 use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
+
+use crate::store::Part;
 
 pub(crate) type Result<T, E = MqttError> = std::result::Result<T, E>;
 
@@ -37,6 +40,11 @@ pub(crate) enum MqttError {
     ReceiveMaximum,
     #[error("the limit of {0} is reached")]
     Quota(&'static str),
+    #[error(
+        "no room for {0} in --mqtt-state-memory: {1} (bytes); delete retained messages or \
+         sessions, whose owners the gateway lists at /owners"
+    )]
+    StateFull(Part, Rejection),
     /// Nothing was written, and a retry would fail too.
     #[error("rejected by the broker: {0}")]
     Rejected(Arc<str>),
@@ -88,7 +96,7 @@ impl MqttError {
             Self::ReceiveMaximum => 0x93,
             Self::InvalidAlias => 0x94,
             Self::TooLarge => 0x95,
-            Self::Quota(_) => 0x97,
+            Self::Quota(_) | Self::StateFull(..) => 0x97,
             Self::SessionDeleted => 0x98,
         };
         T::try_from(code).unwrap_or(fallback)

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use tailwater_service::now_ms;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::delivery::{Hubs, ShareWorkers};
 use crate::error::{MqttError, Result};
@@ -15,7 +16,7 @@ use crate::gateway::Environment;
 use crate::janitor;
 use crate::session::{Session, Settled};
 use crate::store::{Claim, SessionOwner, Store, session_record, split_session_name};
-use crate::write::{Appender, AtomicWrite, Topics, Transactions};
+use crate::write::{Appender, AtomicWrite, OwnerDeletion, RetainedCleaner, Topics, Transactions};
 
 /// The state that all connections share. An instance has a random ID, and ends together with its
 /// connections when it is fenced or loses the broker.
@@ -31,6 +32,8 @@ pub(crate) struct Instance {
     pub(crate) hubs: Hubs,
     /// The share consumers, for shared subscriptions.
     pub(crate) share_workers: ShareWorkers,
+    /// The queue of the [`RetainedCleaner`]. Further requests wait for room in it.
+    owner_deletions: mpsc::Sender<OwnerDeletion>,
 }
 
 impl Instance {
@@ -39,6 +42,8 @@ impl Instance {
         let topics = Topics::new(environment);
         let appender = Arc::new(Appender::new(environment, &topics));
         let store = Store::load(environment, &appender).await?;
+        let (owner_deletions, requests) = mpsc::channel(1);
+        let cleaner = RetainedCleaner::new(environment, &store, requests);
         let instance = Arc::new(Self {
             environment: Arc::clone(environment),
             appender,
@@ -47,9 +52,25 @@ impl Instance {
             topics,
             hubs: Hubs::new(environment),
             share_workers: ShareWorkers::default(),
+            owner_deletions,
         });
-        tokio::spawn(janitor::run(Arc::clone(&instance)));
+        tokio::spawn(janitor::run(Arc::clone(&instance), cleaner));
         Ok(instance)
+    }
+
+    /// Deletes a principal's retained messages. Some remain if the principal is still publishing.
+    pub(crate) async fn delete_retained_of(&self, principal: &str) -> Result<()> {
+        let (outcome, finished) = oneshot::channel();
+        let request = OwnerDeletion {
+            principal: principal.to_owned(),
+            outcome,
+        };
+
+        // If the cleaner has stopped, this drops the request, and `finished` fails.
+        _ = self.owner_deletions.send(request).await;
+        finished
+            .await
+            .map_err(|_| MqttError::unavailable("the gateway is restarting"))?
     }
 
     /// Stores a session that has no connection, and publishes its will in the same transaction if
@@ -60,12 +81,20 @@ impl Instance {
         mut session: Session,
     ) -> Result<Option<Session>> {
         let Settled { will, has_expired } = session.settle(now_ms());
+
+        // A retained will takes its memory from the session along, so the user's total cannot grow.
+        if let Some(will) = &will {
+            let growth = self.store.table().retained_growth(&session.principal, will);
+            session.will_room_bytes = session.will_room_bytes.saturating_sub(growth);
+        }
+
         let kept = (!has_expired).then_some(&session);
         let write = |messages| AtomicWrite {
             claim: Arc::clone(claim),
             principal: Arc::clone(&session.principal),
             messages,
             session: Some(session_record(claim.name(), kept)),
+            reservations: Vec::new(),
         };
 
         let has_will = will.is_some();

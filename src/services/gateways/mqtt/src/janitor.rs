@@ -34,13 +34,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const CONCURRENT_MAX: usize = 512;
 
 /// Runs until the instance stops.
-pub(crate) async fn run(instance: Arc<Instance>) {
+pub(crate) async fn run(instance: Arc<Instance>, cleaner: RetainedCleaner) {
     tokio::select! {
         () = instance.store.until_stopped() => {}
         () = send_heartbeats(&instance) => {}
         () = fence_silent_instances(&instance) => {}
         () = process_due(&instance) => {}
-        () = RetainedCleaner::new(&instance.environment, &instance.store).run() => {}
+        () = cleaner.run() => {}
     }
 }
 

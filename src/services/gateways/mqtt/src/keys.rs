@@ -43,7 +43,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key {
         name: "mqtt-state-memory",
         shape: "SIZE",
-        default: Some("512MiB"),
-        doc: "Limit on all stored MQTT sessions and retained messages, which every gateway keeps in memory. One user may take a quarter.",
+        default: None,
+        doc: "Limit on all stored MQTT sessions and retained messages, which every gateway keeps in memory. The fuller it is, the less one user may hold. At most a quarter of --services-memory. Default: an eighth.",
     },
 ];

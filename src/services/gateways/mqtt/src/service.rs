@@ -2,7 +2,7 @@
 //! broker.
 //!
 //! The host calls `validate` to check the settings, and then `run` with a bound listener. One port
-//! serves MQTT over TCP, MQTT over WebSocket, and the HTTP endpoints for stored sessions.
+//! serves MQTT over TCP, MQTT over WebSocket, and the HTTP endpoints for stored state.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tailwater_service_host::{
 };
 use tailwater_settings::Key;
 
-use crate::admin::{delete_session, list_sessions};
+use crate::admin::{delete_owner, delete_session, list_owners, list_sessions};
 use crate::codec::PACKET_BYTES_MAX;
 use crate::config::MqttConfig;
 use crate::connection;
@@ -99,7 +99,8 @@ impl Service for MqttService {
             let router = Router::new()
                 .route("/", get(upgrade))
                 .route("/mqtt", get(upgrade))
-                .route("/sessions", get(list_sessions).delete(delete_session));
+                .route("/sessions", get(list_sessions).delete(delete_session))
+                .route("/owners", get(list_owners).delete(delete_owner));
             let router = router.with_state(Arc::clone(&gateway));
 
             // The same port serves MQTT over TCP, through `handler`, and HTTP, through `router`.

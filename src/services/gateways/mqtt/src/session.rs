@@ -80,6 +80,11 @@ impl Filter {
         Some(SharedFilter { name, pattern })
     }
 
+    /// Returns the filter as the client has sent it.
+    pub(crate) fn text(&self) -> &str {
+        &self.0
+    }
+
     pub(crate) fn is_shared(&self) -> bool {
         self.0.starts_with(SHARE_PREFIX)
     }
@@ -335,6 +340,10 @@ pub(crate) struct Session {
     /// `None` if the session was last stored by a connection that was still open.
     pub(crate) disconnected_ms: Option<u64>,
     pub(crate) will: Option<Box<Will>>,
+    /// The bytes that stay charged for the last CONNECT's will after it is published or discarded,
+    /// so that the client can resume with the same will when its user has no room.
+    #[serde(default)]
+    pub(crate) will_room_bytes: usize,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) topics: Vec<TopicProgress>,
     /// The IDs of incoming QoS 2 messages that are written and not released.
@@ -404,6 +413,24 @@ impl Session {
         self.subscriptions
             .iter()
             .find(|subscription| subscription.filter == *filter)
+    }
+
+    /// Returns the memory that is charged for a will.
+    pub(crate) fn will_bytes(&self) -> usize {
+        let will = self.will.as_ref();
+        will.map_or(self.will_room_bytes, |will| will.message.bytes())
+    }
+
+    /// Returns the approximate size of the cursors, starts and scans.
+    pub(crate) fn position_bytes(&self) -> usize {
+        let mut total = self.pending_bytes();
+        for progress in &self.topics {
+            total += progress.topic.len() + INTEGER_BYTES * progress.cursor.0.len();
+            for scan in &progress.scans {
+                total += scan.after.as_deref().map_or(0, str::len);
+            }
+        }
+        total
     }
 
     /// Returns the sum of [`Delivery::bytes`].

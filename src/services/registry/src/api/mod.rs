@@ -5,6 +5,7 @@
 //! and `writes`.
 
 mod access;
+mod owners;
 mod quota;
 mod reads;
 mod request;
@@ -166,6 +167,8 @@ async fn route_read(call: &Call, path: &[&str]) -> Reply {
                 _ => Err(ApiError::UnknownEndpoint),
             }
         }
+        ["owners"] => call.list_owners().await,
+        ["owners", user] => call.list_owned(user).await,
         ["config"] => call.get_config(GLOBAL).await,
         ["config", subject] => call.get_config(name(subject)?).await,
         ["mode"] => call.get_mode(GLOBAL).await,
@@ -208,8 +211,8 @@ async fn route_write(call: &Call, method: &str, path: &[&str]) -> Reply {
 fn unrouted(path: &[&str]) -> ApiError {
     match path {
         []
-        | ["subjects" | "schemas" | "config" | "mode" | "contexts"]
-        | ["subjects" | "config" | "mode", _]
+        | ["subjects" | "schemas" | "config" | "mode" | "contexts" | "owners"]
+        | ["subjects" | "config" | "mode" | "owners", _]
         | ["subjects", _, "versions", ..]
         | ["schemas", "ids" | "types", ..]
         | ["compatibility", "subjects", _, "versions", ..] => ApiError::MethodNotAllowed,

@@ -28,6 +28,7 @@ use super::response::{Reply, reply};
 use crate::catalog::{Analyzer, Candidate, Conflict, Placement, Prepared};
 use crate::error::ApiError;
 use crate::model::{Mode, VersionSelector};
+use crate::owners::Author;
 use crate::planner::Command;
 use crate::state::State;
 use crate::subject::GLOBAL;
@@ -310,7 +311,15 @@ impl Call {
         let quotas = &self.registry.write_quotas;
         let principal = self.caller.principal();
         let _permit = quotas.acquire(&principal, &command).await;
-        self.registry.queue.submit(command, Box::new(audit)).await
+
+        let author = Author {
+            name: principal,
+            priority: self.caller.priority(),
+        };
+        self.registry
+            .queue
+            .submit(command, author, Box::new(audit))
+            .await
     }
 
     /// Commits a command other than a registration.

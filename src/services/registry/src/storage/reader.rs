@@ -17,12 +17,13 @@ use std::time::Duration;
 use tailwater_client::{
     Client, Consumer, Error, ErrorCode, Fetched, OffsetLookup, OffsetQuery, Tokio,
 };
+use tailwater_service::StateKind;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::Store;
 use super::topic::{StorageError, check_compaction, check_partitions};
-use crate::planner::STATE_BYTES_MAX;
+use crate::owners::owner_of;
 use crate::record::Change;
 
 /// The interval at which the topic's existence, id and end are checked when no request asks for
@@ -35,6 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const MISSING_GRACE: Duration = Duration::from_secs(3);
 /// The number of skipped records that are logged. The metric counts all.
 const WARNINGS_MAX: u64 = 100;
+/// The size of the state at which loading stops, unless `--services-memory` allows more.
+const LOADED_BYTES_MAX: usize = 2 << 30;
 
 type TopicId = [u8; 16];
 
@@ -260,12 +263,13 @@ async fn probe(
 /// Applies the topic's records as they arrive, until the state is far above its size limit or a
 /// fetch fails.
 async fn fetch(store: &Store, mut consumer: Consumer<Tokio>) -> Result<Infallible, StorageError> {
+    // What is stored must load even if it exceeds the budget for new schemas.
+    let bytes_max = LOADED_BYTES_MAX.max(2 * StateKind::Schemas.bytes_max());
     loop {
-        if store.catalog.read().bytes() > 2 * STATE_BYTES_MAX {
+        if store.catalog.read().bytes() > bytes_max {
             return Err(StorageError::Unusable(format!(
-                "the schemas in topic {} need more than {} bytes of memory",
-                store.topic,
-                2 * STATE_BYTES_MAX
+                "the schemas in topic {} need more than {bytes_max} bytes of memory",
+                store.topic
             )));
         }
         for fetched in consumer.poll(FETCH_WAIT).await? {
@@ -280,19 +284,15 @@ fn apply(store: &Store, fetched: &Fetched) {
     let mut changes = Vec::with_capacity(fetched.records.len());
     for record in &fetched.records {
         let key = record.key.as_deref().unwrap_or_default();
-        changes.push((
-            record.offset,
-            key,
-            Change::decode(key, record.value.as_deref()),
-        ));
+        changes.push((record, key, Change::decode(key, record.value.as_deref())));
     }
 
     let mut state = store.catalog.write();
-    for (offset, key, change) in changes {
-        if let Err(error) = state.apply(key, change)
+    for (record, key, change) in changes {
+        if let Err(error) = state.apply(key, owner_of(record), change)
             && store.metrics.skipped_records.inc() < WARNINGS_MAX
         {
-            warn!(topic = &*store.topic, offset, %error, "skipped a schema registry record");
+            warn!(topic = &*store.topic, offset = record.offset, %error, "skipped a schema registry record");
         }
     }
     state.position = fetched.next_offset;

@@ -33,6 +33,7 @@ use tracing::{debug, warn};
 use super::topic::StorageError;
 use super::{Progress, Store};
 use crate::error::ApiError;
+use crate::owners::Author;
 use crate::planner::{Batch, Command, Decision};
 
 /// The number of writes that can wait in the queue. As many again can wait in the writer. Further
@@ -55,6 +56,7 @@ pub(crate) type Audit = Box<dyn FnOnce(Option<&Value>) + Send + Sync>;
 /// A queued command, with the means to report its outcome.
 struct Write {
     command: Command,
+    author: Author,
     audit: Audit,
     reply: oneshot::Sender<Reply>,
 }
@@ -96,11 +98,12 @@ pub(crate) struct WriteQueue(mpsc::Sender<Write>);
 impl WriteQueue {
     /// Waits until a command is committed and applied, or rejected. The writer retries until this
     /// future is dropped.
-    pub(crate) async fn submit(&self, command: Command, audit: Audit) -> Reply {
+    pub(crate) async fn submit(&self, command: Command, author: Author, audit: Audit) -> Reply {
         let unavailable = |reason: &str| ApiError::Unavailable(reason.to_owned());
         let (reply, receiver) = oneshot::channel();
         let sent = self.0.try_send(Write {
             command,
+            author,
             audit,
             reply,
         });
@@ -230,7 +233,7 @@ impl Writer {
             } else {
                 readiness
                     .clone()
-                    .and_then(|()| batch.plan(&state, &write.command))
+                    .and_then(|()| batch.plan(&state, &write.command, &write.author))
             };
             match decision {
                 // The write changes nothing, so it needs no transaction.
@@ -442,6 +445,7 @@ mod tests {
         (
             Write {
                 command,
+                author: Author::default(),
                 audit,
                 reply,
             },

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, BufMut};
 use tailwater_client::Record;
-use tailwater_feed::api::error::ApiError;
-use tailwater_service::{Quota, QuotaPermit};
+use tailwater_feed::api::error::{ApiError, LIMIT_REACHED};
+use tailwater_service::{Priority, Quota, QuotaPermit};
 
 use crate::produce::Written;
 
@@ -21,7 +21,6 @@ mod tests;
 /// The time for which a key is remembered: the documented 15 minutes, and a margin for clock skew
 /// and the write itself.
 pub(super) const RETENTION_MS: i64 = 17 * 60 * 1000;
-const INDEX_BYTES_MAX: usize = 8 << 20;
 /// The approximate memory for a marker, without its offsets.
 const MARKER_BYTES: usize = 112;
 const FORMAT_VERSION: u8 = 1;
@@ -98,30 +97,30 @@ pub(super) enum Decision<'a> {
 struct Insertion {
     key: Digest,
     time_ms: i64,
-    memory: QuotaPermit,
+    _memory: QuotaPermit,
 }
 
-/// The committed markers of one partition that have not expired. A full index rejects new markers,
-/// because forgetting an old marker would allow a duplicate.
+/// The committed markers of one partition that have not expired. Without room, it rejects new
+/// markers, because forgetting an old marker would allow a duplicate.
 pub(super) struct MarkerIndex {
     markers: BTreeMap<Digest, Marker>,
     /// The insertions, oldest first.
     order: VecDeque<Insertion>,
-    bytes: usize,
     /// The memory for all indexes, in bytes.
     memory: Quota,
-    /// The principal in whose share of `memory` this index counts.
+    /// The user whose keys these are.
     owner: String,
+    pub(super) priority: Priority,
 }
 
 impl MarkerIndex {
-    pub(super) fn new(memory: Quota, owner: String) -> Self {
+    pub(super) fn new(memory: Quota, owner: &str) -> Self {
         Self {
             markers: BTreeMap::new(),
             order: VecDeque::new(),
-            bytes: 0,
             memory,
-            owner,
+            owner: owner.to_owned(),
+            priority: Priority::Normal,
         }
     }
 
@@ -141,28 +140,28 @@ impl MarkerIndex {
 
     /// Reserves the memory for the marker of a request with this many records.
     pub(super) fn reserve(&self, records: usize) -> Result<QuotaPermit, ApiError> {
-        let full = || ApiError::limit("idempotency keys in the last 15 minutes");
         let bytes = MARKER_BYTES + records * size_of::<Written>();
-        if self.bytes + bytes > INDEX_BYTES_MAX {
-            return Err(full());
-        }
-        self.memory
-            .try_acquire_many(self.owner.clone(), bytes)
-            .ok_or_else(full)
+        let reserved = self.memory.reserve(&self.owner, bytes, self.priority);
+        reserved.map_err(|rejection| {
+            let message = format!(
+                "no room in the bytes for idempotency keys, 1/32 of --services-memory: \
+                 {rejection}; keys expire after about 15 minutes, so retry later"
+            );
+            ApiError::new(LIMIT_REACHED, message)
+        })
     }
 
     pub(super) fn insert(&mut self, key: Digest, marker: Marker, memory: QuotaPermit) {
-        self.bytes += memory.units();
         self.order.push_back(Insertion {
             key,
             time_ms: marker.time_ms,
-            memory,
+            _memory: memory,
         });
         self.markers.insert(key, marker);
     }
 
     /// Inserts a marker that has been read from the topic, unless the index has it already, as it
-    /// does for the writer's own commits. Fails if the index is full.
+    /// does for the writer's own commits. Fails if the owner has no room.
     pub(super) fn insert_fetched(
         &mut self,
         key: Digest,
@@ -184,8 +183,6 @@ impl MarkerIndex {
     pub(super) fn expire(&mut self, now_ms: i64) {
         let is_expired = |time_ms: i64| time_ms < now_ms - RETENTION_MS;
         while let Some(expired) = self.order.pop_front_if(|oldest| is_expired(oldest.time_ms)) {
-            self.bytes -= expired.memory.units();
-
             // Keep a newer marker of the same key. Another instance may have expired the key
             // earlier, and accepted it again.
             if self

@@ -25,7 +25,7 @@ use std::time::Duration;
 use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
 use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
-use tailwater_service::{Caller, Quota, QuotaPermit, lock, token_subject};
+use tailwater_service::{Caller, Quota, QuotaPermit, StateKind, lock, token_subject};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -39,7 +39,6 @@ const PARTITIONS: u8 = 8;
 const WRITERS_MAX: usize = 1024;
 const QUEUED_REQUESTS_MAX: usize = 128;
 const QUEUED_BYTES_MAX: usize = 256 << 20;
-const INDEXES_BYTES_MAX: usize = 256 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time after which an unused writer closes its connections and drops its index.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -114,7 +113,7 @@ impl Idempotency {
             queues: Queues::default(),
             queue_memory: Quota::new(QUEUED_BYTES_MAX),
             writers: Quota::new(WRITERS_MAX),
-            index_memory: Quota::new(INDEXES_BYTES_MAX),
+            index_memory: Quota::new(StateKind::IdempotencyKeys.bytes_max()),
             metrics,
         }
     }
@@ -167,7 +166,7 @@ impl Idempotency {
             let permit = permit.ok_or_else(|| ApiError::limit("users with idempotency keys"))?;
 
             let (queue, jobs) = mpsc::channel(QUEUED_REQUESTS_MAX);
-            let index = MarkerIndex::new(self.index_memory.clone(), caller.principal());
+            let index = MarkerIndex::new(self.index_memory.clone(), &caller.principal());
             let writer = Writer::new(caller.clone(), partition, index, self.metrics.clone());
             let running = run(writer, jobs, Arc::clone(&self.queues), key.clone());
             tokio::spawn(async move {

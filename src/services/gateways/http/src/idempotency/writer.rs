@@ -84,6 +84,8 @@ impl Writer {
             self.is_authorized = false;
         }
 
+        self.index.priority = caller.priority();
+
         // Replace the caller even if its credentials are the same, because the earlier login may
         // have been revoked.
         self.caller = caller;

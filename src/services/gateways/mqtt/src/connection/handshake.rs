@@ -18,6 +18,7 @@ use tailwater_security::random_bytes;
 use tailwater_service::{ConnectionPermit, now_ms};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::admission::SessionAdmission;
 use super::aliases::ALIASES_MAX;
 use super::inbound::RECEIVE_MAX;
 use super::outbox::Outbox;
@@ -30,7 +31,9 @@ use crate::gateway::Gateway;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::{Session, Will};
-use crate::store::{session_name, session_record};
+use crate::store::{
+    EXCHANGE_BYTES, PREPAID_WINDOW, Part, SessionSize, session_name, session_record,
+};
 use crate::transport::Transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,6 +50,7 @@ pub(super) struct Accepted {
     pub(super) subscriptions: Subscriptions,
     /// Whether the session has a record in Kafka, which must be updated when the connection ends.
     pub(super) is_stored: bool,
+    pub(super) admission: SessionAdmission,
     pub(super) has_reported_gap: bool,
     /// The most unacknowledged messages for this client.
     pub(super) window: usize,
@@ -164,12 +168,15 @@ async fn accept(
 ) -> Result<Accepted> {
     let client_id = client_id_of(connect)?;
     let will = authorize_will(connect, &client_id, &device)?;
-    let window = window_size(connect);
+    let mut window = window_size(connect);
     let mailbox = Mailbox::new(window.min(LEASES_MAX).into());
     let peer = Box::pin(claim(gateway, &client_id, device, mailbox)).await?;
 
     // Continue the previous session, if there is one, with the expiry and will of this CONNECT.
-    let previous = Box::pin(load_session(&peer, connect.clean_start)).await?;
+    let Loaded {
+        previous,
+        mut admission,
+    } = Box::pin(load_session(&peer, connect.clean_start)).await?;
     let session_present = previous.is_some();
     let mut session = Session {
         principal: Arc::clone(&peer.principal),
@@ -177,6 +184,7 @@ async fn accept(
             .session_expiry_interval_secs
             .min(gateway.environment.config.session_expiry_max_s),
         disconnected_ms: None,
+        will_room_bytes: will.as_ref().map_or(0, |will| will.message.bytes()),
         will,
         ..previous.unwrap_or_default()
     };
@@ -186,15 +194,24 @@ async fn accept(
     let is_stored = session_present || session.is_persistent() || session.will.is_some();
     if is_stored {
         subscriptions.checkpoint(&mut session);
-        let record = session_record(peer.claim.name(), Some(&session));
-        peer.instance.store.table().check_session_quota(
-            &peer.principal,
-            peer.claim.name(),
-            &record,
-        )?;
+        admission.admit(&peer, SessionSize::of(peer.claim.name(), &session))?;
+
         // The charge delays the client's next packet or CONNECT.
+        let record = session_record(peer.claim.name(), Some(&session));
         peer.device.charge_session(&record);
-        peer.write_atomically(Vec::new(), Some(record)).await?;
+        peer.write_atomically(Vec::new(), Some(record), admission.take_reservations())
+            .await?;
+
+        // If the user has no room for a full window, keep the session usable with a small one.
+        if peer
+            .reserve(Part::Progress, usize::from(window) * EXCHANGE_BYTES)
+            .is_err()
+        {
+            window = window.min(PREPAID_WINDOW);
+        }
+    } else {
+        // Give up the memory of a discarded session.
+        admission = SessionAdmission::default();
     }
     peer.registration
         .set_details(describe(outbox.codec.version, &session));
@@ -219,6 +236,7 @@ async fn accept(
         session,
         subscriptions,
         is_stored,
+        admission,
         has_reported_gap,
         window: window.into(),
         keep_alive_s: connect.keep_alive,
@@ -282,12 +300,23 @@ async fn claim(
     })
 }
 
-/// Returns the stored session, or `None` if there is none, it has expired, or `clean_start`
-/// discards it. First publishes a will that is due.
-async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>> {
-    let stored = peer.instance.store.table().session(peer.claim.name())?;
+/// What a client ID has left from its previous connection.
+#[derive(Default)]
+struct Loaded {
+    /// The stored session, or `None` if there is none, it has expired, or a clean start has
+    /// discarded it.
+    previous: Option<Session>,
+    /// The memory that the new session takes over, also from a discarded one.
+    admission: SessionAdmission,
+}
+
+/// Loads the stored session, after publishing a will that is due.
+async fn load_session(peer: &Peer, clean_start: bool) -> Result<Loaded> {
+    let store = &peer.instance.store;
+    let name = peer.claim.name();
+    let stored = store.table().session(name)?;
     let Some(mut session) = stored else {
-        return Ok(None);
+        return Ok(Loaded::default());
     };
 
     // A clean start makes the session expire now, which also makes its will due.
@@ -296,11 +325,22 @@ async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>>
     }
     session.disconnected_ms.get_or_insert(now_ms());
 
+    let mut size = SessionSize::of(name, &session);
+
     // `settle` publishes the will and deletes an expired session. It returns the session if that
-    // lives on.
-    if !session.is_persistent() || session.is_due(now_ms()) {
-        peer.instance.settle(&peer.claim, session).await
+    // lives on. The memory that a retained will takes along is not free for the new session.
+    let previous = if !session.is_persistent() || session.is_due(now_ms()) {
+        if let Some(will) = &session.will {
+            size.content -= store
+                .table()
+                .retained_growth(&session.principal, &will.message);
+        }
+        peer.instance.settle(&peer.claim, session).await?
     } else {
-        Ok(Some(session))
-    }
+        Some(session)
+    };
+    Ok(Loaded {
+        previous,
+        admission: SessionAdmission::new(size),
+    })
 }

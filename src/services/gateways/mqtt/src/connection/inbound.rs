@@ -20,6 +20,7 @@ use super::outbox::Outbox;
 use crate::codec::{Version, publish_ack, release_ack, release_not_found};
 use crate::error::{MqttError, Result};
 use crate::message::Message;
+use crate::store::Reservation;
 
 /// The gateway's Receive Maximum, and the number of requests at which it stops reading.
 pub(super) const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(1024).expect("it is not zero");
@@ -33,6 +34,8 @@ pub(super) enum Request {
         qos: u8,
         id: Option<NonZeroU16>,
         message: Result<Box<Message>>,
+        /// The memory for a retained message.
+        reservation: Option<Reservation>,
     },
     /// A PUBREL, which *releases* the packet ID of a QoS 2 message.
     Release(NonZeroU16),
@@ -64,6 +67,7 @@ impl Request {
 #[derive(Default)]
 pub(super) struct Batch<'a> {
     pub(super) messages: Vec<&'a Message>,
+    pub(super) reservations: Vec<Reservation>,
     pub(super) changes_session: bool,
 }
 
@@ -142,9 +146,11 @@ impl Inbound {
             match &*request {
                 Request::Publish {
                     message: Ok(message),
+                    reservation,
                     ..
                 } if !was_received => {
                     batch.messages.push(message);
+                    batch.reservations.extend(reservation.clone());
                     if let Some(id) = id {
                         batch.changes_session |= received.insert(id);
                     }
@@ -223,7 +229,9 @@ impl Inbound {
                     };
                     outbox.respond(Packet::PublishComplete(ack))
                 }
-                Request::Publish { qos, id, message } => {
+                Request::Publish {
+                    qos, id, message, ..
+                } => {
                     let outcome = match message {
                         // A duplicate was written when it first arrived.
                         _ if was_received => Ok(()),

@@ -21,6 +21,7 @@
 //! - A *lease* is a message of a shared subscription, lent to this connection until its PUBACK.
 //! - A *turn* is a share of CPU time, for which all connections of a user queue.
 
+mod admission;
 mod aliases;
 mod handshake;
 mod inbound;
@@ -44,6 +45,7 @@ use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, resiz
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use admission::SessionAdmission;
 use aliases::TopicAliases;
 use handshake::Accepted;
 use inbound::Inbound;
@@ -58,7 +60,7 @@ use crate::delivery::Page;
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::session::{Awaited, Session};
-use crate::store::session_record;
+use crate::store::{SessionSize, session_record};
 use crate::transport::Transport;
 
 /// The delay between a client's acknowledgement and the checkpoint that stores it.
@@ -157,12 +159,13 @@ struct Connection {
     /// Whether the session is in the state topic: it is persistent, or has a will or a shared
     /// subscription.
     is_stored: bool,
+    admission: SessionAdmission,
     /// Whether the next batch includes the session.
     must_store: bool,
     /// Whether the next checkpoint must be stored even if no cursor has moved.
     has_acknowledgements: bool,
-    /// Whether a write has failed with an unknown outcome. The session in memory may then differ
-    /// from the stored session, and must not replace it.
+    /// Whether a write was not admitted, or has failed with an unknown outcome. The session in
+    /// memory may then differ from the stored session, and must not replace it.
     is_in_doubt: bool,
     /// The silence after which the client is disconnected: one and a half times the Keep Alive, or
     /// `None` without one.
@@ -206,6 +209,7 @@ impl Connection {
             writing: None,
             loading: JoinSet::new(),
             is_stored: accepted.is_stored,
+            admission: accepted.admission,
             must_store: false,
             has_acknowledgements: false,
             is_in_doubt: false,
@@ -260,7 +264,7 @@ impl Connection {
             let mut deadline = self.check_timers(now)?;
             match self.writes_paused_until() {
                 Some(until) => deadline = deadline.min(until),
-                None => self.start_write(),
+                None => self.start_write()?,
             }
             self.update_footprint()?;
 
@@ -432,12 +436,13 @@ impl Connection {
         });
     }
 
-    /// Starts the next batch, unless one is being written or there is nothing to do.
-    fn start_write(&mut self) {
+    /// Starts the next batch, unless one is being written or there is nothing to do. Fails if the
+    /// session has grown beyond the user's share.
+    fn start_write(&mut self) -> Result<()> {
         let must_store = self.must_store || self.outbox.is_holding();
         let has_work = must_store || !self.inbound.is_empty();
         if self.writing.is_some() || !has_work {
-            return;
+            return Ok(());
         }
         let batch = self
             .inbound
@@ -451,30 +456,38 @@ impl Connection {
             let written = Arc::clone(&self.peer.instance.appender)
                 .publish(records.collect(), Arc::clone(&self.peer.principal));
             self.writing = Some(written.map(Written::Separately).boxed());
-            return;
+            return Ok(());
         }
 
         let messages: Vec<Message> = batch.messages.into_iter().cloned().collect();
         let message_count = messages.len();
-        let record = if has_session {
-            Some(self.begin_storing_session())
-        } else {
-            None
-        };
+        let mut reservations = batch.reservations;
+        let mut record = None;
+        if has_session {
+            record = Some(self.begin_storing_session()?);
+            reservations.extend(self.admission.take_reservations());
+        }
         let written = self
             .peer
-            .write_atomically(messages, record)
+            .write_atomically(messages, record, reservations)
             .map(move |outcome| Written::Atomically {
                 outcome,
                 message_count,
                 has_session,
             });
         self.writing = Some(written.boxed());
+        Ok(())
     }
 
     /// Returns the record of the session as it is now, and charges the client for its size.
-    fn begin_storing_session(&mut self) -> Record {
+    fn begin_storing_session(&mut self) -> Result<Record> {
         self.subscriptions.checkpoint(&mut self.session);
+        let size = SessionSize::of(self.peer.claim.name(), &self.session);
+        if let Err(error) = self.admission.admit(&self.peer, size) {
+            self.is_in_doubt = true;
+            return Err(error);
+        }
+
         self.outbox.begin_store();
         self.must_store = false;
         self.has_acknowledgements = false;
@@ -483,22 +496,7 @@ impl Connection {
         if let Some(until) = self.peer.device.charge_session(&record) {
             self.paused_until = self.paused_until.max(until);
         }
-        record
-    }
-
-    /// Releases the packets that have waited for the session's record. Ends the connection if the
-    /// principal now stores too much.
-    fn finish_storing_session(&mut self) {
-        self.outbox.finish_store();
-        let within_limit = self
-            .peer
-            .instance
-            .store
-            .table()
-            .check_hard_limit(&self.peer.principal);
-        if let Err(error) = within_limit {
-            self.peer.mailbox.close(&error);
-        }
+        Ok(record)
     }
 
     /// Responds to the requests of the batch that has been written. Fails if the outcome is
@@ -514,7 +512,7 @@ impl Connection {
             } => match outcome {
                 Ok(()) => {
                     if has_session {
-                        self.finish_storing_session();
+                        self.outbox.finish_store();
                     }
                     vec![Ok(()); message_count]
                 }
@@ -577,7 +575,7 @@ impl Connection {
                 sleep_until(until).await;
             }
 
-            self.start_write();
+            self.start_write()?;
             let Some(writing) = &mut self.writing else {
                 return Ok(());
             };
@@ -602,6 +600,7 @@ impl Connection {
             session,
             subscriptions,
             window,
+            admission,
             ..
         } = *self;
         drop((subscriptions, window));
@@ -609,7 +608,7 @@ impl Connection {
         // Store the session. If this is skipped or fails, the session stays as it was last stored,
         // and the background task in `janitor` publishes its will and expires it.
         if self.is_stored && !self.is_in_doubt {
-            error = error.or(peer.instance.settle(&peer.claim, session).await.err());
+            error = error.or(settle(&peer, session, admission).await.err());
         }
 
         // Tell the client why the connection ends.
@@ -627,6 +626,26 @@ impl Connection {
         drop(peer);
         transport.close(outbox.ready).await;
     }
+}
+
+/// Stores or deletes the session of a connection that has ended.
+async fn settle(peer: &Peer, mut session: Session, mut admission: SessionAdmission) -> Result<()> {
+    let store = &peer.instance.store;
+    let name = peer.claim.name();
+
+    // Without room for the messages in flight, keep the progress that was stored last. The client
+    // then gets some messages of QoS 1 again, as after a crash.
+    let size = SessionSize::of(name, &session);
+    if session.is_persistent() && admission.admit(peer, size).is_err() {
+        store.catch_up().await?;
+        let stored = store.table().session(name)?;
+        session = Session {
+            will: session.will,
+            expiry_s: session.expiry_s,
+            ..stored.unwrap_or_default()
+        };
+    }
+    peer.instance.settle(&peer.claim, session).await.map(drop)
 }
 
 #[cfg(test)]

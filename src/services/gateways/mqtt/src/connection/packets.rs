@@ -27,6 +27,7 @@ use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
 use crate::message::Message;
 use crate::session::{Awaited, Filter, Session, Subscription, WildcardLayouts};
+use crate::store::{Part, Reservation, SessionSize, subscription_bytes};
 
 /// The lowest reason code that reports a failure (MQTT 5, section 2.4).
 const FAILURE_CODE_MIN: u8 = 0x80;
@@ -160,30 +161,32 @@ impl Connection {
         match &admitted {
             Err(error @ MqttError::Unavailable(_)) => return Err(error.clone()),
             Err(error) => self.peer.reject_message(&message, error),
-            Ok(()) => {}
+            Ok(_) => {}
         }
-        let qos = message.qos;
-        let message = admitted.map(|()| message);
-        self.inbound.push(Request::Publish { qos, id, message });
+        self.inbound.push(Request::Publish {
+            qos: message.qos,
+            id,
+            reservation: admitted.clone().unwrap_or_default(),
+            message: admitted.map(|_| message),
+        });
         Ok(())
     }
 
-    /// Checks a message's permission and quota, and sets its Kafka topic.
-    fn admit(&self, message: &mut Message) -> Result<()> {
-        message.topic = self.peer.device.authorize_publish(&message.name)?;
-
-        // A retained message needs quota. If it replaces a message of the same user, only the
-        // growth counts. An empty payload deletes the retained message, and needs no quota.
-        if message.retain && !message.payload.is_empty() {
-            let table = self.peer.instance.store.table();
-            let principal = &self.peer.principal;
-            let replaced_bytes = match table.retained(&message.name) {
-                Some(old) if old.principal == *principal => old.message.bytes(),
-                _ => 0,
-            };
-            table.check_quota(principal, message.bytes().saturating_sub(replaced_bytes))?;
+    /// Checks a message's permission, and sets its Kafka topic. Returns the memory that it needs if
+    /// it is retained.
+    fn admit(&self, message: &mut Message) -> Result<Option<Reservation>> {
+        let peer = &self.peer;
+        message.topic = peer.device.authorize_publish(&message.name)?;
+        if !message.retain {
+            return Ok(None);
         }
-        Ok(())
+
+        let growth = peer
+            .instance
+            .store
+            .table()
+            .retained_growth(&peer.principal, message);
+        peer.reserve(Part::Content, growth)
     }
 
     pub(super) fn handle_disconnect(&mut self, disconnect: &v5::Disconnect) -> Result<()> {
@@ -270,11 +273,9 @@ impl Connection {
             self.subscriptions.bytes += filter.bytes() * topics.len();
             self.update_footprint()?;
             if self.is_stored || filter.is_shared() {
-                self.peer
-                    .instance
-                    .store
-                    .table()
-                    .check_quota(&self.peer.principal, filter.pattern().len())?;
+                let mut size = SessionSize::of(self.peer.claim.name(), &self.session);
+                size.content += subscription_bytes(&filter);
+                self.admission.admit(&self.peer, size)?;
             }
         }
 
@@ -315,6 +316,7 @@ impl Connection {
             &self.peer.instance,
             filter,
             &self.peer.principal,
+            self.peer.device.caller.priority(),
         ))
         .await?;
         self.subscriptions.join(&self.peer, filter, group)?;

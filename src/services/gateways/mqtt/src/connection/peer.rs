@@ -14,7 +14,7 @@ use crate::error::{MqttError, Result};
 use crate::instance::Instance;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
-use crate::store::{Claim, Retained};
+use crate::store::{Claim, Part, Reservation, Retained};
 use crate::write::AtomicWrite;
 
 /// The length at which a topic name in the log, or a description of lost records, is truncated.
@@ -36,11 +36,21 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    /// Admits a write that adds `bytes` to the user's stored state. Returns `None` for no bytes.
+    pub(super) fn reserve(&self, part: Part, bytes: usize) -> Result<Option<Reservation>> {
+        let priority = self.device.caller.priority();
+        self.instance
+            .store
+            .memory
+            .reserve(part, &self.principal, bytes, priority)
+    }
+
     /// Writes messages and the session's record in one transaction.
     pub(super) fn write_atomically(
         &self,
         messages: Vec<Message>,
         session: Option<Record>,
+        reservations: Vec<Reservation>,
     ) -> impl Future<Output = Result<()>> + use<> {
         let claim = Arc::clone(&self.claim);
         let principal = Arc::clone(&self.principal);
@@ -49,6 +59,7 @@ impl Peer {
             principal,
             messages,
             session,
+            reservations,
         })
     }
 

@@ -29,7 +29,12 @@ fn request(text: &str) -> Request {
                 ..Message::default()
             })),
         };
-        Request::Publish { qos, id, message }
+        Request::Publish {
+            qos,
+            id,
+            message,
+            reservation: None,
+        }
     };
     match Vec::from_iter(text.split(' '))[..] {
         ["QOS0", name] => publish(0, None, name),

@@ -25,6 +25,7 @@ use tailwater_client::{
     AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
     ShareRecord, Tokio, Topic, TopicPartition,
 };
+use tailwater_fair_share::Priority;
 use tailwater_feed::{GapNotice, QueueMember, describe, matches};
 use tailwater_service::{MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -37,7 +38,7 @@ use crate::instance::Instance;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::Filter;
-use crate::store::{Claim, SHARE_BYTES, Share, ShareStatus, StateKey, share_name};
+use crate::store::{Claim, Part, SHARE_BYTES, Share, ShareStatus, StateKey, share_name};
 
 /// The configuration of each share group. With `earliest`, the group reads a topic from its
 /// beginning if the topic is recreated or gets its route later, so no message is lost.
@@ -61,6 +62,7 @@ pub(crate) async fn open_share(
     instance: &Instance,
     filter: &Filter,
     principal: &Arc<str>,
+    priority: Priority,
 ) -> Result<Arc<Claim>> {
     let store = &instance.store;
     let group = filter.group_id();
@@ -72,12 +74,15 @@ pub(crate) async fn open_share(
 
     let claim = store.claim_unless_connected(&share_name(&group)).await?;
     let existing = store.table().share(claim.name());
-    match existing {
+    let growth = match existing {
         Some(status) if status.has_sessions => return Ok(claim),
-        // A share without sessions starts afresh, and already counts against the quota.
-        Some(_) => {}
-        None => store.table().check_quota(principal, SHARE_BYTES)?,
-    }
+        // A share without sessions starts afresh, and may already count for this principal.
+        Some(status) if status.share.principal == *principal => 0,
+        _ => SHARE_BYTES,
+    };
+    let reservation = store
+        .memory
+        .reserve(Part::Content, principal, growth, priority)?;
 
     // Find the end of each partition.
     let mut starts = BTreeMap::new();
@@ -100,6 +105,7 @@ pub(crate) async fn open_share(
     store
         .append_and_read_back(StateKey::Share(Arc::clone(claim.name())).with(&share))
         .await?;
+    drop(reservation);
 
     // Configure the group.
     let validate_only = false;

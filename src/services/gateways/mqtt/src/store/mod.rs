@@ -19,6 +19,7 @@
 //! The topic has one partition and is read with `read_committed`, so the next holder has seen all
 //! writes of the previous holder.
 
+mod budget;
 mod record;
 mod table;
 
@@ -34,17 +35,20 @@ use tailwater_client::{
 };
 use tailwater_feed::{RETRY_PAUSE, describe, ensure_topic};
 use tailwater_security::random_bytes;
-use tailwater_service::{create_state_topic, lock, now_ms};
+use tailwater_service::{StateKind, create_state_topic, lock, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use budget::{
+    EXCHANGE_BYTES, PREPAID_WINDOW, Part, Reservation, SessionSize, StateMemory, subscription_bytes,
+};
 use record::DELETION_HEADER;
 pub(crate) use record::{
     InstanceId, Retained, SessionOwner, Share, StateKey, session_name, session_record, share_name,
     split_session_name,
 };
-pub(crate) use table::{SHARE_BYTES, SessionSummary, ShareStatus, TopicKey};
-use table::{StateTable, Takeover};
+use table::Takeover;
+pub(crate) use table::{SHARE_BYTES, SessionSummary, ShareStatus, StateTable, TopicKey};
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
@@ -77,6 +81,7 @@ const POLL_BYTES: usize = 4 << 20;
 pub(crate) struct Store {
     pub(crate) id: InstanceId,
     pub(crate) topic_id: u128,
+    pub(crate) memory: StateMemory,
     appender: Arc<Appender>,
     table: Mutex<StateTable>,
     /// Notified after every change to the table. Has the error that has stopped the instance.
@@ -160,14 +165,17 @@ impl Store {
         consumer.assign(&topic.name, 0, start);
 
         let id = InstanceId(u64::from_be_bytes(random_bytes()));
+        let bytes_max = match environment.config.state_bytes_max {
+            Some(bytes) => bytes as usize,
+            None => StateKind::Mqtt.bytes_max(),
+        };
+        let memory = StateMemory::new(bytes_max);
         let store = Arc::new(Self {
             id,
             topic_id: topic.id.as_u128(),
             appender: Arc::clone(appender),
-            table: Mutex::new(StateTable::new(
-                id,
-                environment.config.state_bytes_max as usize,
-            )),
+            table: Mutex::new(StateTable::new(id, memory.clone())),
+            memory,
             changes: watch::Sender::new(Ok(())),
             claims: Mutex::default(),
             next_serial: AtomicU64::new(0),
@@ -236,7 +244,7 @@ impl Store {
                     environment
                         .metrics
                         .state_bytes
-                        .set(self.table().used_bytes() as i64);
+                        .set(self.memory.used_bytes() as i64);
                 }
             }
         }
@@ -249,7 +257,7 @@ impl Store {
                 self.table().apply(record, now_ms)?;
                 tokio::task::consume_budget().await;
             }
-            self.table().next_offset = fetched.next_offset;
+            self.table().advance(fetched.next_offset);
 
             // End the connections whose sessions these records have claimed.
             let taken_over = std::mem::take(&mut self.table().taken_over);

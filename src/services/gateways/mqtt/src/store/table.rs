@@ -16,8 +16,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_client::Record;
 
+use super::budget::{Part, Reservation, SessionSize, StateMemory};
 use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, decode, share_name};
 use crate::error::{MqttError, Result};
+use crate::message::Message;
 use crate::session::Session;
 
 /// Another instance counts as dead once this instance has sent this many heartbeats and the other
@@ -26,17 +28,10 @@ const SILENT_HEARTBEATS_MAX: u32 = 6;
 /// The time after which a shared subscription without sessions is deleted. Its consumers have left
 /// by then.
 const SHARE_LINGER_MS: u64 = 10_000;
-/// The approximate memory of a stored session, without its record.
-const SESSION_BYTES: usize = 512;
-/// The size by which a resumed session may grow without quota, for example for a new will.
-const RESUMPTION_BYTES: usize = 1024;
 /// The memory that a shared subscription counts as, for its consumers and its group.
 pub(crate) const SHARE_BYTES: usize = 256 << 10;
 /// The most connections that wait for one client ID.
 const WAITING_MAX: usize = 64;
-
-const STATE_QUOTA: MqttError =
-    MqttError::Quota("stored sessions and retained messages (--mqtt-state-memory)");
 
 /// A Kafka topic. A recreated topic has the same name and another ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,14 +82,10 @@ struct QueuedClaim {
 struct StoredSession {
     encoded: Bytes,
     principal: Arc<str>,
+    size: SessionSize,
     due_ms: u64,
     /// The [`share_name`] of each shared subscription.
     shares: Vec<Arc<str>>,
-}
-
-/// Returns the memory that a stored session counts as.
-fn session_bytes(name: &str, record_bytes: usize) -> usize {
-    SESSION_BYTES + name.len() + record_bytes
 }
 
 /// The state of a client ID or a share group.
@@ -119,32 +110,9 @@ struct Claimant {
     silent_heartbeats: u32,
 }
 
-/// The bytes that count against `--mqtt-state-memory`.
-#[derive(Default)]
-struct Usage {
-    total: usize,
-    by_principal: HashMap<Arc<str>, usize>,
-}
-
-impl Usage {
-    fn add(&mut self, principal: &Arc<str>, bytes: usize) {
-        self.total += bytes;
-        *self.by_principal.entry(Arc::clone(principal)).or_default() += bytes;
-    }
-
-    fn remove(&mut self, principal: &Arc<str>, bytes: usize) {
-        self.total -= bytes;
-        match self.by_principal.get_mut(principal) {
-            Some(used) if *used > bytes => *used -= bytes,
-            _ => _ = self.by_principal.remove(principal),
-        }
-    }
-}
-
 /// One instance's copy of the state topic.
 pub(crate) struct StateTable {
     own_id: InstanceId,
-    bytes_max: usize,
     /// The offset up to which the topic is applied.
     pub(crate) next_offset: i64,
     /// The connections that the applied records have ended, until the store closes them.
@@ -156,14 +124,15 @@ pub(crate) struct StateTable {
     retained: BTreeMap<Arc<str>, Arc<Retained>>,
     /// The names in `retained`, by their topic and the time at which they expire.
     expiries: HashMap<TopicKey, BTreeSet<(u64, Arc<str>)>>,
-    usage: Usage,
+    memory: StateMemory,
+    /// The reservations of the writes that are not applied yet, by the offset of their last record.
+    unapplied: BTreeMap<i64, Vec<Reservation>>,
 }
 
 impl StateTable {
-    pub(super) fn new(own_id: InstanceId, bytes_max: usize) -> Self {
+    pub(super) fn new(own_id: InstanceId, memory: StateMemory) -> Self {
         Self {
             own_id,
-            bytes_max,
             next_offset: 0,
             taken_over: Vec::new(),
             entries: HashMap::new(),
@@ -171,7 +140,8 @@ impl StateTable {
             claimants: HashMap::new(),
             retained: BTreeMap::new(),
             expiries: HashMap::new(),
-            usage: Usage::default(),
+            memory,
+            unapplied: BTreeMap::new(),
         }
     }
 
@@ -213,15 +183,30 @@ impl StateTable {
         Ok(())
     }
 
+    /// Notes that all records before `next_offset` are applied, and ends their reservations.
+    pub(super) fn advance(&mut self, next_offset: i64) {
+        self.next_offset = next_offset;
+        self.unapplied = self.unapplied.split_off(&next_offset);
+    }
+
+    /// Keeps the reservations of a write until its last record, at `offset`, is applied or aborted.
+    pub(crate) fn hold_until_applied(&mut self, offset: i64, reservations: Vec<Reservation>) {
+        if offset >= self.next_offset && !reservations.is_empty() {
+            self.unapplied.insert(offset, reservations);
+        }
+    }
+
     fn apply_share(&mut self, name: &Arc<str>, new: Option<Arc<Share>>, now_ms: u64) {
         if let Some(new) = &new {
-            self.usage.add(&new.principal, SHARE_BYTES);
+            self.memory
+                .charge(Part::Content, &new.principal, SHARE_BYTES);
         }
         let old = self.update(name, now_ms, |entry| {
             std::mem::replace(&mut entry.share, new)
         });
         if let Some(old) = old {
-            self.usage.remove(&old.principal, SHARE_BYTES);
+            self.memory
+                .release(Part::Content, &old.principal, SHARE_BYTES);
         }
     }
 
@@ -234,7 +219,8 @@ impl StateTable {
         let expiry = |retained: &Retained| (retained.message.expires_ms(), Arc::clone(&name));
 
         if let Some(old) = self.retained.remove(&name) {
-            self.usage.remove(&old.principal, old.message.bytes());
+            self.memory
+                .release(Part::Content, &old.principal, old.message.bytes());
             let of_topic = self.expiries.entry(topic(&old)).or_default();
             of_topic.remove(&expiry(&old));
             if of_topic.is_empty() {
@@ -243,7 +229,8 @@ impl StateTable {
         }
 
         if let Some(new) = new {
-            self.usage.add(&new.principal, new.message.bytes());
+            self.memory
+                .charge(Part::Content, &new.principal, new.message.bytes());
             let of_topic = self.expiries.entry(topic(&new)).or_default();
             of_topic.insert(expiry(&new));
             self.retained.insert(name, new);
@@ -313,8 +300,10 @@ impl StateTable {
     ) -> Result<()> {
         // Remove the old session from its principal's usage and from its shares.
         if let Some(old) = self.update(name, now_ms, |entry| entry.session.take()) {
-            self.usage
-                .remove(&old.principal, session_bytes(name, old.encoded.len()));
+            self.memory
+                .release(Part::Content, &old.principal, old.size.content);
+            self.memory
+                .release(Part::Progress, &old.principal, old.size.progress);
             for share in &old.shares {
                 self.update(share, now_ms, |entry| entry.subscribed_sessions -= 1);
             }
@@ -325,8 +314,11 @@ impl StateTable {
 
         // Add the new session in the same way.
         let session: Session = decode(&encoded)?;
-        self.usage
-            .add(&session.principal, session_bytes(name, encoded.len()));
+        let size = SessionSize::of(name, &session);
+        self.memory
+            .charge(Part::Content, &session.principal, size.content);
+        self.memory
+            .charge(Part::Progress, &session.principal, size.progress);
         let mut shares = Vec::new();
         for subscription in &session.subscriptions {
             if subscription.filter.is_shared() {
@@ -340,6 +332,7 @@ impl StateTable {
             encoded,
             due_ms: session.due_ms(),
             principal: session.principal,
+            size,
             shares,
         };
         self.update(name, now_ms, |entry| entry.session = Some(Box::new(stored)));
@@ -528,52 +521,38 @@ impl StateTable {
         is_candidate.then(|| (Arc::clone(name), Arc::clone(retained)))
     }
 
-    pub(super) fn used_bytes(&self) -> usize {
-        self.usage.total
-    }
-
-    /// Fails if a principal uses more than three eighths of the memory, which is one and a half
-    /// times its quota. A session grows without a quota check while it has messages in flight, and
-    /// this limit bounds that growth.
-    pub(crate) fn check_hard_limit(&self, principal: &str) -> Result<()> {
-        match self.usage.by_principal.get(principal) {
-            Some(own) if *own > self.bytes_max / 8 * 3 => Err(STATE_QUOTA),
-            _ => Ok(()),
+    /// Returns the bytes that publishing a message adds to a principal's retained messages. If it
+    /// replaces a message of the same principal, only the growth counts. An empty payload deletes.
+    pub(crate) fn retained_growth(&self, principal: &str, message: &Message) -> usize {
+        if !message.retain || message.payload.is_empty() {
+            return 0;
+        }
+        match self.retained.get(message.name.as_str()) {
+            Some(old) if *old.principal == *principal => {
+                message.bytes().saturating_sub(old.message.bytes())
+            }
+            _ => message.bytes(),
         }
     }
 
-    /// Fails if a principal may not store a session's record. An existing session may grow a
-    /// little, so that it can resume.
-    pub(crate) fn check_session_quota(
-        &self,
-        principal: &str,
-        name: &str,
-        record: &Record,
-    ) -> Result<()> {
-        self.check_hard_limit(principal)?;
-        let bytes = record.value.as_ref().map_or(0, Bytes::len);
-        let stored = self
-            .entries
-            .get(name)
-            .and_then(|entry| entry.session.as_ref());
-        let growth = match stored {
-            Some(stored) => bytes.saturating_sub(stored.encoded.len() + RESUMPTION_BYTES),
-            None => session_bytes(name, bytes),
-        };
-        self.check_quota(principal, growth)
+    /// Returns the names of a principal's retained messages. This visits all messages.
+    pub(crate) fn retained_of(&self, principal: &str) -> Vec<Arc<str>> {
+        let all = self.retained.iter();
+        let owned = all.filter(|(_, retained)| *retained.principal == *principal);
+        owned.map(|(name, _)| Arc::clone(name)).collect()
     }
 
-    /// Fails if a principal may not store `bytes` more. Writes that are in flight are not counted
-    /// yet.
-    pub(crate) fn check_quota(&self, principal: &str, bytes: usize) -> Result<()> {
-        let own = self.usage.by_principal.get(principal).copied().unwrap_or(0);
-        let fits_principal = own + bytes <= self.bytes_max / 4;
-        let fits_total = self.usage.total + bytes <= self.bytes_max;
-        if bytes == 0 || (fits_principal && fits_total) {
-            Ok(())
-        } else {
-            Err(STATE_QUOTA)
+    /// Returns the names of a principal's stored sessions. This visits all sessions.
+    pub(crate) fn sessions_of(&self, principal: &str) -> Vec<Arc<str>> {
+        let mut names = Vec::new();
+        for (name, entry) in &self.entries {
+            if let Some(stored) = &entry.session
+                && *stored.principal == *principal
+            {
+                names.push(Arc::clone(name));
+            }
         }
+        names
     }
 }
 

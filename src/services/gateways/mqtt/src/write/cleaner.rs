@@ -1,5 +1,5 @@
-//! The background task that deletes retained MQTT messages when they expire or their Kafka topic is
-//! deleted.
+//! The background task that deletes retained MQTT messages when they expire, their Kafka topic is
+//! deleted, or an administrator deletes their owner's state.
 //!
 //! Retained messages are records in the *state topic*, which every gateway follows into an
 //! in-memory *table*. Every gateway attempts the deletion, without a lock. A client may replace a
@@ -12,17 +12,18 @@ use std::time::Duration;
 
 use tailwater_client::{Client, Cluster, ErrorCode, Record, Tokio};
 use tailwater_service::now_ms;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::producer::StateProducer;
 use crate::error::Result;
 use crate::gateway::Environment;
-use crate::store::{StateKey, Store, TopicKey};
+use crate::store::{StateKey, StateTable, Store, TopicKey};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The most names in one transaction.
 const NAMES_MAX: usize = 1024;
-/// The total length of the names in one transaction.
+/// The total length of the names at which a transaction takes no more.
 const NAMES_BYTES: usize = 256 << 10;
 
 /// The tombstones for one transaction.
@@ -32,6 +33,31 @@ struct Deletion {
     selected_at: i64,
 }
 
+impl Deletion {
+    /// Takes as many of the table's `names` as fit into one transaction.
+    fn select<'a>(table: &StateTable, names: impl Iterator<Item = &'a Arc<str>>) -> Self {
+        let mut tombstones = Vec::new();
+        let mut bytes = 0;
+        for name in names.take(NAMES_MAX) {
+            tombstones.push(StateKey::Retained(Arc::clone(name)).tombstone());
+            bytes += name.len();
+            if bytes >= NAMES_BYTES {
+                break;
+            }
+        }
+        Self {
+            tombstones,
+            selected_at: table.next_offset,
+        }
+    }
+}
+
+/// A request to delete all retained messages of a principal.
+pub(crate) struct OwnerDeletion {
+    pub(crate) principal: String,
+    pub(crate) outcome: oneshot::Sender<Result<()>>,
+}
+
 /// The task that deletes obsolete retained messages. It sends no requests while nothing is
 /// retained.
 pub(crate) struct RetainedCleaner {
@@ -39,21 +65,37 @@ pub(crate) struct RetainedCleaner {
     store: Arc<Store>,
     producer: StateProducer,
     client: Option<Client<Tokio>>,
+    requests: mpsc::Receiver<OwnerDeletion>,
 }
 
 impl RetainedCleaner {
-    pub(crate) fn new(environment: &Arc<Environment>, store: &Arc<Store>) -> Self {
+    pub(crate) fn new(
+        environment: &Arc<Environment>,
+        store: &Arc<Store>,
+        requests: mpsc::Receiver<OwnerDeletion>,
+    ) -> Self {
         Self {
             environment: Arc::clone(environment),
             store: Arc::clone(store),
             producer: StateProducer::new(environment, store, "retained"),
             client: None,
+            requests,
         }
     }
 
     pub(crate) async fn run(mut self) {
         loop {
-            sleep(INTERVAL).await;
+            tokio::select! {
+                () = sleep(INTERVAL) => {}
+                Some(request) = self.requests.recv() => {
+                    let deleted = Box::pin(self.delete_owned(&request.principal)).await;
+                    if deleted.is_err() {
+                        self.producer.abandon();
+                    }
+                    _ = request.outcome.send(deleted);
+                }
+            }
+
             let topics = self.store.table().retained_topics();
             for topic in topics {
                 // All messages of a deleted topic count as expired.
@@ -68,7 +110,7 @@ impl RetainedCleaner {
                     Ok(false) | Err(_) => now_ms(),
                 };
 
-                if let Err(error) = Box::pin(self.delete(&topic, expiring_by_ms)).await {
+                if let Err(error) = Box::pin(self.delete_expired(&topic, expiring_by_ms)).await {
                     tracing::warn!(
                         topic = &*topic.name,
                         %error,
@@ -108,14 +150,34 @@ impl RetainedCleaner {
         Ok(!first.brokers.is_empty())
     }
 
-    /// Deletes a topic's messages that expire by a Unix time. Stops early if one of them is being
-    /// replaced.
-    async fn delete(&mut self, topic: &TopicKey, expiring_by_ms: u64) -> Result<()> {
+    /// Deletes a topic's messages that expire by a Unix time.
+    async fn delete_expired(&mut self, topic: &TopicKey, by_ms: u64) -> Result<()> {
+        self.delete(|table| Deletion::select(table, table.retained_expiring(topic, by_ms)))
+            .await
+    }
+
+    /// Deletes the messages that a principal has now, unless another one replaces them meanwhile.
+    async fn delete_owned(&mut self, principal: &str) -> Result<()> {
+        let names = self.store.table().retained_of(principal);
+        let mut remaining = names.iter();
+        self.delete(|table| {
+            let is_owned = |name: &&Arc<str>| {
+                let retained = table.retained(name);
+                retained.is_some_and(|retained| *retained.principal == *principal)
+            };
+            Deletion::select(table, remaining.by_ref().filter(is_owned))
+        })
+        .await
+    }
+
+    /// Deletes the messages that `select` returns, until it returns none. Stops early if one of
+    /// them is being replaced.
+    async fn delete(&mut self, mut select: impl FnMut(&StateTable) -> Deletion) -> Result<()> {
         loop {
             let Deletion {
                 tombstones,
                 selected_at,
-            } = self.select(topic, expiring_by_ms);
+            } = select(&self.store.table());
             if tombstones.is_empty() {
                 return Ok(());
             }
@@ -141,24 +203,6 @@ impl RetainedCleaner {
             self.store
                 .wait_for(|table| (table.next_offset > end).then_some(()))
                 .await?;
-        }
-    }
-
-    /// Selects the expiring messages that fit into one transaction.
-    fn select(&self, topic: &TopicKey, expiring_by_ms: u64) -> Deletion {
-        let table = self.store.table();
-        let mut bytes = 0;
-        let names = table
-            .retained_expiring(topic, expiring_by_ms)
-            .take(NAMES_MAX);
-        let fitting = names.take_while(|name| {
-            bytes += name.len();
-            bytes <= NAMES_BYTES
-        });
-        let tombstones = fitting.map(|name| StateKey::Retained(Arc::clone(name)).tombstone());
-        Deletion {
-            tombstones: tombstones.collect(),
-            selected_at: table.next_offset,
         }
     }
 }

@@ -19,7 +19,7 @@ use tailwater_client::{Record, RecordMetadata};
 use tokio::sync::oneshot;
 
 pub(crate) use appender::Appender;
-pub(crate) use cleaner::RetainedCleaner;
+pub(crate) use cleaner::{OwnerDeletion, RetainedCleaner};
 pub(crate) use topics::Topics;
 pub(crate) use transactions::{AtomicWrite, Transactions};
 

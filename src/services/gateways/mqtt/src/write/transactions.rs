@@ -26,7 +26,7 @@ use crate::error::{MqttError, Result};
 use crate::gateway::{Environment, KAFKA_TIMEOUT};
 use crate::message::Message;
 use crate::session::Location;
-use crate::store::{Claim, Retained, StateKey, Store, TopicKey, split_session_name};
+use crate::store::{Claim, Reservation, Retained, StateKey, Store, TopicKey, split_session_name};
 
 const TRANSACTION_BYTES: usize = 4 << 20;
 /// The time after which a partition counts as stalled. It doubles with each attempt, so that a slow
@@ -45,6 +45,8 @@ pub(crate) struct AtomicWrite {
     pub(crate) principal: Arc<str>,
     pub(crate) messages: Vec<Message>,
     pub(crate) session: Option<Record>,
+    /// The memory for the state that the write adds.
+    pub(crate) reservations: Vec<Reservation>,
 }
 
 /// The outcome of an [`Attempt`] that has not failed.
@@ -100,6 +102,7 @@ impl Transactions {
             let writer = TransactionWriter {
                 topics: Arc::clone(topics),
                 stalled: Arc::clone(&stalled),
+                store: Arc::clone(store),
                 producer: StateProducer::new(environment, store, name),
             };
             tokio::spawn(writer.run(queue));
@@ -194,6 +197,7 @@ type Locations = BTreeMap<TopicPartition, std::vec::IntoIter<Location>>;
 struct TransactionWriter {
     topics: Arc<Topics>,
     stalled: Arc<StalledPartitions>,
+    store: Arc<Store>,
     producer: StateProducer,
 }
 
@@ -282,9 +286,14 @@ impl TransactionWriter {
             }
         }
 
-        self.producer
-            .write_state(state_records(round, locations))
-            .await?;
+        let records = state_records(round, locations);
+        let last_offset = self.producer.write_state(records).await?;
+
+        // The new state must stay counted between its acknowledgement and its arrival in the table.
+        let reservations = round.iter().flat_map(|attempt| &attempt.write.reservations);
+        self.store
+            .table()
+            .hold_until_applied(last_offset, reservations.cloned().collect());
         Ok(self.producer.commit().await?)
     }
 }

@@ -12,10 +12,6 @@ fn marker(time_ms: i64) -> Marker {
     }
 }
 
-fn index_with_share(bytes: usize) -> MarkerIndex {
-    MarkerIndex::new(Quota::unlimited().with_owner_max(bytes), String::new())
-}
-
 fn insert(index: &mut MarkerIndex, key: u8, time_ms: i64) {
     let memory = index.reserve(2).expect("the index has room");
     index.insert([key; 16], marker(time_ms), memory);
@@ -34,7 +30,7 @@ fn marker_round_trips_and_other_records_are_ignored() {
 
 #[test]
 fn key_expires_with_its_latest_marker() {
-    let mut index = index_with_share(1 << 20);
+    let mut index = MarkerIndex::new(Quota::new(1 << 20), "user");
     insert(&mut index, 1, 0);
     insert(&mut index, 2, 0);
     insert(&mut index, 1, 100);
@@ -47,13 +43,26 @@ fn key_expires_with_its_latest_marker() {
 
 #[test]
 fn full_index_rejects_new_keys_until_old_ones_expire() {
-    let mut index = index_with_share(2 * MARKER_BYTES);
+    let mut index = MarkerIndex::new(Quota::new(3 * MARKER_BYTES), "user");
     insert(&mut index, 1, 0);
     assert!(index.reserve(2).is_err());
     index.expire(RETENTION_MS + 1);
     insert(&mut index, 2, 0);
-    let index = index_with_share(1 << 30);
-    assert!(index.reserve(INDEX_BYTES_MAX / 16).is_err());
+}
+
+#[test]
+fn greedy_users_leave_room_for_a_newcomer_and_an_administrator() {
+    let memory = Quota::new(1 << 20);
+    let mut greedy = ["a", "b", "c", "d", "e"].map(|user| MarkerIndex::new(memory.clone(), user));
+    for index in &mut greedy {
+        while index.reserve(2).is_ok() {
+            insert(index, 1, 0);
+        }
+    }
+
+    assert!(MarkerIndex::new(memory, "newcomer").reserve(100).is_ok());
+    greedy[0].priority = Priority::Reserved;
+    assert!(greedy[0].reserve(100).is_ok());
 }
 
 const MINUTE_MS: i64 = 60_000;
@@ -77,7 +86,7 @@ fn request_is_written_replayed_or_rejected() {
         (1, 7, -60 * MINUTE_MS, replay()),
     ];
     for (key, fingerprint, now_ms, expected) in rows {
-        let mut index = index_with_share(1 << 20);
+        let mut index = MarkerIndex::new(Quota::new(1 << 20), "user");
         insert(&mut index, 1, 0);
         index.expire(now_ms);
         assert_eq!(
@@ -119,7 +128,7 @@ fn fetched_marker_replaces_a_known_one_only_if_it_differs() {
         (from_the_future, clamped, 2),
     ];
     for (fetched, expected, insertions) in rows {
-        let mut index = index_with_share(1 << 20);
+        let mut index = MarkerIndex::new(Quota::new(1 << 20), "user");
         insert(&mut index, 1, 0);
         index.insert_fetched([1; 16], fetched, 100).unwrap();
         assert_eq!(index.get(&[1; 16]), Some(&expected));
@@ -130,7 +139,7 @@ fn fetched_marker_replaces_a_known_one_only_if_it_differs() {
 /// Skipping a marker would allow a duplicate.
 #[test]
 fn fetched_marker_that_does_not_fit_is_an_error() {
-    let mut index = index_with_share(2 * MARKER_BYTES);
+    let mut index = MarkerIndex::new(Quota::new(3 * MARKER_BYTES), "user");
     insert(&mut index, 1, 0);
     assert!(index.insert_fetched([1; 16], marker(0), 0).is_ok());
     assert!(index.insert_fetched([2; 16], marker(0), 0).is_err());

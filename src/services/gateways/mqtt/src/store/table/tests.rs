@@ -1,9 +1,9 @@
 use std::num::NonZeroU32;
 
 use tailwater_client::Header;
+use tailwater_service::Priority;
 
 use super::*;
-use crate::message::Message;
 use crate::session::Location;
 use crate::testing::*;
 
@@ -16,7 +16,7 @@ fn claim(instance: InstanceId, serial: u64) -> StateKey {
 
 #[test]
 fn claims_are_granted_in_order_and_few_may_wait() {
-    let mut table = StateTable::new(OWN, 0);
+    let mut table = StateTable::new(OWN, StateMemory::new(0));
     for key in [claim(OTHER, 1), claim(OWN, 1)] {
         table.apply(key.with(&true), 0).unwrap();
     }
@@ -43,7 +43,7 @@ fn claims_are_granted_in_order_and_few_may_wait() {
 
 #[test]
 fn session_of_a_silent_instance_becomes_due_and_leaves_nothing_behind() {
-    let mut table = StateTable::new(OWN, 0);
+    let mut table = StateTable::new(OWN, StateMemory::new(0));
     let key = StateKey::Session("c".into());
     table.apply(claim(OTHER, 1).with(&true), 0).unwrap();
     table.apply(key.with(&Session::default()), 0).unwrap();
@@ -59,19 +59,19 @@ fn session_of_a_silent_instance_becomes_due_and_leaves_nothing_behind() {
     assert_eq!(table.due(0).count(), 1);
     table.apply(key.tombstone(), 0).unwrap();
     assert!(table.entries.is_empty() && table.due.is_empty() && !table.has_claims());
-    assert!(table.usage.by_principal.is_empty() && table.used_bytes() == 0);
+    assert!(table.memory.holdings().is_empty());
 }
 
 #[test]
 fn stops_at_its_own_fence_and_at_unknown_records() {
-    let mut table = StateTable::new(OWN, 0);
+    let mut table = StateTable::new(OWN, StateMemory::new(0));
     assert!(table.apply(StateKey::Fence.with(&OTHER), 0).is_ok());
     assert!(table.apply(StateKey::Fence.with(&OWN), 0).is_err());
     assert!(table.apply(Record::new("").with_key("\x7f"), 0).is_err());
 }
 
 fn table_with(bytes_max: usize, records: impl IntoIterator<Item = Record>) -> StateTable {
-    let mut table = StateTable::new(OWN, bytes_max);
+    let mut table = StateTable::new(OWN, StateMemory::new(bytes_max));
     for record in records {
         table.apply(record, 0).unwrap();
     }
@@ -97,7 +97,7 @@ fn retained(name: &str, principal: &str, bytes: usize, expiry_s: u32) -> Record 
     })
 }
 
-/// MQTT 5, section 3.1.4, and "Stored sessions" in `docs/mqtt.md`. The own claim has serial number
+/// MQTT 5, section 3.1.4, and "Stored state" in `docs/mqtt.md`. The own claim has serial number
 /// 1.
 #[test]
 fn later_connection_takes_the_session_over() {
@@ -202,39 +202,79 @@ fn lists_the_retained_messages_that_have_expired() {
         let names = Vec::from_iter(table.retained_expiring(&topic, by_ms).cloned());
         assert_eq!(names.join(" "), expected, "{by_ms}");
     }
-    assert_eq!(table.used_bytes(), 3000);
+    assert_eq!(table.memory.used_bytes(), 3000);
 }
 
-/// "Settings" in `docs/mqtt.md`, with `--mqtt-state-memory 8000`.
+fn admits(table: &StateTable, part: Part, principal: &str, bytes: usize) -> bool {
+    let reserved = table
+        .memory
+        .reserve(part, principal, bytes, Priority::Normal);
+    reserved.is_ok()
+}
+
 #[test]
-fn one_user_may_take_a_quarter_of_the_state() {
-    #[rustfmt::skip]
-    let rows = [
-        // The bytes of the user and of others, the new bytes, and the results of the two limits.
-        (1000, 1000, 1000, SUCCESS,        SUCCESS),
-        (1000, 1000, 1001, QUOTA_EXCEEDED, SUCCESS),
-        (1000, 6500, 500,  SUCCESS,        SUCCESS),
-        (1000, 6500, 501,  QUOTA_EXCEEDED, SUCCESS),
-        (3000, 1000, 0,    SUCCESS,        SUCCESS),
-        (3000, 1000, 1,    QUOTA_EXCEEDED, SUCCESS),
-        (3001, 1000, 1,    QUOTA_EXCEEDED, QUOTA_EXCEEDED),
-    ];
-    for row in rows {
-        let (own, others, new, quota, hard_limit) = row;
-        let table = table_with(
-            8000,
-            [
-                retained("a", "user", own, 0),
-                retained("b", "other", others, 0),
-            ],
-        );
-        assert_eq!(reason_of(&table.check_quota("user", new)), quota, "{row:?}");
-        assert_eq!(
-            reason_of(&table.check_hard_limit("user")),
-            hard_limit,
-            "{row:?}"
-        );
+fn greedy_users_leave_room_for_a_newcomer_also_after_a_restart() {
+    let mut table = table_with(4 << 20, []);
+    let mut log = Vec::new();
+    for user in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        while admits(&table, Part::Content, user, 1000) {
+            let record = retained(&log.len().to_string(), user, 1000, 0);
+            log.push(record.clone());
+            table.apply(record, 0).unwrap();
+        }
     }
+
+    let restarted = table_with(4 << 20, log);
+    assert_eq!(restarted.memory.holdings(), table.memory.holdings());
+    assert!(!admits(&restarted, Part::Content, "a", 1000));
+    assert!(admits(&restarted, Part::Content, "newcomer", 10_000));
+    assert!(admits(&restarted, Part::Progress, "a", 100_000));
+
+    let reserved = restarted
+        .memory
+        .reserve(Part::Content, "admin", 500_000, Priority::Reserved);
+    assert_eq!(reason_of(&reserved), SUCCESS);
+}
+
+#[test]
+fn only_the_growth_of_an_own_retained_message_counts() {
+    let table = table_with(0, [retained("a", "owner", 1000, 0)]);
+    let growth = |principal, payload_bytes| {
+        let message = Message {
+            name: "a".to_owned(),
+            payload: vec![0; payload_bytes].into(),
+            retain: true,
+            ..Message::default()
+        };
+        table.retained_growth(principal, &message)
+    };
+
+    let stored_bytes = table.retained("a").unwrap().message.payload.len();
+    assert_eq!(growth("owner", stored_bytes), 0);
+    assert_eq!(growth("owner", stored_bytes + 7), 7);
+    assert_eq!(growth("other", stored_bytes), 1000);
+    assert_eq!(growth("other", 0), 0);
+}
+
+#[test]
+fn write_counts_until_it_is_applied() {
+    let mut table = table_with(1 << 20, []);
+    let hold = |table: &mut StateTable, offset| {
+        let reserved = table
+            .memory
+            .reserve(Part::Content, "a", 1000, Priority::Normal);
+        table.hold_until_applied(offset, Vec::from_iter(reserved.unwrap()));
+    };
+
+    hold(&mut table, 5);
+    table.advance(5);
+    assert_eq!(table.memory.used_bytes(), 1000);
+    table.advance(6);
+    assert_eq!(table.memory.used_bytes(), 0);
+
+    // The table can have a record before its writer learns the offset.
+    hold(&mut table, 5);
+    assert_eq!(table.memory.used_bytes(), 0);
 }
 
 /// MQTT 5, section 4.8.2: a shared subscription ends when no session has it.
@@ -263,7 +303,7 @@ fn share_is_due_for_deletion_only_without_sessions() {
         (key("c").tombstone(), true),
         (key("d").with(&Session::default()), false),
     ];
-    let mut table = StateTable::new(OWN, 0);
+    let mut table = StateTable::new(OWN, StateMemory::new(0));
     for (row, (record, has_sessions)) in rows.into_iter().enumerate() {
         table.apply(record, 0).unwrap();
         assert_eq!(

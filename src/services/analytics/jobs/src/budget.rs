@@ -1,0 +1,92 @@
+//! The budgets that the owners of jobs share: the number of jobs, and the memory of their records
+//! in the jobs topic, which every instance keeps.
+//!
+//! Only a new job needs room. Pausing, changing and deleting a job always work.
+
+use tailwater_fair_share::{FairBudget, Priority, Rejection};
+use tailwater_service::StateKind;
+
+use crate::JobError;
+use crate::state::ClusterState;
+
+const JOBS_MAX: usize = 256;
+/// Maximum jobs of an owner who lacks `Alter` on the cluster, however few others have. A job also
+/// uses CPU time, and topics that the service creates in its own name.
+const JOBS_PER_OWNER_MAX: usize = 8;
+
+/// What each owner's jobs use.
+pub(crate) struct JobBudget {
+    count: FairBudget<String>,
+    bytes: FairBudget<String>,
+}
+
+impl JobBudget {
+    pub(crate) fn of(state: &ClusterState) -> Self {
+        let mut budget = Self {
+            count: FairBudget::new(JOBS_MAX),
+            bytes: FairBudget::new(StateKind::Jobs.bytes_max()),
+        };
+        for job in state.jobs() {
+            budget.charge(&job.definition.owner, state.bytes_of(job.id));
+        }
+        budget
+    }
+
+    fn charge(&mut self, owner: &str, bytes: usize) {
+        self.count.charge(owner, 1);
+        self.bytes.charge(owner, bytes);
+    }
+
+    /// Fails unless `owner` may have a further job, whose definition has `bytes`.
+    pub(crate) fn check(
+        &self,
+        owner: &str,
+        bytes: usize,
+        priority: Priority,
+    ) -> Result<(), JobError> {
+        if priority == Priority::Normal && self.count.held_by(owner) >= JOBS_PER_OWNER_MAX {
+            return Err(JobError::Conflict(format!(
+                "a user without Alter on the cluster can own at most {JOBS_PER_OWNER_MAX} jobs"
+            )));
+        }
+
+        let by_count = self.count.usage(owner).check(1, priority);
+        by_count.map_err(|rejection| no_room("the cluster's number of jobs", rejection))?;
+
+        let by_size = self.bytes.usage(owner).check(bytes, priority);
+        by_size.map_err(|rejection| {
+            no_room("the bytes for jobs, 1/32 of --services-memory", rejection)
+        })
+    }
+}
+
+fn no_room(budget: &str, rejection: Rejection) -> JobError {
+    JobError::Conflict(format!(
+        "no room in {budget}: {rejection}; delete unused indexes, views or other jobs"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greedy_owners_leave_room_for_a_newcomer_and_an_administrator() {
+        // Small jobs run into the limit on their number, and large jobs into that on their size.
+        for (bytes, exhausted) in [(100, "number of jobs"), (100_000, "bytes for jobs")] {
+            let mut budget = JobBudget::of(&ClusterState::default());
+            budget.bytes.set_limit(4 << 20);
+            for owner in 0..40 {
+                let owner = owner.to_string();
+                while budget.check(&owner, bytes, Priority::Normal).is_ok() {
+                    budget.charge(&owner, bytes);
+                }
+            }
+
+            let rejection = budget.check("39", bytes, Priority::Normal).unwrap_err();
+            assert!(rejection.to_string().contains(exhausted));
+            assert!(budget.check("newcomer", 1000, Priority::Normal).is_ok());
+            assert!(budget.check("0", bytes, Priority::Reserved).is_ok());
+        }
+    }
+}
