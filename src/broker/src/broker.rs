@@ -7,6 +7,7 @@
 //! - A *credit* is one slot of such a queue. A request occupies it until its reply arrives.
 //! - The *bucket* is the object store behind tiered storage and backups.
 
+use crate::Owner;
 use crate::clamp_warning::ClampWarning;
 use crate::control_plane::LocalControlPlane;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
@@ -111,6 +112,8 @@ pub fn recovery_topics(metadata: &MetadataState) -> BTreeMap<Uuid, RecoveryTopic
 pub struct Broker {
     pub(crate) inner: Rc<BrokerShard>,
     pub(crate) routing: Routing,
+    /// The principal on whose behalf this handle acts. `None` is the cluster itself.
+    pub(crate) requester: Option<Owner>,
 }
 
 /// A handle that does not keep the broker alive, for objects that the broker owns.
@@ -123,6 +126,7 @@ impl WeakBroker {
         Some(Broker {
             inner: self.0.upgrade()?,
             routing: Routing::AnyShard,
+            requester: None,
         })
     }
 }
@@ -277,6 +281,7 @@ impl Broker {
         Ok(Self {
             inner,
             routing: Routing::AnyShard,
+            requester: None,
         })
     }
 
@@ -296,6 +301,7 @@ impl Broker {
         Self {
             inner: Rc::clone(shard),
             routing: Routing::AnyShard,
+            requester: None,
         }
     }
 
@@ -314,7 +320,29 @@ impl Broker {
         Self {
             inner: Rc::clone(&self.inner),
             routing: Routing::LocalOnly,
+            requester: None,
         }
+    }
+
+    /// Returns a handle that charges `requester` for the groups, offsets, transactional IDs and
+    /// sessions that it creates. `None` is the cluster itself, which may use the reserve.
+    #[must_use]
+    pub fn on_behalf_of(&self, requester: Option<Owner>) -> Self {
+        Self {
+            inner: Rc::clone(&self.inner),
+            routing: self.routing,
+            requester,
+        }
+    }
+
+    /// Returns the principal on whose behalf this handle acts.
+    pub(crate) fn requester(&self) -> Option<Owner> {
+        self.requester.clone()
+    }
+
+    /// Returns the name of the principal on whose behalf this handle acts.
+    pub(crate) fn principal(&self) -> Option<&Arc<str>> {
+        self.requester.as_ref().map(|owner| &owner.principal)
     }
 
     /// Returns the shard that owns a partition of `topic`.
@@ -380,7 +408,7 @@ impl Broker {
         request: FetchRequest,
         lags: &dyn Fn() -> bool,
     ) -> (FetchOutcome, Option<ResponseReservation>) {
-        fetch::fetch(&self.inner, self.routing, request, lags).await
+        fetch::fetch(&self.inner, self.routing, self.principal(), request, lags).await
     }
 
     /// Sets this shard's memory limit for fetched records. The fetch session cache gets a sixteenth

@@ -136,8 +136,14 @@ impl Broker {
     /// Sends a request to the coordinator of one group, and returns the reply once the records that
     /// it depends on are durable.
     pub async fn call_group_coordinator(&self, group: Arc<str>, request: Request) -> GroupResult {
-        let reply =
-            call_one::<GroupCoordinatorShard>(&self.inner, self.routing, &group, request).await?;
+        let reply = call_one::<GroupCoordinatorShard>(
+            &self.inner,
+            self.routing,
+            &group,
+            request,
+            self.requester(),
+        )
+        .await?;
         Ok(mutant::mutate(
             Mutant::StaleOffsetCommitAcked,
             reply,
@@ -156,8 +162,15 @@ impl Broker {
     ) -> GroupResult {
         let broker = &self.inner;
         let routing = self.routing;
-        let result =
-            call_parked::<GroupCoordinatorShard>(broker, routing, group, request, taken).await;
+        let result = call_parked::<GroupCoordinatorShard>(
+            broker,
+            routing,
+            group,
+            request,
+            self.requester(),
+            taken,
+        )
+        .await;
         result.map_err(CoordinatorError::into)
     }
 

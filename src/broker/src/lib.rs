@@ -53,6 +53,7 @@ pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
 pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;
 pub use schema_ids::{SchemaLogChunk, SchemaLogClient, SchemaLogPosition, SchemaLogRead};
+pub use tailwater_coordinator::Owner;
 
 /// A list that usually has one item and then needs no allocation.
 pub type Parts<T> = smallvec::SmallVec<[T; 1]>;

@@ -22,10 +22,13 @@
 
 use crate::Parts;
 use bytes::Bytes;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
-use tailwater_shards::{Allocation, Counter, count, count_many};
+use tailwater_shards::{Allocation, Counter, Instant, count, count_many, now};
 
 /// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first
 /// and last chunk of a read from disk.
@@ -56,6 +59,52 @@ pub struct MemoryWaiters {
     pub bytes: u64,
 }
 
+/// The principals whose requests wait for one pool of memory. They let the server tell a user that
+/// delays others from a user that only delays itself.
+#[derive(Debug, Default)]
+pub struct WaitingPrincipals {
+    /// The principal of each request and the start of its wait, in the order of arrival.
+    by_arrival: RefCell<BTreeMap<u64, (Arc<str>, Instant)>>,
+    next_id: Cell<u64>,
+}
+
+/// A request's entry in [`WaitingPrincipals`], removed on drop.
+#[derive(Debug)]
+#[must_use = "dropping the entry ends the wait"]
+pub struct WaitingEntry<'a> {
+    waiting: &'a WaitingPrincipals,
+    id: u64,
+}
+
+impl Drop for WaitingEntry<'_> {
+    fn drop(&mut self) {
+        self.waiting.by_arrival.borrow_mut().remove(&self.id);
+    }
+}
+
+impl WaitingPrincipals {
+    /// Records that a request of `principal` starts to wait.
+    pub fn enter(&self, principal: &Arc<str>) -> WaitingEntry<'_> {
+        let id = self.next_id.replace(self.next_id.get() + 1);
+        let wait = (Arc::clone(principal), now());
+        self.by_arrival.borrow_mut().insert(id, wait);
+        WaitingEntry { waiting: self, id }
+    }
+
+    /// Returns the principal of each request that has waited for at least `least`.
+    #[must_use]
+    pub fn delayed_by(&self, least: Duration) -> Vec<Arc<str>> {
+        let at = now();
+        let by_arrival = self.by_arrival.borrow();
+        let delayed = by_arrival
+            .values()
+            .take_while(|(_, since)| at - *since >= least);
+        delayed
+            .map(|(principal, _)| Arc::clone(principal))
+            .collect()
+    }
+}
+
 /// A shard's response memory budget. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct ResponseMemory {
@@ -66,6 +115,8 @@ pub struct ResponseMemory {
     half: u64,
     /// The queued requests of each half, indexed like `budget`.
     queued: Rc<[Queue; 2]>,
+    /// The principal for which this handle reserves memory, if it is known.
+    principal: Option<Arc<str>>,
 }
 
 /// The number and estimated bytes of the queued requests that will later reserve memory from one
@@ -74,6 +125,8 @@ pub struct ResponseMemory {
 struct Queue {
     count: Cell<usize>,
     bytes: Cell<u64>,
+    /// The principals of the requests that already wait for this half.
+    principals: WaitingPrincipals,
 }
 
 /// Guard that counts a request as queued for response memory until it is dropped.
@@ -102,7 +155,23 @@ impl ResponseMemory {
             budget: Budget::new([half, half].map(Semaphore::new)),
             half,
             queued: Rc::default(),
+            principal: None,
         }
+    }
+
+    /// Returns a handle whose waits are attributed to `principal`.
+    #[must_use]
+    pub fn for_principal(self, principal: Option<&Arc<str>>) -> Self {
+        Self {
+            principal: principal.cloned(),
+            ..self
+        }
+    }
+
+    /// Returns the principals that wait for the half that `lags` selects.
+    #[must_use]
+    pub fn waiting_principals(&self, lags: bool) -> &WaitingPrincipals {
+        &self.queued[usize::from(lags)].principals
     }
 
     /// Returns the number of requests waiting for memory and the bytes they need, in the half of
@@ -172,6 +241,11 @@ impl ResponseMemory {
             return held;
         }
         count(Counter::BackpressureResponseMemory);
+        let waiting = self.waiting_principals(lags);
+        let _entry = self
+            .principal
+            .as_ref()
+            .map(|principal| waiting.enter(principal));
         let permit = self.budget.take(usize::from(lags), bytes).await;
         ResponseReservation { lags, permit }
     }

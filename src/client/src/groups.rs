@@ -21,6 +21,7 @@ use kafka_protocol::messages::{
 };
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 use tailwater_security::Operation;
+use tailwater_wire::holdings::{self, Holding};
 
 use crate::client::{text, topic_name};
 use crate::replicas::indexes_by_topic;
@@ -40,6 +41,9 @@ pub struct Listed {
     /// The group type, `classic`, `consumer`, `share` or `streams`. An empty string from old
     /// brokers.
     pub kind: String,
+    /// The principals to which the group is charged, its owner first. Only
+    /// [`Client::list_groups_with_holdings`] reports them.
+    pub holdings: Vec<Holding>,
 }
 
 /// A group and its members.
@@ -175,16 +179,28 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn list_groups(&mut self) -> Result<Vec<Listed>, Error> {
-        retry!(self, |client| client.list_groups_once().await).await
+        let request = &ListGroupsRequest::default();
+        retry!(self, |client| client.list_groups_once(request).await).await
     }
 
-    async fn list_groups_once(&mut self) -> Result<Vec<Listed>, Error> {
+    /// Lists the groups like [`Client::list_groups`], with the principals to which Tailwater
+    /// charges their memory. Other brokers report no principals.
+    ///
+    /// # Errors
+    /// Fails if a broker does not respond, or if the user is not an administrator.
+    pub async fn list_groups_with_holdings(&mut self) -> Result<Vec<Listed>, Error> {
+        let request = &ListGroupsRequest::default().with_unknown_tagged_fields(holdings::request());
+        retry!(self, |client| client.list_groups_once(request).await).await
+    }
+
+    async fn list_groups_once(
+        &mut self,
+        request: &ListGroupsRequest,
+    ) -> Result<Vec<Listed>, Error> {
         let brokers = self.brokers().await?;
         let mut all = Vec::new();
         for node in brokers {
-            let response = self
-                .request_node(node, 5, |_| ListGroupsRequest::default())
-                .await?;
+            let response = self.request_node(node, 5, |_| request.clone()).await?;
             Error::check(response.error_code, None, || {
                 format!("listing groups of broker {node}")
             })?;
@@ -192,13 +208,14 @@ impl<R: Runtime> Client<R> {
                 group: group.group_id.0.to_string(),
                 state: group.group_state.to_string(),
                 kind: group.group_type.to_string(),
+                holdings: holdings::decode(&group.unknown_tagged_fields),
             }));
         }
 
         all.sort_unstable();
         // Remove duplicates. A Tailwater process may advertise its shards (its per-core threads) as
         // separate brokers, and each of them may list every group.
-        all.dedup();
+        all.dedup_by(|next, previous| next.group == previous.group);
         Ok(all)
     }
 

@@ -138,6 +138,7 @@ pub use tailwater_codec::messages::ShareGap;
 pub use tailwater_record::{Codec, Compression};
 pub use tailwater_security as security;
 pub use tailwater_wire::forwarding::AclHosts;
+pub use tailwater_wire::holdings::Holding;
 pub use tailwater_wire::partition_traffic::PartitionTraffic;
 pub use tailwater_wire::remote_status::RemoteStatus;
 pub use thread::{Thread, block_on};

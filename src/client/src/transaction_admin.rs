@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
     ListTransactionsRequest, ProducerId, TransactionalId, WriteTxnMarkersRequest,
 };
 use kafka_protocol::protocol::Request;
+use tailwater_wire::holdings::{self, Holding};
 
 use crate::client::{CoordinatorKind, text, topic_name};
 use crate::retry::retry;
@@ -38,6 +39,9 @@ pub struct TransactionListing {
     pub state: String,
     /// The broker ID of the coordinator.
     pub coordinator: i32,
+    /// The principal to which the ID is charged, if any. Only
+    /// [`Client::list_transactions_with_holdings`] reports it.
+    pub holding: Option<Holding>,
 }
 
 /// The coordinator's state of a transactional ID.
@@ -80,11 +84,31 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn list_transactions(&mut self) -> Result<Vec<TransactionListing>, Error> {
+        self.list_transactions_by(&ListTransactionsRequest::default())
+            .await
+    }
+
+    /// Lists the transactional IDs like [`Client::list_transactions`], with the principals to which
+    /// Tailwater charges their memory. Other brokers report no principals.
+    ///
+    /// # Errors
+    /// Fails if a broker does not respond, or if the user is not an administrator.
+    pub async fn list_transactions_with_holdings(
+        &mut self,
+    ) -> Result<Vec<TransactionListing>, Error> {
+        let request =
+            ListTransactionsRequest::default().with_unknown_tagged_fields(holdings::request());
+        self.list_transactions_by(&request).await
+    }
+
+    async fn list_transactions_by(
+        &mut self,
+        request: &ListTransactionsRequest,
+    ) -> Result<Vec<TransactionListing>, Error> {
         retry!(self, |client| {
             let mut all = BTreeMap::new();
             for node in client.brokers().await? {
-                let request = |_| ListTransactionsRequest::default();
-                let response = client.request_node(node, 0, request).await?;
+                let response = client.request_node(node, 0, |_| request.clone()).await?;
                 Error::check(response.error_code, None, || {
                     format!("listing transactions of broker {node}")
                 })?;
@@ -94,6 +118,7 @@ impl<R: Runtime> Client<R> {
                         producer_id: found.producer_id.0,
                         state: found.transaction_state.to_string(),
                         coordinator: node,
+                        holding: holdings::decode(&found.unknown_tagged_fields).pop(),
                     };
                     all.insert(listing.id.clone(), listing);
                 }

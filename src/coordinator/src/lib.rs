@@ -15,7 +15,7 @@ mod state_machine;
 mod timers;
 mod topics;
 
-pub use memory_budget::{MemoryBudget, MemoryLimitExceeded};
+pub use memory_budget::{Charges, MemoryBudget, MemoryLimitExceeded, Owner};
 pub use record::{RecordError, record_buffer};
 pub use state_machine::{
     CoordinatorError, CoordinatorResult, CoordinatorShard, ProducerIdAndEpoch, Record, ReplyTo,

@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::memory_budget::MemoryBudget;
+use crate::memory_budget::{Charges, MemoryBudget, Owner};
 use crate::record::RecordError;
 use crate::topics::Topics;
 
 /// Inputs to one state machine step: the current time, a random ID and the remaining memory budget.
 /// The caller supplies them so that the state machine stays deterministic.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct StepContext {
     /// Monotonic time, used for deadlines.
     pub now: Duration,
@@ -31,7 +31,9 @@ pub struct StepContext {
     pub leader_epoch: i32,
     /// A previously unused ID, used as the suffix of a new member ID.
     pub new_id: Uuid,
-    /// The memory that the state machine may still allocate.
+    /// The owner to which the step's allocations are charged ([`CoordinatorShard::payer`]).
+    pub payer: Option<Owner>,
+    /// The memory that the state machine may still allocate for that owner.
     pub memory_budget: MemoryBudget,
     /// Whether the disk is full or replication has stalled. The state machine then receives no
     /// ticks and only read-only requests, and must defer any writes that it would initiate itself.
@@ -84,6 +86,9 @@ pub struct CoordinatorResult<Reply, Work = ()> {
     /// The producer ID and epoch, if the records are transactional. They then take effect when the
     /// transaction commits.
     pub transaction: Option<ProducerIdAndEpoch>,
+    /// Records that take effect at once although `records` are transactional. They are appended
+    /// first, as a batch of their own.
+    pub non_transactional_records: Vec<Record>,
     /// Replies to send once everything appended so far, including `records`, is durable.
     pub replies: Vec<(ReplyTo, Reply)>,
     /// Follow-up work for the coordinator runtime, which notifies the state machine on completion.
@@ -95,6 +100,7 @@ impl<Reply, Work> Default for CoordinatorResult<Reply, Work> {
         Self {
             records: Vec::new(),
             transaction: None,
+            non_transactional_records: Vec::new(),
             replies: Vec::new(),
             work: Vec::new(),
         }
@@ -140,6 +146,12 @@ pub trait CoordinatorShard: Sized + 'static {
 
     /// Returns the estimated memory usage in bytes.
     fn bytes(&self) -> u64;
+
+    /// Returns by how many bytes the memory of each owner has changed since the last call.
+    fn take_charges(&mut self) -> Charges;
+
+    /// Returns the owner that pays for what `request` allocates, if `requester` sends it.
+    fn payer(&self, request: &Self::Request, requester: Option<Owner>) -> Option<Owner>;
 
     /// Returns whether a request may write records.
     fn may_write(request: &Self::Request) -> bool;

@@ -15,7 +15,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{CoordinatorShard, Record, RecordError, ReplyTo, StepContext, Topics};
+use tailwater_coordinator::{
+    Charges, CoordinatorShard, Owner, Record, RecordError, ReplyTo, StepContext, Topics,
+};
 
 use crate::CoordinatorResult;
 use crate::config::GroupConfig;
@@ -86,29 +88,46 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.groups.bytes()
     }
 
+    fn take_charges(&mut self) -> Charges {
+        std::mem::take(&mut self.groups.ownership.charges)
+    }
+
+    fn payer(&self, request: &Request, requester: Option<Owner>) -> Option<Owner> {
+        self.groups.ownership.payer(request, requester)
+    }
+
     /// Applies a record from the log. Unknown record types are skipped, as in Kafka.
     fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError> {
-        if let Some(producer_id) = transaction {
-            return self.groups.replay_pending(record, producer_id);
-        }
-        debug_assert_eq!(
-            self.timers.len(),
-            0,
-            "replay must finish before any event is handled"
-        );
-        self.groups.replay(record)
+        let replayed = if let Some(producer_id) = transaction {
+            self.groups.replay_pending(record, producer_id)
+        } else {
+            debug_assert_eq!(
+                self.timers.len(),
+                0,
+                "replay must finish before any event is handled"
+            );
+            self.groups.replay(record)
+        };
+        self.groups.charge_without_records();
+        replayed
     }
 
     /// Applies a transaction marker, which commits or discards the producer's pending offsets.
     fn replay_txn_marker(&mut self, producer_id: i64, commits: bool) {
         self.groups.end_transaction(producer_id, commits);
+        self.groups.charge_without_records();
     }
 
     /// Starts the members' session timers after replay, for a limited number of groups so that the
     /// call stays short. Returns whether more groups remain.
     fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool {
+        // Nothing can be written before the coordinator is active.
+        let read_only = StepContext {
+            is_disk_full: true,
+            ..inputs.clone()
+        };
         let mut has_more = false;
-        let outcome = self.step(inputs, topics, |groups, step| {
+        let outcome = self.step(&read_only, topics, |groups, step| {
             has_more = groups.begin_sessions(step);
         });
         assert!(
@@ -266,6 +285,7 @@ impl GroupCoordinatorShard {
             outcome: CoordinatorResult::default(),
         };
         handle(&mut self.groups, &mut step);
+        self.groups.charge_step(&mut step);
         step.outcome
     }
 }

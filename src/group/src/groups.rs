@@ -20,10 +20,11 @@ use crate::assignment_queue::AssignmentQueue;
 use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::memory::group_bytes;
+use crate::memory::{MemoryUsage, group_bytes};
 use crate::offsets::{
     DeletionScan, OffsetKey, Offsets, Pending, ScanPosition, not_found, offset_tombstone,
 };
+use crate::ownership::Ownership;
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
@@ -52,6 +53,7 @@ pub(crate) struct Groups {
     pub(crate) offsets: Offsets,
     /// Offsets committed by open transactions.
     pub(crate) pending: Pending,
+    pub(crate) ownership: Ownership,
     pub(crate) assignments: AssignmentQueue,
     /// The timer for the next scan for expired offsets.
     pub(crate) retention_timer: Option<TimerId>,
@@ -64,13 +66,29 @@ pub(crate) struct Groups {
     /// The last group, in ID order, whose session timers have been started after loading.
     last_started_group: Option<Arc<str>>,
     /// The estimated memory usage of the groups, excluding offsets.
-    bytes: u64,
+    memory: MemoryUsage,
 }
 
 impl Groups {
     /// Returns the estimated memory usage of groups and offsets.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes + self.offsets.bytes() + self.pending.bytes()
+        let offsets = self.offsets.memory.total() + self.pending.memory.total();
+        self.memory.total() + offsets + self.ownership.bytes()
+    }
+
+    /// Returns the estimated memory usage of one group and its offsets, all of which it visits.
+    pub(crate) fn bytes_of(&self, id: &str) -> u64 {
+        let offsets = self.offsets.bytes_of_group(id) + self.pending.bytes_of_group(id);
+        self.find(id).map_or(0, Group::bytes) + offsets
+    }
+
+    /// Returns by how many bytes each group has grown since the last call.
+    pub(crate) fn take_size_changes(&mut self) -> BTreeMap<Arc<str>, i64> {
+        let mut changes = BTreeMap::new();
+        self.memory.move_changes_to(&mut changes);
+        self.offsets.memory.move_changes_to(&mut changes);
+        self.pending.memory.move_changes_to(&mut changes);
+        changes
     }
 
     /// Looks up a group by ID.
@@ -81,13 +99,13 @@ impl Groups {
     /// Modifies a group if it exists, and updates the memory accounting.
     pub(crate) fn change<R>(
         &mut self,
-        group: &str,
+        id: &str,
         change: impl FnOnce(&mut Group) -> R,
     ) -> Option<R> {
-        let group = self.by_id.get_mut(group)?;
+        let group = self.by_id.get_mut(id)?;
         let before = group.bytes();
         let result = change(group);
-        self.bytes = self.bytes - before + group.bytes();
+        self.memory.resize(id, before, group.bytes());
         Some(result)
     }
 
@@ -105,15 +123,15 @@ impl Groups {
 
     /// Inserts a group, replacing any group with the same ID.
     pub(crate) fn insert(&mut self, id: Arc<str>, group: Group) {
-        self.bytes += group.bytes();
-        let old = self.by_id.insert(id, group);
-        self.bytes -= old.map_or(0, |old| old.bytes());
+        let before = self.find(&id).map_or(0, Group::bytes);
+        self.memory.resize(&id, before, group.bytes());
+        self.by_id.insert(id, group);
     }
 
     /// Removes a group and cancels its timers. Its offsets are kept.
     pub(crate) fn remove_group(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some(mut group) = self.by_id.remove(id) {
-            self.bytes -= group.bytes();
+            self.memory.resize(id, group.bytes(), 0);
             group.cancel_timers(step);
             self.assignments.waiting.remove(id);
         }
@@ -141,17 +159,22 @@ impl Groups {
     /// Checks that the ID's length, the group limit and the memory budget allow a new group.
     pub(crate) fn check_can_create(&self, step: &Step<'_>, group: &str) -> Result<(), GroupError> {
         if group.len() > STRING_BYTES_MAX {
-            Err(GroupError::InvalidGroupId)
-        } else if self.by_id.len() >= step.config.groups_max {
-            Err(GroupError::LimitReached(format!(
-                "The coordinator has reached its limit of {} groups.",
-                self.by_id.len()
-            )))
-        } else {
-            // Reserve from a copy of the budget, because this is only a check.
-            let mut memory_budget = step.memory_budget;
-            Ok(memory_budget.reserve_new(group_bytes(group))?)
+            return Err(GroupError::InvalidGroupId);
         }
+
+        let groups_max = step.config.groups_max;
+        self.ownership
+            .check_group_count(step.inputs.payer.as_ref(), self.by_id.len(), groups_max)
+            .map_err(|rejection| {
+                GroupError::LimitReached(format!(
+                    "The coordinator has a limit of {groups_max} groups; {rejection}. Delete \
+                     unused groups."
+                ))
+            })?;
+
+        // Reserve from a copy of the budget, because this is only a check.
+        let mut memory_budget = step.memory_budget;
+        Ok(memory_budget.reserve_new(group_bytes(group))?)
     }
 
     /// Applies a record from the log.
@@ -193,6 +216,7 @@ impl Groups {
                     self.replay_group_tombstone(&group);
                 }
             }
+            (Key::Ownership { group }, value) => self.replay_ownership(&group, value.as_deref())?,
             (key, value) => self.replay_consumer(&key, value.as_deref())?,
         }
         Ok(())
@@ -245,7 +269,7 @@ impl Groups {
     /// its place.
     pub(crate) fn replay_group_tombstone(&mut self, id: &Arc<str>) {
         if let Some(old) = self.by_id.remove(id) {
-            self.bytes -= old.bytes();
+            self.memory.resize(id, old.bytes(), 0);
         }
         if self.has_offsets(id) {
             self.create_if_missing(id);
@@ -256,7 +280,7 @@ impl Groups {
     fn remove_if_unused_in_replay(&mut self, id: &str) {
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(Group::is_disposable) {
             let old = self.by_id.remove(id);
-            self.bytes -= old.map_or(0, |old| old.bytes());
+            self.memory.resize(id, old.map_or(0, |old| old.bytes()), 0);
         }
     }
 
@@ -474,6 +498,10 @@ impl Groups {
         groups
             .filter(|listed| matches(&filters.states, listed.state))
             .filter(|listed| matches(&filters.types, listed.kind))
+            .map(|listed| Listed {
+                holdings: self.ownership.holdings(&listed.group),
+                ..listed
+            })
             .collect()
     }
 
@@ -572,6 +600,7 @@ impl Groups {
                 cursor.map_or_else(SnapshotPosition::start, |cursor| cursor.position.clone());
             let snapshot_records = group
                 .snapshot_records(&position)
+                .chain(self.ownership.snapshot_record(id, &position))
                 .chain(self.offsets.snapshot_records(id, &position));
             for (position, record) in snapshot_records {
                 chunk_bytes += record.bytes();
@@ -591,7 +620,12 @@ impl Groups {
         self.pending.check_invariants();
         assert!(self.offsets.all_groups(|id| self.by_id.contains_key(id)));
         let bytes: u64 = self.by_id.values().map(Group::bytes).sum();
-        assert_eq!(bytes, self.bytes, "memory accounting of groups is wrong");
+        assert_eq!(
+            bytes,
+            self.memory.total(),
+            "memory accounting of groups is wrong"
+        );
+        self.check_accounts();
 
         let scan_timers = [self.retention_timer, self.deleted_topics_timer];
         let mut timers: Vec<TimerId> = scan_timers.into_iter().flatten().collect();

@@ -28,6 +28,7 @@ mod memory;
 mod model;
 mod modern;
 mod offsets;
+mod ownership;
 mod pattern;
 mod records;
 mod reply;
@@ -52,8 +53,8 @@ pub use offsets::{OffsetsCursor, TopicOffsets};
 pub use pattern::Matcher;
 pub use reply::{
     ClassicMember, ConsumerDescription, ConsumerHeartbeatReply, ConsumerMember, Description,
-    FetchedOffset, FetchedOffsets, JoinRejection, Joined, JoinedMember, Listed, MemberResult,
-    Reply, Synced, TopicAssignment,
+    FetchedOffset, FetchedOffsets, Holding, JoinRejection, Joined, JoinedMember, Listed,
+    MemberResult, Reply, Synced, TopicAssignment,
 };
 pub use request::{
     CommitOffsets, CommitTransaction, ConsumerHeartbeat, DeleteOffsets, FetchOffsets, Heartbeat,

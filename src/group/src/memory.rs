@@ -4,17 +4,57 @@
 //! ([`tailwater_coordinator::MemoryBudget`]). When it runs low, new groups, members and offsets are
 //! rejected first. Existing ones may grow slightly further, so that current members can still
 //! rebalance when no new members are admitted. Offsets that replace others of the same size, and
-//! records replayed from the log, are always accepted.
+//! records replayed from the log, are always accepted. `ownership` decides who pays.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tailwater_coordinator::MemoryLimitExceeded;
 
 use crate::error::GroupError;
 
 impl From<MemoryLimitExceeded> for GroupError {
-    fn from(_: MemoryLimitExceeded) -> Self {
-        GroupError::LimitReached(
-            "The coordinator has reached its memory limit for groups, members and offsets.".into(),
-        )
+    fn from(MemoryLimitExceeded(rejection): MemoryLimitExceeded) -> Self {
+        GroupError::LimitReached(format!(
+            "The coordinator has reached its memory limit for groups, members and offsets; \
+             {rejection} (in bytes). Delete unused groups, or give the broker more memory."
+        ))
+    }
+}
+
+/// The estimated memory of one kind of state, with the recent changes of each group's part.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryUsage {
+    total: u64,
+    changes: BTreeMap<Arc<str>, i64>,
+}
+
+impl MemoryUsage {
+    /// Returns the memory of all groups in bytes.
+    pub(crate) fn total(&self) -> u64 {
+        self.total
+    }
+
+    /// Records that something in `group` has changed its size from `before` to `after` bytes.
+    pub(crate) fn resize(&mut self, group: &str, before: u64, after: u64) {
+        if before == after {
+            return;
+        }
+
+        self.total = self.total - before + after;
+        let growth = after.cast_signed() - before.cast_signed();
+        if let Some(change) = self.changes.get_mut(group) {
+            *change += growth;
+        } else {
+            self.changes.insert(group.into(), growth);
+        }
+    }
+
+    /// Adds each group's growth since the last call to `changes`.
+    pub(crate) fn move_changes_to(&mut self, changes: &mut BTreeMap<Arc<str>, i64>) {
+        while let Some((group, growth)) = self.changes.pop_first() {
+            *changes.entry(group).or_default() += growth;
+        }
     }
 }
 

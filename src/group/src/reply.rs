@@ -246,6 +246,17 @@ pub struct Listed {
     pub state: &'static str,
     /// Kafka's name for the group type.
     pub kind: &'static str,
+    /// The principals to which the group is charged, its owner first. Empty if it has no owner.
+    pub holdings: Vec<Holding>,
+}
+
+/// The part of a group's memory that is charged to one principal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holding {
+    /// The principal, such as `User:alice`.
+    pub principal: Arc<str>,
+    /// The estimated memory.
+    pub bytes: u64,
 }
 
 impl Listed {

@@ -53,6 +53,21 @@ pub enum Request {
 }
 
 impl Request {
+    /// Returns the group that the request can create or make larger, if any.
+    pub(crate) fn growing_group(&self) -> Option<&str> {
+        match self {
+            Request::Join(join) => Some(&join.group),
+            Request::Sync(sync) => Some(&sync.group),
+            Request::Commit(commit) => Some(&commit.group),
+            Request::ConsumerHeartbeat(heartbeat) => Some(&heartbeat.group),
+            Request::ShareHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
+            Request::ChangeShareOffsets(group, _) => Some(group),
+            Request::ShareState(request) => Some(&request.group),
+            Request::StreamsHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
+            _ => None,
+        }
+    }
+
     /// Returns whether the request is treated as a write to the log. ConsumerGroupHeartbeat is not
     /// treated as one, because it skips its writes while the disk is full
     /// ([`tailwater_coordinator::StepContext::is_disk_full`]).

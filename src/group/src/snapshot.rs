@@ -35,6 +35,8 @@ pub(crate) enum SnapshotSection {
     Classic,
     /// The records of a share group or a streams group.
     Modern,
+    /// The principals to which the group is charged.
+    Ownership,
     /// The group's committed offsets.
     Offset,
 }

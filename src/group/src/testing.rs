@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::{
-    CoordinatorShard, MemoryBudget, Record, ReplyTo, StepContext, TopicInfo, Topics,
+    Charges, CoordinatorShard, MemoryBudget, Owner, Record, ReplyTo, StepContext, TopicInfo, Topics,
 };
 use uuid::Uuid;
 
@@ -79,6 +79,7 @@ pub(crate) fn inputs_at(now: Duration, new_id: impl Into<u128>) -> StepContext {
         now,
         wall_ms: 0,
         new_id: Uuid::from_u128(new_id.into()),
+        payer: None,
         memory_budget: MemoryBudget::UNBOUNDED,
         is_disk_full: false,
     }
@@ -95,6 +96,10 @@ pub(crate) struct Harness {
     config: Arc<GroupConfig>,
     /// The coordinator's total memory budget.
     pub(crate) budget: u64,
+    /// The sender of the following requests.
+    pub(crate) requester: Option<Owner>,
+    /// What each principal holds.
+    pub(crate) charges: Charges,
     /// Whether to simulate a full disk.
     pub(crate) is_disk_full: bool,
     request_count: u64,
@@ -132,6 +137,8 @@ impl Harness {
             replies: BTreeMap::new(),
             config,
             budget: 256 << 20,
+            requester: None,
+            charges: Charges::default(),
             is_disk_full: false,
             request_count: 0,
             steps: 0,
@@ -164,14 +171,32 @@ impl Harness {
             now: self.now,
             wall_ms: self.wall_ms(),
             new_id: Uuid::from_u128(self.steps),
+            payer: None,
             memory_budget: MemoryBudget::remaining(self.coordinator.bytes(), self.budget),
             is_disk_full: self.is_disk_full,
+        }
+    }
+
+    /// Returns the inputs for a request of `self.requester`.
+    pub(crate) fn inputs_for(&mut self, request: &Request) -> StepContext {
+        let inputs = self.inputs();
+        let payer = self.coordinator.payer(request, self.requester.clone());
+        StepContext {
+            memory_budget: inputs
+                .memory_budget
+                .for_owner(payer.as_ref(), &self.charges),
+            payer,
+            ..inputs
         }
     }
 
     /// Stores the result of a step, and checks the invariants and all three ways to rebuild the
     /// state.
     pub(crate) fn take(&mut self, outcome: CoordinatorResult) {
+        for (principal, bytes) in self.coordinator.take_charges().amounts() {
+            self.charges.add(principal, bytes);
+        }
+        self.log.extend(outcome.non_transactional_records);
         self.log.extend(outcome.records);
         self.jobs.extend(outcome.work);
         for (to, reply) in outcome.replies {
@@ -244,6 +269,7 @@ impl Harness {
         self.coordinator = self.rebuilt(records);
         self.log.truncate(records);
         self.jobs.clear();
+        self.charges = Charges::default();
         self.snapshot = PartialSnapshot {
             from: records,
             ..PartialSnapshot::default()
@@ -256,7 +282,7 @@ impl Harness {
     pub(crate) fn send(&mut self, request: Request) -> ReplyTo {
         self.request_count += 1;
         let to = ReplyTo(self.request_count);
-        let inputs = self.inputs();
+        let inputs = self.inputs_for(&request);
         let outcome = self.coordinator.handle(&inputs, &self.topics, to, request);
         self.take(outcome);
         to

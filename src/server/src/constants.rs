@@ -142,6 +142,10 @@ pub(crate) const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The number of memory waiters above which the stall timeout shrinks in proportion.
 pub(crate) const STALL_TIMEOUT_WAITERS: u32 = 8;
 
+/// How long a user waits for request or response memory before the connections of a larger holder
+/// are closed, even though they are making progress.
+pub(crate) const FAIR_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// The bytes that a peer must transfer to reset its stall timer.
 pub(crate) const SLOW_PROGRESS_BYTES: usize = 64 * 1024;
 

@@ -35,13 +35,14 @@ use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
 use crate::net::tls::{HandshakeError, Tls};
+use crate::net::unauthenticated::UnauthenticatedPool;
 use crate::observability::client_metrics::ClientMetrics;
 use crate::observability::request_errors::RequestErrors;
 use crate::observability::shard_query::ShardQueries;
-use crate::request::Session;
 use crate::request::large_responses::LargeResponses;
 use crate::request::regex_queue::RegexQueue;
 use crate::request::router::Router;
+use crate::request::{ConnectionSlot, Session};
 use crate::security::{Access, Action, Event, ListenerSecurity, SaslAuthenticator, ShardSecurity};
 
 /// The listener-specific state that a shard's server uses: advertised brokers and security
@@ -70,6 +71,7 @@ pub(crate) struct Shard {
     pub(crate) process: Rc<ProcessHandles>,
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
+    unauthenticated: Rc<UnauthenticatedPool>,
     pub(crate) errors: Rc<RequestErrors>,
     pub(crate) client_metrics: Rc<ClientMetrics>,
     /// The memory budget for responses that have not been sent yet.
@@ -110,6 +112,7 @@ impl Shard {
             process: Rc::new(config.process.clone()),
             regex_queue: Rc::new(RegexQueue::new()),
             registry: Rc::new(ConnectionRegistry::default()),
+            unauthenticated: Rc::default(),
             errors: Rc::default(),
             large_responses: Rc::new(LargeResponses::new(
                 replies.clone(),
@@ -239,11 +242,25 @@ impl Shard {
         let shard = Rc::clone(self);
         // The address is unavailable only if the client has already disconnected.
         let peer = stream.peer_addr().ok();
+        let registered = self.registry.register(peer);
+        let control = registered.control();
+
+        // The slot counts against the connection limits until the connection closes.
+        let security = &self.listener_security;
+        let has_handshake = security.sasl.is_some() || security.tls().is_some();
+        let unauthenticated = has_handshake.then(|| {
+            let address = scheduling_key(host_of(peer));
+            self.unauthenticated
+                .enter(address, &control, permit.unassigned())
+        });
+        let slot = ConnectionSlot {
+            permit,
+            unauthenticated,
+        };
+
         let connection = async move {
-            // The permit counts against the connection limits until the task ends.
-            let _permit = permit;
-            let registered = shard.registry.register(peer);
-            shard.run_connection(stream, registered.control()).await;
+            let _registered = registered;
+            shard.run_connection(stream, control, Some(slot)).await;
         };
 
         // Spawn the task under the client's address. An overloaded shard gives each address equal
@@ -274,13 +291,18 @@ impl Shard {
         control.auth_deadline.set(Some(now() + AUTH_TIMEOUT));
         let connection = async move {
             let _registered = registered;
-            shard.run_connection(stream, control).await;
+            shard.run_connection(stream, control, None).await;
         };
         tailwater_shards::spawn("peer connection", connection).detach();
     }
 
     /// Serves a connection from its TLS handshake until it closes, and logs why it closed.
-    async fn run_connection(self: &Rc<Self>, stream: Stream, control: Rc<ConnectionControl>) {
+    async fn run_connection(
+        self: &Rc<Self>,
+        stream: Stream,
+        control: Rc<ConnectionControl>,
+        slot: Option<ConnectionSlot>,
+    ) {
         let peer = control.peer();
         let (transport, principal) = match self.open_transport(stream, &control).await {
             Ok(open) => open,
@@ -306,6 +328,8 @@ impl Shard {
             Rc::clone(&control),
             access,
             SaslAuthenticator::new(Arc::clone(&self.listener_security)),
+            slot,
+            self,
         );
 
         // Accept only small frames until the client has authenticated.

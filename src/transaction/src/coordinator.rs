@@ -21,7 +21,8 @@
 //! Limits: at most [`DEFERRED_REQUESTS_MAX`] requests per transactional ID are deferred, for at
 //! most [`DEFER_TIMEOUT`]. Others fail with `CONCURRENT_TRANSACTIONS`, and their clients retry. The
 //! number of IDs is limited by memory, and an ID expires when it has been unused for
-//! `transactional.id.expiration.ms`.
+//! `transactional.id.expiration.ms`. An ID's memory is charged to its *owner*, the principal that
+//! last initialized it.
 //!
 //! A *step* is one call from the broker's coordinator runtime. It does no I/O: `inputs` has the
 //! time, and `outcome` collects the records to append, the replies to send once those are durable,
@@ -33,7 +34,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{ReplyTo, StepContext, TimerId, Timers};
+use tailwater_coordinator::{Charges, Owner, ReplyTo, StepContext, TimerId, Timers};
 use tailwater_record::TxnMarker;
 
 use crate::error::TransactionError;
@@ -122,7 +123,33 @@ pub struct TransactionCoordinatorShard {
     expiry_timer: Option<TimerId>,
     /// The position of the current scan over all transactional IDs.
     scan_position: ScanPosition,
+    memory: MemoryUsage,
+}
+
+/// The estimated memory of all transactional IDs, and the owners' part in it.
+#[derive(Debug, Default)]
+struct MemoryUsage {
     bytes: u64,
+    /// The changes of the owners' memory that the broker has not taken yet.
+    charges: Charges,
+}
+
+impl MemoryUsage {
+    fn charge(&mut self, id: &str, metadata: &TransactionMetadata) {
+        let bytes = estimated_bytes(id, metadata);
+        self.bytes += bytes;
+        if let Some(owner) = &metadata.owner {
+            self.charges.resize(&owner.principal, 0, bytes);
+        }
+    }
+
+    fn release(&mut self, id: &str, metadata: &TransactionMetadata) {
+        let bytes = estimated_bytes(id, metadata);
+        self.bytes -= bytes;
+        if let Some(owner) = &metadata.owner {
+            self.charges.resize(&owner.principal, bytes, 0);
+        }
+    }
 }
 
 /// Returns the estimated memory usage of a transactional ID in bytes.
@@ -134,7 +161,9 @@ pub(crate) fn estimated_bytes(id: &str, metadata: &TransactionMetadata) -> u64 {
     let topics = metadata.partitions.iter();
     let topic_bytes =
         topics.map(|(topic, indexes)| TOPIC_BYTES + topic.len() + PARTITION_BYTES * indexes.len());
-    (ID_BYTES + 2 * id.len() + topic_bytes.sum::<usize>()) as u64
+    let owner = metadata.owner.as_ref();
+    let owner_bytes = owner.map_or(0, |owner| owner.principal.len());
+    (ID_BYTES + 2 * id.len() + owner_bytes + topic_bytes.sum::<usize>()) as u64
 }
 
 /// Checks that the producer ID and epoch are the current ones for a transactional ID.
@@ -153,6 +182,11 @@ pub(crate) fn check_producer(
 }
 
 impl TransactionCoordinatorShard {
+    /// Returns the owner to which a transactional ID is charged.
+    pub fn owner(&self, id: &str) -> Option<&Owner> {
+        self.ids.get(id)?.metadata.owner.as_ref()
+    }
+
     /// Modifies a transactional ID's metadata, updates the memory accounting and emits a record.
     pub(crate) fn change<R>(
         &mut self,
@@ -161,24 +195,24 @@ impl TransactionCoordinatorShard {
         change: impl FnOnce(&mut TransactionMetadata) -> R,
     ) -> Option<R> {
         let entry = self.ids.get_mut(id)?;
-        let before = estimated_bytes(id, &entry.metadata);
+        self.memory.release(id, &entry.metadata);
         let result = change(&mut entry.metadata);
-        self.bytes = self.bytes - before + estimated_bytes(id, &entry.metadata);
+        self.memory.charge(id, &entry.metadata);
         outcome.records.push(records::record(id, &entry.metadata));
         Some(result)
     }
 
     /// Inserts or replaces a transactional ID.
     pub(crate) fn insert(&mut self, id: &Arc<str>, entry: TxnEntry) {
-        self.bytes += estimated_bytes(id, &entry.metadata);
+        self.memory.charge(id, &entry.metadata);
         if let Some(old) = self.ids.insert(id.clone(), entry) {
-            self.bytes -= estimated_bytes(id, &old.metadata);
+            self.memory.release(id, &old.metadata);
         }
     }
 
     fn remove(&mut self, id: &str) {
         if let Some(old) = self.ids.remove(id) {
-            self.bytes -= estimated_bytes(id, &old.metadata);
+            self.memory.release(id, &old.metadata);
             for timer in old.timeout_timer.into_iter().chain(old.defer_timer) {
                 self.timers.cancel(timer);
             }
@@ -263,7 +297,12 @@ impl TransactionCoordinatorShard {
         let Some(entry) = self.ids.get_mut(id) else {
             return;
         };
-        if entry.deferred.len() >= DEFERRED_REQUESTS_MAX {
+
+        // A deferred request resumes at the expense of the ID's owner, so the request of a principal
+        // that takes the ID over cannot wait here.
+        let is_takeover =
+            matches!(request, Request::Init(_)) && inputs.payer != entry.metadata.owner;
+        if is_takeover || entry.deferred.len() >= DEFERRED_REQUESTS_MAX {
             outcome.replies.push((to, concurrent_txn_reply(&request)));
             return;
         }
@@ -413,7 +452,8 @@ impl TransactionCoordinatorShard {
     }
 
     /// Completes a transaction after its markers have been written to all partitions, and resumes
-    /// deferred requests. Call it once per [`TxnMarkerRequest`], on the instance that emitted it.
+    /// deferred requests. Call it once per [`TxnMarkerRequest`], on the instance that emitted it,
+    /// with the ID's [owner](Self::owner) as the payer.
     pub fn ended(&mut self, inputs: &StepContext, id: &Arc<str>) -> CoordinatorResult {
         let mut outcome = CoordinatorResult::default();
         let is_ending = |entry: &TxnEntry| entry.metadata.state.is_ending();
@@ -460,6 +500,8 @@ impl TransactionCoordinatorShard {
                 id: id.clone(),
                 producer_id: entry.metadata.producer_id,
                 state: entry.metadata.state,
+                owner: entry.metadata.owner.clone().map(|owner| owner.principal),
+                bytes: estimated_bytes(id, &entry.metadata),
             })
             .collect()
     }

@@ -36,8 +36,20 @@ impl TransactionCoordinatorShard {
             return Some(self.create(outcome, inputs, init));
         };
         let metadata = &entry.metadata;
-        if !is_owner(metadata, init.expected) {
+        if !may_initialize(metadata, init.expected) {
             return Some(Err(TransactionError::ProducerFenced));
+        }
+
+        // A principal that takes the ID over needs room for it. Otherwise two users could fill the
+        // budget, with one of them creating IDs and the other relieving the first of them.
+        let previous = metadata.owner.as_ref().map(|owner| &owner.principal);
+        if let Some(payer) = &inputs.payer
+            && previous != Some(&payer.principal)
+        {
+            let mut memory_budget = inputs.memory_budget;
+            if let Err(error) = memory_budget.reserve_growth(estimated_bytes(&init.id, metadata)) {
+                return Some(Err(error.into()));
+            }
         }
 
         // Abort the open transaction first. The abort bumps the epoch, which fences the previous
@@ -69,6 +81,7 @@ impl TransactionCoordinatorShard {
         };
         self.change(outcome, &init.id, |metadata| {
             metadata.begin(next, init.timeout_ms, inputs.wall_ms);
+            metadata.owner.clone_from(&inputs.payer);
         });
         Some(Ok(ProducerIdAndEpoch::new(next.producer_id, next.epoch)))
     }
@@ -80,7 +93,10 @@ impl TransactionCoordinatorShard {
         inputs: &StepContext,
         init: &Init,
     ) -> Result<ProducerIdAndEpoch, TransactionError> {
-        let metadata = TransactionMetadata::new(init.new_producer_id, init.timeout_ms);
+        let metadata = TransactionMetadata {
+            owner: inputs.payer.clone(),
+            ..TransactionMetadata::new(init.new_producer_id, init.timeout_ms)
+        };
         let mut memory_budget = inputs.memory_budget;
         memory_budget.reserve_new(estimated_bytes(&init.id, &metadata))?;
 
@@ -100,7 +116,7 @@ impl TransactionCoordinatorShard {
 /// Returns whether the requester may use the transactional ID. A new producer (`None`) always may.
 /// A recovering one must have the current producer ID, or the previous ID if it retries a request
 /// that exhausted the epochs.
-fn is_owner(metadata: &TransactionMetadata, expected: Option<ProducerIdAndEpoch>) -> bool {
+fn may_initialize(metadata: &TransactionMetadata, expected: Option<ProducerIdAndEpoch>) -> bool {
     expected.is_none_or(|producer| {
         producer.id == metadata.producer_id
             || (producer.id == metadata.previous_id

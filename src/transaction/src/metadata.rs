@@ -5,7 +5,7 @@
 //! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
 //! the markers are written. After each, it writes the whole metadata to its log.
 
-use tailwater_coordinator::ProducerIdAndEpoch;
+use tailwater_coordinator::{Owner, ProducerIdAndEpoch};
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::request::{AddPartitions, Partitions};
@@ -104,6 +104,8 @@ pub(crate) struct TransactionMetadata {
     pub(crate) updated_ms: i64,
     /// The `transaction.version` of the client that caused the last transition.
     pub(crate) version: i16,
+    /// The principal of the current producer, to which the transactional ID is charged.
+    pub(crate) owner: Option<Owner>,
 }
 
 impl TransactionMetadata {
@@ -121,6 +123,7 @@ impl TransactionMetadata {
             started_ms: -1,
             updated_ms: -1,
             version: 0,
+            owner: None,
         }
     }
 

@@ -156,6 +156,10 @@ pub struct Listed {
     pub producer_id: i64,
     /// The transaction state.
     pub state: State,
+    /// The principal to which the transactional ID is charged, if any.
+    pub owner: Option<Arc<str>>,
+    /// The estimated memory of the transactional ID.
+    pub bytes: u64,
 }
 
 /// A request to the broker to write a commit or abort marker to each partition of a transaction,

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{
-    CoordinatorShard, MemoryBudget, ProducerIdAndEpoch, Record, ReplyTo, StepContext, TopicInfo,
-    Topics,
+    Charges, CoordinatorShard, MemoryBudget, Owner, ProducerIdAndEpoch, Record, ReplyTo,
+    StepContext, TopicInfo, Topics,
 };
+use tailwater_fair_share::Priority;
 use uuid::Uuid;
 
 use crate::coordinator::CoordinatorResult;
@@ -19,6 +20,8 @@ use crate::{
     Reply, Request, State, TransactionConfig, TransactionCoordinatorShard, TransactionError,
     TxnMarkerRequest,
 };
+
+mod ownership;
 
 struct NoTopics;
 
@@ -44,6 +47,12 @@ struct Harness {
     ids: i64,
     /// The amount by which the wall clock has been set back, in milliseconds.
     behind_ms: i64,
+    /// The sender of the following requests.
+    requester: Option<Owner>,
+    /// The coordinator's total memory budget.
+    budget: u64,
+    /// What each principal holds.
+    charges: Charges,
 }
 
 const MINUTE_MS: i32 = 60_000;
@@ -75,6 +84,9 @@ impl Harness {
             request_id: 0,
             ids: 100,
             behind_ms: 0,
+            requester: None,
+            budget: u64::MAX,
+            charges: Charges::default(),
         };
         let outcome = harness.coordinator.loaded(&harness.inputs(), &NoTopics);
         harness.take(outcome);
@@ -89,12 +101,27 @@ impl Harness {
             wall_ms: 1_700_000_000_000 + i64::try_from(self.now.as_millis()).unwrap()
                 - self.behind_ms,
             new_id: Uuid::nil(),
-            memory_budget: MemoryBudget::UNBOUNDED,
+            payer: None,
+            memory_budget: MemoryBudget::remaining(self.coordinator.bytes(), self.budget),
             is_disk_full: false,
         }
     }
 
+    fn inputs_paid_by(&self, payer: Option<Owner>) -> StepContext {
+        let inputs = self.inputs();
+        StepContext {
+            memory_budget: inputs
+                .memory_budget
+                .for_owner(payer.as_ref(), &self.charges),
+            payer,
+            ..inputs
+        }
+    }
+
     fn take(&mut self, outcome: CoordinatorResult) {
+        for (principal, bytes) in self.coordinator.take_charges().amounts() {
+            self.charges.add(principal, bytes);
+        }
         self.log.extend(outcome.records);
         self.work.extend(outcome.work);
         for (to, reply) in outcome.replies {
@@ -121,6 +148,7 @@ impl Harness {
         self.now += Duration::from_millis(1);
         self.coordinator = self.rebuilt();
         self.work.clear();
+        self.charges = Charges::default();
         let outcome = self.coordinator.loaded(&self.inputs(), &NoTopics);
         self.take(outcome);
     }
@@ -128,9 +156,9 @@ impl Harness {
     fn send(&mut self, request: Request) -> u64 {
         self.request_id += 1;
         let to = ReplyTo(self.request_id);
-        let outcome = self
-            .coordinator
-            .handle(&self.inputs(), &NoTopics, to, request);
+        let payer = self.coordinator.payer(&request, self.requester.clone());
+        let inputs = self.inputs_paid_by(payer);
+        let outcome = self.coordinator.handle(&inputs, &NoTopics, to, request);
         self.take(outcome);
         self.request_id
     }
@@ -207,7 +235,7 @@ impl Harness {
     /// Simulates writing the markers of the latest decision.
     fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
-        let inputs = self.inputs();
+        let inputs = self.inputs_paid_by(self.coordinator.owner(&work.id).cloned());
         let outcome = self.coordinator.ended(&inputs, &work.id);
         self.take(outcome);
         work

@@ -32,6 +32,7 @@ mod flexible;
 pub mod forwarding;
 pub mod frame;
 pub mod header;
+pub mod holdings;
 pub mod markers;
 pub mod newest;
 mod offsets;

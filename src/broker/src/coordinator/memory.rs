@@ -1,15 +1,16 @@
 //! The memory budget shared by all group and transaction coordinators of a shard.
 //!
 //! This module only does the accounting. Each coordinator's state machine reports its usage through
-//! a [`MemoryReservation`], and decides for itself what to reject at the limit. Log replay ignores
-//! the limit. The memory in use is taken from the storage's *tail cache*, which holds recently
-//! appended batches and shrinks accordingly.
+//! a [`MemoryReservation`], in total and by owner, and decides for itself what to reject at the
+//! limit. Log replay ignores the limit. The memory in use is taken from the storage's *tail cache*,
+//! which holds recently appended batches and shrinks accordingly.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::MemoryBudget;
+use tailwater_coordinator::{Charges, CoordinatorShard, MemoryBudget, Owner};
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::Storage;
 
@@ -24,6 +25,8 @@ pub(crate) struct CoordinatorMemory {
     storage: Storage,
     bytes: Cell<u64>,
     bytes_max: Cell<u64>,
+    /// The part of `bytes` that each principal holds.
+    by_owner: RefCell<Charges>,
     last_warning: Cell<Option<Instant>>,
 }
 
@@ -33,6 +36,7 @@ impl CoordinatorMemory {
             storage,
             bytes: Cell::new(0),
             bytes_max: Cell::new(BYTES_DEFAULT),
+            by_owner: RefCell::default(),
             last_warning: Cell::new(None),
         })
     }
@@ -46,9 +50,13 @@ impl CoordinatorMemory {
         self.bytes.get()
     }
 
-    /// Returns the memory left for a state machine that may grow until total usage reaches
-    /// 1/`divisor` of the limit.
-    pub(crate) fn room(&self, divisor: u64) -> MemoryBudget {
+    /// Returns the memory that is left for `payer`.
+    pub(crate) fn room_for(&self, payer: Option<&Owner>) -> MemoryBudget {
+        self.room_below(1).for_owner(payer, &self.by_owner.borrow())
+    }
+
+    /// Returns the memory that is left until total usage reaches 1/`divisor` of the limit.
+    pub(crate) fn room_below(&self, divisor: u64) -> MemoryBudget {
         MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / divisor)
     }
 
@@ -69,8 +77,8 @@ impl CoordinatorMemory {
             .lend(usize::try_from(bytes).unwrap_or(usize::MAX));
     }
 
-    /// Counts a request rejected at the memory limit and logs a rate-limited warning.
-    pub(crate) fn record_rejection(&self) {
+    /// Counts a request of `payer` that was rejected at the limit, and logs a rate-limited warning.
+    pub(crate) fn record_rejection(&self, payer: Option<&Owner>) {
         count(Counter::RejectedCoordinatorMemory);
 
         let last_warning = self.last_warning.get();
@@ -81,11 +89,17 @@ impl CoordinatorMemory {
 
         let bytes = self.bytes.get();
         let bytes_max = self.bytes_max.get();
+        let by_owner = self.by_owner.borrow();
+        let largest = by_owner.amounts().max_by_key(|(_, bytes)| *bytes);
         tracing::warn!(
             bytes,
             bytes_max,
+            principal = payer.map(|payer| &*payer.principal),
+            principal_bytes = payer.map(|payer| by_owner.held_by(&payer.principal)),
+            largest_owner = largest.map(|(principal, _)| &**principal),
+            largest_owner_bytes = largest.map(|(_, bytes)| bytes),
             "coordinator memory limit reached; rejecting new groups, members, offsets and \
-             transactional IDs"
+             transactional IDs of the largest owners; see `tailwater users usage`"
         );
     }
 }
@@ -94,6 +108,8 @@ impl CoordinatorMemory {
 pub(crate) struct MemoryReservation {
     memory: Rc<CoordinatorMemory>,
     bytes: Cell<u64>,
+    /// The part of `bytes` that each principal holds.
+    by_owner: RefCell<Charges>,
 }
 
 impl MemoryReservation {
@@ -101,6 +117,7 @@ impl MemoryReservation {
         Self {
             memory,
             bytes: Cell::new(0),
+            by_owner: RefCell::default(),
         }
     }
 
@@ -112,15 +129,37 @@ impl MemoryReservation {
         self.bytes.get()
     }
 
-    /// Records the state machine's current usage.
+    /// Records the current usage in total.
     pub(crate) fn set(&self, bytes: u64) {
         let old_bytes = self.bytes.replace(bytes);
         self.memory.resize_reservation(old_bytes, bytes);
+    }
+
+    /// Records the current usage of a state machine, in total and by owner.
+    pub(crate) fn follow(&self, machine: &mut impl CoordinatorShard) {
+        self.set(machine.bytes());
+        for (principal, bytes) in machine.take_charges().amounts() {
+            self.charge(principal, bytes);
+        }
+    }
+
+    /// Records that `principal` holds `bytes` more of the usage, or less if `bytes` is negative.
+    pub(crate) fn charge(&self, principal: &Arc<str>, bytes: i64) {
+        self.by_owner.borrow_mut().add(principal, bytes);
+        self.memory.by_owner.borrow_mut().add(principal, bytes);
+    }
+
+    /// Releases all memory, for all owners.
+    pub(crate) fn clear(&self) {
+        self.set(0);
+        for (principal, bytes) in self.by_owner.take().amounts() {
+            self.memory.by_owner.borrow_mut().add(principal, -bytes);
+        }
     }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.set(0);
+        self.clear();
     }
 }

@@ -73,8 +73,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     const TOPIC: &'static InternalTopic;
     /// The coordinator kind's name in log messages.
     const NAME: &'static str;
-    /// State machines of this kind may grow while all coordinators together use less than
-    /// 1/`MEMORY_DIVISOR` of the budget.
+    /// State of this kind that has no owner may grow while all coordinators together use less than
+    /// 1/`MEMORY_DIVISOR` of the budget. State with an owner is limited by the owner's share.
     const MEMORY_DIVISOR: u64 = 1;
 
     /// Returns this shard's coordinators of this kind.

@@ -23,7 +23,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, join_all, select};
-use tailwater_coordinator::{CoordinatorError, CoordinatorShard};
+use tailwater_coordinator::{CoordinatorError, CoordinatorShard, Owner};
 use tailwater_metadata::NO_LEADER;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
@@ -43,6 +43,19 @@ use crate::routing::Routing;
 struct AddressedRequest<M: CoordinatorShard> {
     partition: i32,
     request: M::Request,
+    /// The principal that has sent the request. `None` is the cluster itself.
+    requester: Option<Owner>,
+}
+
+impl<M: CoordinatorShard> AddressedRequest<M> {
+    /// Addresses a request that is charged to no principal.
+    fn new(partition: i32, request: M::Request) -> Self {
+        Self {
+            partition,
+            request,
+            requester: None,
+        }
+    }
 }
 
 /// Where the coordinator of a group or transactional ID runs on this broker.
@@ -81,9 +94,14 @@ pub(crate) async fn call_one<M: CoordinatorKind>(
     routing: Routing,
     id: &str,
     request: M::Request,
+    requester: Option<Owner>,
 ) -> ReplyResult<M::Reply> {
     let CoordinatorLocation { partition, owner } = route_to_coordinator::<M>(broker, routing, id)?;
-    let request = AddressedRequest::<M> { partition, request };
+    let request = AddressedRequest::<M> {
+        partition,
+        request,
+        requester,
+    };
     let handle = async move |broker: &Rc<BrokerShard>| finish(begin(broker, request)).await;
     broker.invoke_on(owner, CallKind::Client, handle).await?
 }
@@ -100,7 +118,7 @@ pub(crate) async fn call_each<M: CoordinatorKind>(
     let routed = requests.map(|(id, request)| {
         let CoordinatorLocation { partition, owner } =
             route_to_coordinator::<M>(broker, routing, &id)?;
-        Ok((owner, AddressedRequest::<M> { partition, request }))
+        Ok((owner, AddressedRequest::<M>::new(partition, request)))
     });
     scatter_gather(routed, async |owner, requests| {
         let budget = budget.clone();
@@ -170,10 +188,15 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     routing: Routing,
     id: &str,
     request: M::Request,
+    requester: Option<Owner>,
     on_received: impl FnOnce(),
 ) -> ReplyResult<M::Reply> {
     let CoordinatorLocation { partition, owner } = route_to_coordinator::<M>(broker, routing, id)?;
-    let request = AddressedRequest { partition, request };
+    let request = AddressedRequest {
+        partition,
+        request,
+        requester,
+    };
 
     // A request to a local coordinator needs no mesh credit, so it waits in place.
     if owner == broker.shard {
@@ -211,7 +234,7 @@ pub(crate) async fn call_local<M: CoordinatorKind>(
     request: M::Request,
     skips_wait: impl FnOnce(&Partition) -> bool,
 ) -> ReplyResult<M::Reply> {
-    let wait = begin::<M>(broker, AddressedRequest { partition, request })?;
+    let wait = begin::<M>(broker, AddressedRequest::new(partition, request))?;
     let completed = wait.slot.completed().await;
     if skips_wait(wait.runtime.partition()) {
         completed.result
@@ -334,7 +357,10 @@ where
     let mut waits = Vec::new();
     for partition in partitions {
         let request = request.clone();
-        waits.push(begin::<M>(broker, AddressedRequest { partition, request }));
+        waits.push(begin::<M>(
+            broker,
+            AddressedRequest::new(partition, request),
+        ));
         yield_now().await;
     }
 
@@ -439,20 +465,20 @@ impl<M: CoordinatorKind> Drop for LocalWaitGuard<M> {
 /// Submits a request to a local coordinator. Requests are handled in the order of these calls.
 fn begin<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
-    AddressedRequest { partition, request }: AddressedRequest<M>,
+    addressed: AddressedRequest<M>,
 ) -> Result<LocalWaitGuard<M>, CoordinatorError> {
     if broker.is_stopping() {
         return Err(CoordinatorError::NotAvailable);
     }
 
     let runtime = M::coordinators(broker)
-        .find(partition)
+        .find(addressed.partition)
         .ok_or(CoordinatorError::NotCoordinator)?;
 
     let Submitted {
         submission,
         step_ok,
-    } = runtime.submit(request, &*broker.image());
+    } = runtime.submit(addressed.request, addressed.requester, &*broker.image());
     Coordinators::after_step(broker, &runtime, step_ok);
     match submission {
         Submission::Rejected(error) => Err(error),

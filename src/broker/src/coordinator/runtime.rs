@@ -31,7 +31,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_coordinator::{
-    CoordinatorError, CoordinatorResult, ProducerIdAndEpoch, Record, ReplyTo, StepContext, Topics,
+    CoordinatorError, CoordinatorResult, Owner, ProducerIdAndEpoch, Record, ReplyTo, StepContext,
+    Topics,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Acks, Partition, PartitionError};
@@ -279,7 +280,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Records a failed load. Requests are rejected until a retry succeeds.
     pub(super) fn note_failed_load(&self) {
         count(Counter::CoordinatorLoadFailures);
-        self.reservation.set(0);
+        self.reservation.clear();
         if let Phase::Loading { failed } = &mut *self.state.borrow_mut() {
             *failed = true;
         }
@@ -287,7 +288,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Runs one slice of a state machine's post-load preparation. Returns whether more remains.
     pub(super) fn prepare(&self, machine: &mut M, topics: &dyn Topics) -> bool {
-        machine.prepare(&self.step_context(), topics)
+        machine.prepare(&self.step_context(None), topics)
     }
 
     /// Records the memory usage of a state machine that is being loaded.
@@ -300,12 +301,17 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Closes the coordinator and fails pending requests with NOT_COORDINATOR.
     pub(crate) fn close(&self) {
         *self.state.borrow_mut() = Phase::Closed;
-        self.reservation.set(0);
+        self.reservation.clear();
         self.waiting.fail_all(CoordinatorError::NotCoordinator);
     }
 
-    /// Submits a request.
-    pub(crate) fn submit(&self, request: M::Request, topics: &dyn Topics) -> Submitted<M::Reply> {
+    /// Submits a request of `requester`.
+    pub(crate) fn submit(
+        &self,
+        request: M::Request,
+        requester: Option<Owner>,
+        topics: &dyn Topics,
+    ) -> Submitted<M::Reply> {
         // A request that runs no step leaves the state machine intact.
         let without_step = |submission: Submission<M::Reply>| Submitted {
             submission,
@@ -337,8 +343,10 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             waiting: &self.waiting,
             request_id,
         };
-        let step_ok = self
-            .step(|machine, context| machine.handle(context, topics, ReplyTo(request_id), request));
+        let payer = self.inspect(|machine| machine.payer(&request, requester));
+        let step_ok = self.step_paid_by(payer.flatten(), |machine, context| {
+            machine.handle(context, topics, ReplyTo(request_id), request)
+        });
         std::mem::forget(guard);
         Submitted {
             submission: Submission::Accepted(request_id, slot),
@@ -385,7 +393,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
             let is_committed = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
             machine.replay_txn_marker(producer_id, is_committed);
-            self.reservation.set(machine.bytes());
+            self.reservation.follow(&mut **machine);
         }
     }
 
@@ -395,12 +403,17 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     }
 
     /// Returns the clocks, limits and randomness for one step.
-    fn step_context(&self) -> StepContext {
+    fn step_context(&self, payer: Option<Owner>) -> StepContext {
         let memory = self.reservation.memory();
+        let memory_budget = match &payer {
+            Some(payer) => memory.room_for(Some(payer)),
+            None => memory.room_below(M::MEMORY_DIVISOR),
+        };
         StepContext {
             log_end: self.partition.log_end(),
             leader_epoch: self.leader_epoch,
-            memory_budget: memory.room(M::MEMORY_DIVISOR),
+            payer,
+            memory_budget,
             is_disk_full: self.is_write_blocked(),
             now: since_start(now()),
             wall_ms: wall_clock_ms(),
@@ -428,6 +441,15 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         &self,
         event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
     ) -> bool {
+        self.step_paid_by(None, event)
+    }
+
+    /// Like [`Self::step`], but charges what the step allocates to `payer`.
+    pub(crate) fn step_paid_by(
+        &self,
+        payer: Option<Owner>,
+        event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
+    ) -> bool {
         // The leader epoch may just have ended. Complete the closing, so that the event is
         // ignored below.
         if self.is_closed() {
@@ -435,13 +457,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
 
         // Pass the event to the state machine.
+        let context = self.step_context(payer);
         let outcome = {
             let mut state = self.state.borrow_mut();
             let Phase::Serving(machine) = &mut *state else {
                 return true;
             };
-            let outcome = event(machine, &self.step_context());
-            self.reservation.set(machine.bytes());
+            let outcome = event(machine, &context);
+            self.reservation.follow(&mut **machine);
             outcome
         };
 
@@ -451,9 +474,10 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             outcome.records,
             drop_group_records::<M>,
         );
-        if !records.is_empty()
-            && let Err(error) = self.append_all(records, outcome.transaction)
-        {
+        let appended = self
+            .append_all(outcome.non_transactional_records, None)
+            .and_then(|()| self.append_all(records, outcome.transaction));
+        if let Err(error) = appended {
             self.discard_state(&error, outcome.replies);
             return false;
         }
@@ -470,7 +494,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
         for (to, reply) in outcome.replies {
             if M::is_at_limit(&reply) {
-                self.reservation.memory().record_rejection();
+                self.reservation
+                    .memory()
+                    .record_rejection(context.payer.as_ref());
             }
             let end_offset = if is_acked_early {
                 None
@@ -532,7 +558,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             "failed to append coordinator records; reloading state"
         );
         *self.state.borrow_mut() = Phase::Loading { failed: false };
-        self.reservation.set(0);
+        self.reservation.clear();
 
         // Fail the requests that the failed step replied to, and then all others. A request that
         // can never be written gets a non-retriable error.

@@ -324,10 +324,11 @@ impl FetchParams {
 
 /// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose
 /// session is on another shard is forwarded there if `routing` allows; otherwise its session is not
-/// found.
+/// found. A new session belongs to `principal`, which is known only if ACLs are enforced.
 pub(crate) async fn fetch(
     broker: &Rc<BrokerShard>,
     routing: Routing,
+    principal: Option<&Arc<str>>,
     mut request: FetchRequest,
     lags: &dyn Fn() -> bool,
 ) -> (FetchOutcome, Option<ResponseReservation>) {
@@ -337,7 +338,7 @@ pub(crate) async fn fetch(
         && session_shard != broker.shard
         && routing.covers(broker.shard, session_shard)
     {
-        return forward(broker, session_shard, request, lags).await;
+        return forward(broker, session_shard, principal.cloned(), request, lags).await;
     }
 
     // Resolve the partitions to read.
@@ -356,7 +357,7 @@ pub(crate) async fn fetch(
     work.spend(partition_count).await;
 
     // Read, waiting for records if there are too few.
-    let memory = broker.fetches.memory();
+    let memory = broker.fetches.memory().for_principal(principal);
     let (results, reservation) =
         read_until_complete(broker, scope.partitions(), &params, &memory, lags).await;
     work.spend(partition_count).await;
@@ -366,7 +367,7 @@ pub(crate) async fn fetch(
     let outcome = FetchOutcome {
         error: None,
         partitions: build_response(broker, scope.partitions(), &params, results, changes_only),
-        session_id: scope.close(broker, request.uses_topic_ids),
+        session_id: scope.close(broker, principal, request.uses_topic_ids),
         cross_shard_time: params.cross_shard_time.get(),
     };
     (outcome, reservation)
@@ -381,6 +382,7 @@ pub(crate) async fn fetch(
 async fn forward(
     broker: &Rc<BrokerShard>,
     session_shard: ShardId,
+    principal: Option<Arc<str>>,
     request: FetchRequest,
     lags: &dyn Fn() -> bool,
 ) -> (FetchOutcome, Option<ResponseReservation>) {
@@ -395,7 +397,14 @@ async fn forward(
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {
         let started = now();
-        let (outcome, reservation) = fetch(broker, Routing::AnyShard, request, &|| false).await;
+        let (outcome, reservation) = fetch(
+            broker,
+            Routing::AnyShard,
+            principal.as_ref(),
+            request,
+            &|| false,
+        )
+        .await;
         let reserved = reservation.map(|reservation| reservation.bytes());
         (outcome, reserved, now() - started)
     };

@@ -22,7 +22,6 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use tailwater_codec::messages::{ShareFetchRequest, ShareGap};
@@ -35,11 +34,11 @@ use tailwater_storage::TopicPartition;
 
 use super::partition::SharePartition;
 use super::{ShareError, ShareKey};
-use crate::Parts;
 use crate::broker::BrokerShard;
 use crate::coordinator::since_start;
 use crate::fetch::{ReadOutcome, read_as_leader};
 use crate::metrics::Traffic;
+use crate::{BrokerError, Owner, Parts};
 
 /// The most bytes that one read takes from a partition. The next fetch reads again what this fetch
 /// does not acquire.
@@ -75,7 +74,8 @@ pub(super) fn new_acquisition(
 /// for the larger buffers that the records are slices of.
 pub(super) struct AcquireRequest {
     pub(super) key: ShareKey,
-    pub(super) principal: Arc<str>,
+    /// The principal to charge if the share partition has to be opened.
+    pub(super) requester: Option<Owner>,
     /// Whether the session has just added the partition.
     pub(super) is_added: bool,
     /// The signal with which the partition wakes the session.
@@ -189,7 +189,7 @@ pub(super) async fn acquire(
     broker: &Rc<BrokerShard>,
     request: AcquireRequest,
 ) -> Result<Acquired, ShareError> {
-    let share = SharePartition::open(broker, &request.key, &request.principal)?;
+    let share = SharePartition::open(broker, &request.key, request.requester.as_ref())?;
     let holder = request.fetch.holder;
     let mut result = Acquired {
         fetch: request.fetch,
@@ -224,6 +224,15 @@ pub(super) async fn acquire(
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };
+
+    // Each acquisition can add a range to the window. Without memory for that, hand out records only
+    // while none are locked.
+    if !share.memory.may_grow() && share.window.borrow().next_deadline().is_some() {
+        let reason =
+            "The memory for share groups is short. Acknowledge the acquired records first.";
+        return Err(BrokerError::MemoryFull(reason.to_owned()).into());
+    }
+
     // Only the gateways for other protocols waive the limit on delivery attempts. Their users
     // cannot set the group's isolation level, and must not see aborted records.
     let isolation = if result.fetch.waives_limit {

@@ -28,7 +28,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::CoordinatorError;
+use tailwater_coordinator::{CoordinatorError, Owner};
+use tailwater_fair_share::{FairBudget, Priority};
 use tailwater_group::{DeliveryRules, GroupError};
 use tailwater_metadata::MetadataImage;
 use tailwater_metadata::config::{DEAD_LETTER_TOPIC_CONFIG, ResourceKind};
@@ -117,8 +118,8 @@ impl ShareKey {
 /// The state of a shard's share partitions and sessions.
 pub(crate) struct Shares {
     partitions: RefCell<BTreeMap<ShareKey, Rc<SharePartition>>>,
-    /// What each principal uses on this shard.
-    usage: RefCell<BTreeMap<Arc<str>, Rc<Usage>>>,
+    /// The number of each principal's sessions on this shard. Only memory limits their total.
+    session_counts: RefCell<FairBudget<Arc<str>>>,
     /// The sequence number of this shard's latest read or write of a share partition's stored
     /// state.
     sequence: Cell<i64>,
@@ -139,7 +140,7 @@ impl Shares {
     pub(crate) fn new() -> Self {
         Self {
             partitions: RefCell::default(),
-            usage: RefCell::default(),
+            session_counts: RefCell::new(FairBudget::new(usize::MAX)),
             sequence: Cell::new(0),
             bytes: Rc::default(),
             gaps: Cell::new(0),
@@ -167,62 +168,62 @@ impl Shares {
     }
 }
 
-/// The sessions and memory that one principal has on a shard. A share partition counts for the
-/// principal that opened it.
-#[derive(Default)]
-struct Usage {
-    sessions: Cell<usize>,
-    bytes: Cell<u64>,
-}
-
-/// The memory of a session or a share partition, released on drop.
+/// The memory of a session or a share partition, released on drop. A share partition is charged to
+/// the principal that opened it.
 struct ShareMemory {
     reservation: MemoryReservation,
     /// The shard's [`Shares::bytes`].
     total: Rc<Cell<u64>>,
-    usage: Rc<Usage>,
+    owner: Option<Owner>,
 }
 
 impl ShareMemory {
-    fn new(broker: &BrokerShard, principal: &Arc<str>) -> Self {
-        let mut all = broker.shares.usage.borrow_mut();
-
-        // Before adding a principal, forget the principals that no longer have anything.
-        if !all.contains_key(principal) {
-            all.retain(|_, usage| Rc::strong_count(usage) > 1);
-        }
-
+    fn new(broker: &BrokerShard, owner: Option<Owner>) -> Self {
         Self {
             reservation: MemoryReservation::new(broker.coordinator_memory.clone()),
             total: broker.shares.bytes.clone(),
-            usage: all.entry(principal.clone()).or_default().clone(),
+            owner,
         }
     }
 
-    /// Records the current size in the shard's total, the principal's usage and the coordinators'
-    /// budget.
+    /// Records the current size in the shard's total and in the coordinators' budget.
     fn set(&self, bytes: usize) {
         let old_bytes = self.reservation.bytes();
         let new_bytes = bytes as u64;
         self.total.update(|total| total - old_bytes + new_bytes);
-        self.usage.bytes.update(|used| used - old_bytes + new_bytes);
         self.reservation.set(new_bytes);
+        if let Some(owner) = &self.owner {
+            let growth = new_bytes.cast_signed() - old_bytes.cast_signed();
+            self.reservation.charge(&owner.principal, growth);
+        }
     }
 
-    /// Checks that there is room for a new allocation of `bytes`.
+    /// Checks that the owner has room for a new allocation of `bytes`.
     ///
-    /// Share groups must not crowd out the other coordinators, nor one principal the others. The
-    /// free memory must therefore also cover what all share groups use, plus what this principal
-    /// uses. For example, if share groups use 10 MiB and this principal 4 MiB of that, the
-    /// allocation needs 14 MiB of free memory besides its own size.
+    /// Without an owner, no share keeps share groups from crowding out the other coordinators. The
+    /// free memory must then also cover what all share groups use.
     fn check_room(&self, bytes: usize) -> Result<(), GroupError> {
         let memory = self.reservation.memory();
-        let needed = self.total.get() + self.usage.bytes.get() + bytes as u64;
-        // The divisor 1 selects the coordinators' whole budget.
-        memory.room(1).reserve_new(needed).map_err(|_| {
-            memory.record_rejection();
-            GroupError::ShareSessionLimitReached
-        })
+        let owner = self.owner.as_ref();
+        let margin = if owner.is_some() { 0 } else { self.total.get() };
+        memory
+            .room_for(owner)
+            .reserve_new(margin + bytes as u64)
+            .map_err(|_| {
+                memory.record_rejection(owner);
+                GroupError::ShareSessionLimitReached
+            })
+    }
+
+    /// Returns whether a share partition may grow. Every member of the group can cause that, so
+    /// even an administrator's share partition does not grow into the reserve.
+    fn may_grow(&self) -> bool {
+        let payer = self.owner.clone().map(|owner| Owner {
+            priority: Priority::Normal,
+            ..owner
+        });
+        let mut room = self.reservation.memory().room_for(payer.as_ref());
+        room.reserve_growth(1).is_ok()
     }
 }
 

@@ -30,7 +30,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_codec::messages::AcknowledgementBatch;
@@ -52,7 +51,7 @@ use super::{
 use crate::broker::BrokerShard;
 use crate::coordinator::since_start;
 use crate::offsets::OffsetQuery;
-use crate::{Broker, BrokerError};
+use crate::{Broker, BrokerError, Owner};
 
 /// The longest wait of a request for a commit, which covers a coordinator's failover.
 pub(super) const COMMIT_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -118,7 +117,7 @@ impl SharePartition {
     pub(super) fn open(
         broker: &Rc<BrokerShard>,
         key: &ShareKey,
-        principal: &Arc<str>,
+        requester: Option<&Owner>,
     ) -> Result<Rc<Self>, ShareError> {
         if let Some(found) = broker.shares.find(key) {
             return Ok(found);
@@ -128,7 +127,7 @@ impl SharePartition {
             Ok(log) if log.is_leader() && !broker.is_stopping() => log,
             _ => return Err(BrokerError::NotLeaderOrFollower.into()),
         };
-        let memory = ShareMemory::new(broker, principal);
+        let memory = ShareMemory::new(broker, requester.cloned());
         memory
             .check_room(PARTITION_BYTES)
             .map_err(|error| BrokerError::MemoryFull(error.to_string()))?;
@@ -350,8 +349,7 @@ impl SharePartition {
                 }
                 _ => true,
             };
-            let growth_bytes_left = || broker.coordinator_memory.room(1).old;
-            if may_split && growth_bytes_left() == 0 {
+            if may_split && !self.memory.may_grow() {
                 return Err(GroupError::CoordinatorNotAvailable);
             }
 

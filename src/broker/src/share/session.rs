@@ -277,14 +277,14 @@ impl ShareSession {
         principal: &Arc<str>,
     ) -> Result<Box<Self>, GroupError> {
         let shard = &broker.inner;
-        let memory = ShareMemory::new(&broker.inner, principal);
+        let memory = ShareMemory::new(shard, broker.requester());
         memory.check_room(SESSION_BYTES)?;
-        if memory.usage.sessions.get() >= shard.settings().number("group.share.max.share.sessions")
-        {
+        let mut counts = shard.shares.session_counts.borrow_mut();
+        if counts.held_by(principal) >= shard.settings().number("group.share.max.share.sessions") {
             return Err(GroupError::ShareSessionLimitReached);
         }
 
-        memory.usage.sessions.update(|sessions| sessions + 1);
+        counts.charge(principal, 1);
         memory.set(SESSION_BYTES);
         Ok(Box::new(Self {
             broker: broker.clone(),
@@ -363,7 +363,7 @@ impl ShareSession {
     /// Returns the shard that owns a partition, if the partition exists and this connection may
     /// read it.
     fn route(&self, tp: TopicPartition, authorize: Authorize<'_>) -> Result<ShardId, ShareError> {
-        let Broker { inner, routing } = &self.broker;
+        let Broker { inner, routing, .. } = &self.broker;
         topic_with_partition(&inner.image(), authorize(tp.topic), tp.partition)?;
 
         let owner = inner.owner(tp);
@@ -452,7 +452,10 @@ impl ShareSession {
     ) {
         let broker = self.broker.inner.clone();
         let deadline = now() + max_wait;
-        let memory = broker.fetches.memory();
+        let memory = broker
+            .fetches
+            .memory()
+            .for_principal(self.broker.principal());
         let bytes_max = (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max);
         let mut needed_bytes = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
@@ -567,7 +570,7 @@ impl ShareSession {
             let has_no_records_yet = retained_bytes == 0;
             let part = AcquireRequest {
                 key: ShareKey::new(&self.group, tp),
-                principal: self.principal.clone(),
+                requester: self.broker.requester(),
                 is_added: self.newly_added.remove(&slot),
                 marker: self.signals.marker(slot),
                 as_of,
@@ -681,7 +684,8 @@ impl ShareSession {
 
 impl Drop for ShareSession {
     fn drop(&mut self) {
-        self.memory.usage.sessions.update(|sessions| sessions - 1);
+        let counts = &self.broker.inner.shares.session_counts;
+        counts.borrow_mut().release(&self.principal, 1);
         if !self.slots.is_empty() && !self.broker.inner.is_stopping() {
             spawn("share session end", self.detach()).detach();
         }

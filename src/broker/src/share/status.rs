@@ -39,8 +39,8 @@ pub(super) fn of_leader(
 ) -> Result<PeerResult, ShareError> {
     if kind == peer::RESUME {
         // Opening the share partition loads its state and writes its dead letters. No client is
-        // behind this, so the memory counts for the empty principal.
-        super::partition::SharePartition::open(broker, key, &Arc::default())?;
+        // behind this, so the memory has no owner.
+        super::partition::SharePartition::open(broker, key, None)?;
     } else if kind == peer::REFRESH
         && let Some(share) = broker.shares.find(key)
     {

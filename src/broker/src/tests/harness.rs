@@ -445,6 +445,7 @@ impl Shared {
             let broker = Broker {
                 inner: broker,
                 routing: Routing::AnyShard,
+                requester: None,
             };
             broker.check_invariants();
         }

@@ -183,6 +183,7 @@ async fn call_coordinator(
             Routing::AnyShard,
             id,
             request,
+            None,
             || {},
         )
         .await?;

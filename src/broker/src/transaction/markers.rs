@@ -128,7 +128,10 @@ pub(super) fn write_markers(
             sleep(backoff.next_delay()).await;
         }
         if !is_obsolete() {
-            let step_ok = runtime.step(|machine, context| machine.ended(context, &request.id));
+            let owner = runtime.inspect(|machine| machine.owner(&request.id).cloned());
+            let step_ok = runtime.step_paid_by(owner.flatten(), |machine, context| {
+                machine.ended(context, &request.id)
+            });
             Coordinators::after_step(&broker, &runtime, step_ok);
         }
     })

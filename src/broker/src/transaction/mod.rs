@@ -62,7 +62,7 @@ impl CoordinatorKind for TransactionCoordinatorShard {
     };
     const NAME: &'static str = "transactions";
     // Transactional IDs are kept for days after their last use, so leave half of the budget for
-    // groups.
+    // groups where there are no owners to share it.
     const MEMORY_DIVISOR: u64 = 2;
 
     fn coordinators(broker: &BrokerShard) -> &Coordinators<Self> {
@@ -287,15 +287,23 @@ impl Broker {
         id: &str,
         request: Request,
     ) -> Result<Reply, CoordinatorError> {
-        call_parked::<TransactionCoordinatorShard>(&self.inner, self.routing, id, request, || {})
-            .await
+        call_parked::<TransactionCoordinatorShard>(
+            &self.inner,
+            self.routing,
+            id,
+            request,
+            self.requester(),
+            || {},
+        )
+        .await
     }
 
     /// Describes one transactional id.
     pub async fn describe_transaction(&self, id: Arc<str>) -> TxnResult<Described> {
         let request = Request::Describe(id.clone());
         described(
-            call_one::<TransactionCoordinatorShard>(&self.inner, self.routing, &id, request).await,
+            call_one::<TransactionCoordinatorShard>(&self.inner, self.routing, &id, request, None)
+                .await,
         )
     }
 

@@ -20,6 +20,7 @@ impl ClassicGroup {
     pub(crate) fn listed(&self) -> Listed {
         Listed {
             group: self.id.clone(),
+            holdings: Vec::new(),
             protocol_type: self.protocol_type.clone().unwrap_or_else(|| Arc::from("")),
             state: self.state.name(),
             kind: "classic",

@@ -119,6 +119,7 @@ impl ConsumerGroup {
     pub(crate) fn listed(&self) -> Listed {
         Listed {
             group: self.id.clone(),
+            holdings: Vec::new(),
             protocol_type: Arc::from("consumer"),
             state: self.state(),
             kind: "consumer",

@@ -119,6 +119,7 @@ pub(crate) trait ModernGroup: Any + Debug + Send {
         let Membership { kind, store, .. } = self.base();
         Listed {
             group: store.group.clone(),
+            holdings: Vec::new(),
             protocol_type: (*kind).into(),
             state: self.state(),
             kind,

@@ -121,7 +121,7 @@ impl Groups {
             topic: id,
         };
 
-        self.reserve_memory(step, &commit.group, topic, offset.partition, &value)?;
+        self.reserve_memory(step, commit, topic, offset.partition, &value)?;
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.create_if_missing(&commit.group);
 
@@ -148,27 +148,34 @@ impl Groups {
     }
 
     /// Reserves memory for an offset. Replacing an existing offset needs no extra memory unless its
-    /// metadata grows, so groups can keep committing at the memory limit.
+    /// metadata grows, so groups can keep committing at the memory limit. A transactional offset
+    /// does, because it is kept beside the existing offset until the transaction ends.
     fn reserve_memory(
         &self,
         step: &mut Step<'_>,
-        group: &str,
-        topic: &str,
+        commit: &CommitOffsets,
+        topic: &Arc<str>,
         partition: i32,
         value: &OffsetValue,
     ) -> Result<(), GroupError> {
+        let group = &commit.group;
+        let pending_bytes = commit.transaction.map_or(0, |transaction| {
+            let key = OffsetKey::new(group, topic, partition);
+            self.pending.growth(transaction.producer_id, &key, value)
+        });
+
         let reserved = match self.offsets.find(group, topic, partition) {
             Some(before) => {
                 let more = super::bytes_of(value).saturating_sub(super::bytes_of(before));
-                step.memory_budget.reserve_growth(more)
+                step.memory_budget.reserve_growth(more.max(pending_bytes))
             }
             None => {
                 let new_group_bytes = match self.find(group) {
                     Some(_) => 0,
                     None => group_bytes(group),
                 };
-                let more = new_group_bytes + self.offsets.growth(group, topic, value);
-                step.memory_budget.reserve_new(more)
+                let more = self.offsets.growth(group, topic, value).max(pending_bytes);
+                step.memory_budget.reserve_new(new_group_bytes + more)
             }
         };
         reserved.map_err(|full| GroupError::from(full).for_commit())

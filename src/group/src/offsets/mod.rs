@@ -20,7 +20,7 @@ pub(crate) use pending::{OffsetKey, Pending};
 
 use tailwater_coordinator::Record;
 
-use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, OFFSET_BYTES, TOPIC_BYTES};
+use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, MemoryUsage, OFFSET_BYTES, TOPIC_BYTES};
 use crate::records::{Key, OffsetValue};
 use crate::snapshot::{SnapshotPosition, SnapshotSection};
 
@@ -35,8 +35,7 @@ pub(crate) type ByTopic = BTreeMap<Arc<str>, ByPartition>;
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     by_group: BTreeMap<Arc<str>, ByTopic>,
-    /// The estimated memory usage.
-    bytes: u64,
+    pub(crate) memory: MemoryUsage,
 }
 
 /// Returns the estimated memory usage of one offset.
@@ -68,9 +67,16 @@ pub(crate) fn offset_tombstone(group: &Arc<str>, topic: &Arc<str>, partition: i3
 }
 
 impl Offsets {
-    /// Returns the estimated memory usage in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns the estimated memory usage of a group's offsets.
+    pub(crate) fn bytes_of_group(&self, group: &str) -> u64 {
+        let Some(topics) = self.of(group) else {
+            return 0;
+        };
+        let mut bytes = committed_bytes(group);
+        for (topic, partitions) in topics {
+            bytes += topic_bytes(topic) + partitions.values().map(bytes_of).sum::<u64>();
+        }
+        bytes
     }
 
     /// Returns a group's offsets.
@@ -96,13 +102,14 @@ impl Offsets {
         partition: i32,
         value: OffsetValue,
     ) {
-        self.bytes += self.growth(group, topic, &value);
+        let added = self.growth(group, topic, &value);
         let topics = self.by_group.entry(group.clone()).or_default();
         let old = topics
             .entry(topic.clone())
             .or_default()
             .insert(partition, value);
-        self.bytes -= old.as_ref().map_or(0, bytes_of);
+        let replaced = old.as_ref().map_or(0, bytes_of);
+        self.memory.resize(group, replaced, added);
     }
 
     /// Returns the estimated memory for an offset, including any new group or topic entry.
@@ -125,27 +132,24 @@ impl Offsets {
         };
 
         let old = partitions.remove(&partition);
-        self.bytes -= old.as_ref().map_or(0, bytes_of);
+        let mut freed = old.as_ref().map_or(0, bytes_of);
         if partitions.is_empty() {
             topics.remove(topic);
-            self.bytes -= topic_bytes(topic);
+            freed += topic_bytes(topic);
         }
         if topics.is_empty() {
             self.by_group.remove(group);
-            self.bytes -= committed_bytes(group);
+            freed += committed_bytes(group);
         }
+        self.memory.resize(group, freed, 0);
     }
 
     /// Removes all offsets of a group and emits their tombstones.
     pub(crate) fn remove_all(&mut self, group: &Arc<str>, records: &mut Vec<Record>) {
-        let Some(topics) = self.by_group.remove(group) else {
-            return;
-        };
-        self.bytes -= committed_bytes(group);
-        for (topic, partitions) in topics {
-            self.bytes -= topic_bytes(&topic);
-            for (partition, value) in partitions {
-                self.bytes -= bytes_of(&value);
+        let freed = self.bytes_of_group(group);
+        self.memory.resize(group, freed, 0);
+        for (topic, partitions) in self.by_group.remove(group).unwrap_or_default() {
+            for partition in partitions.into_keys() {
                 records.push(key(group, &topic, partition).tombstone());
             }
         }
@@ -189,17 +193,17 @@ impl Offsets {
         let mut bytes = 0;
         for (group, topics) in &self.by_group {
             assert!(!topics.is_empty(), "offset map has an empty group entry");
-            bytes += committed_bytes(group);
-            for (topic, partitions) in topics {
-                assert!(
-                    !partitions.is_empty(),
-                    "offset map has an empty topic entry"
-                );
-                bytes += topic_bytes(topic);
-                bytes += partitions.values().map(bytes_of).sum::<u64>();
-            }
+            assert!(
+                topics.values().all(|partitions| !partitions.is_empty()),
+                "offset map has an empty topic entry"
+            );
+            bytes += self.bytes_of_group(group);
         }
-        assert_eq!(bytes, self.bytes, "memory accounting of offsets is wrong");
+        assert_eq!(
+            bytes,
+            self.memory.total(),
+            "memory accounting of offsets is wrong"
+        );
     }
 }
 

@@ -16,6 +16,7 @@ use tailwater_coordinator::Topics;
 
 use super::expire::is_of_deleted_topic;
 use super::{bytes_of, topic_bytes};
+use crate::memory::MemoryUsage;
 use crate::records::OffsetValue;
 
 /// The partition that an offset is committed for, with its group. Keys sort in the order of their
@@ -28,7 +29,7 @@ pub(crate) struct OffsetKey {
 }
 
 impl OffsetKey {
-    fn new(group: &Arc<str>, topic: &Arc<str>, partition: i32) -> Self {
+    pub(super) fn new(group: &Arc<str>, topic: &Arc<str>, partition: i32) -> Self {
         Self {
             group: group.clone(),
             topic: topic.clone(),
@@ -53,18 +54,31 @@ pub(crate) struct Pending {
     by_partition: BTreeMap<OffsetKey, BTreeMap<i64, PendingOffset>>,
     by_producer: BTreeMap<i64, BTreeSet<OffsetKey>>,
     last_order: u64,
-    /// The estimated memory usage.
-    bytes: u64,
+    pub(crate) memory: MemoryUsage,
 }
 
-fn bytes(key: &OffsetKey, pending: &PendingOffset) -> u64 {
-    key.group.len() as u64 + topic_bytes(&key.topic) + bytes_of(&pending.value)
+/// Returns the estimated memory usage of one pending offset.
+fn bytes(key: &OffsetKey, value: &OffsetValue) -> u64 {
+    key.group.len() as u64 + topic_bytes(&key.topic) + bytes_of(value)
 }
 
 impl Pending {
-    /// Returns the estimated memory usage in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns the estimated memory usage of a group's pending offsets.
+    pub(crate) fn bytes_of_group(&self, group: &str) -> u64 {
+        let mut sum = 0;
+        for (key, all) in self.of_group(group) {
+            for pending in all.values() {
+                sum += bytes(key, &pending.value);
+            }
+        }
+        sum
+    }
+
+    /// Returns by how many bytes [`Pending::put`] would increase the memory usage.
+    pub(super) fn growth(&self, producer_id: i64, key: &OffsetKey, value: &OffsetValue) -> u64 {
+        let all = self.by_partition.get(key);
+        let replaced = all.and_then(|all| all.get(&producer_id));
+        bytes(key, value).saturating_sub(replaced.map_or(0, |old| bytes(key, &old.value)))
     }
 
     /// Returns whether an open transaction may still change a partition's offset. Offsets of a
@@ -101,14 +115,22 @@ impl Pending {
 
     /// Returns the partitions for which a group has pending offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&Arc<str>, i32)> {
+        self.of_group(group)
+            .map(|(key, _)| (&key.topic, key.partition))
+    }
+
+    /// Returns a group's partitions, each with its pending offsets by producer ID.
+    fn of_group(
+        &self,
+        group: &str,
+    ) -> impl Iterator<Item = (&OffsetKey, &BTreeMap<i64, PendingOffset>)> {
         let first = OffsetKey {
             group: Arc::from(group),
             topic: Arc::from(""),
             partition: i32::MIN,
         };
-        let keys = self.by_partition.range(first..).map(|(key, _)| key);
-        keys.take_while(move |key| *key.group == *group)
-            .map(|key| (&key.topic, key.partition))
+        let rest = self.by_partition.range(first..);
+        rest.take_while(move |(key, _)| *key.group == *group)
     }
 
     /// Stores a pending offset until its transaction ends.
@@ -119,13 +141,14 @@ impl Pending {
             value,
             is_superseded: false,
         };
-        self.bytes += bytes(&key, &pending);
+        self.memory
+            .resize(&key.group, 0, bytes(&key, &pending.value));
 
         let keys = self.by_producer.entry(producer_id).or_default();
         keys.insert(key.clone());
         let all = self.by_partition.entry(key.clone()).or_default();
         if let Some(old) = all.insert(producer_id, pending) {
-            self.bytes -= bytes(&key, &old);
+            self.memory.resize(&key.group, bytes(&key, &old.value), 0);
         }
     }
 
@@ -147,7 +170,7 @@ impl Pending {
     pub(crate) fn remove(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
         let key = OffsetKey::new(group, topic, partition);
         for (producer_id, pending) in self.by_partition.remove(&key).unwrap_or_default() {
-            self.bytes -= bytes(&key, &pending);
+            self.memory.resize(group, bytes(&key, &pending.value), 0);
             self.unlink_producer(producer_id, &key);
         }
     }
@@ -177,7 +200,8 @@ impl Pending {
             let Some(pending) = all.remove(&producer_id) else {
                 continue;
             };
-            self.bytes -= bytes(&key, &pending);
+            self.memory
+                .resize(&key.group, bytes(&key, &pending.value), 0);
             if all.is_empty() {
                 self.by_partition.remove(&key);
             }
@@ -201,11 +225,12 @@ impl Pending {
             assert!(!all.is_empty(), "partition entry has no pending offsets");
             for (producer_id, pending) in all {
                 assert!(self.by_producer[producer_id].contains(key));
-                sum += bytes(key, pending);
+                sum += bytes(key, &pending.value);
             }
         }
         assert_eq!(
-            sum, self.bytes,
+            sum,
+            self.memory.total(),
             "memory accounting of pending offsets is wrong"
         );
         let by_partition: usize = self.by_partition.values().map(BTreeMap::len).sum();

@@ -13,6 +13,9 @@ use tailwater_coordinator::{Record, record_buffer};
 
 use super::RecordError;
 
+/// The version of [`Key::Ownership`], which is far from the versions that Kafka assigns.
+pub(super) const OWNERSHIP_VERSION: i16 = 10_100;
+
 /// A record key. Its leading version number identifies the record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
@@ -39,6 +42,8 @@ pub(crate) enum Key {
     CurrentMember { group: Arc<str>, member: Arc<str> },
     /// Version 16: the topics that match a regular expression.
     Regex { group: Arc<str>, regex: Arc<str> },
+    /// Version 10,100: the principals to which a group of any kind is charged.
+    Ownership { group: Arc<str> },
 }
 
 impl Key {
@@ -74,6 +79,7 @@ impl Key {
                 group: string()?,
                 regex: string()?,
             },
+            OWNERSHIP_VERSION => Key::Ownership { group: string()? },
             _ => return Ok(None),
         }))
     }
@@ -92,6 +98,7 @@ impl Key {
             Key::Group { .. }
             | Key::ConsumerGroup { .. }
             | Key::ConsumerPartitions { .. }
+            | Key::Ownership { .. }
             | Key::TargetEpoch { .. } => {}
             Key::ConsumerMember { member, .. }
             | Key::TargetMember { member, .. }
@@ -112,6 +119,7 @@ impl Key {
             | Key::TargetEpoch { group }
             | Key::TargetMember { group, .. }
             | Key::CurrentMember { group, .. }
+            | Key::Ownership { group }
             | Key::Regex { group, .. } => group,
         }
     }
@@ -127,6 +135,7 @@ impl Key {
             Key::TargetMember { .. } => 7,
             Key::CurrentMember { .. } => 8,
             Key::Regex { .. } => 16,
+            Key::Ownership { .. } => OWNERSHIP_VERSION,
         }
     }
 

@@ -9,6 +9,7 @@
 mod classic;
 mod consumer;
 mod key;
+mod ownership;
 
 pub(crate) use classic::{GroupValue, MemberValue, OffsetValue};
 pub(crate) use consumer::{
@@ -16,6 +17,7 @@ pub(crate) use consumer::{
     RegexValue, TargetEpochValue, TargetMemberValue,
 };
 pub(crate) use key::Key;
+pub(crate) use ownership::OwnershipValue;
 
 use tailwater_codec::DecodeError;
 use tailwater_codec::kafka::Reader;

@@ -156,6 +156,7 @@ fn reencode(key: &Key, value: &[u8]) -> Bytes {
         Key::TargetMember { .. } => TargetMemberValue::decode(value).unwrap().encode(),
         Key::CurrentMember { .. } => CurrentValue::decode(value).unwrap().encode(),
         Key::Regex { .. } => RegexValue::decode(value).unwrap().encode(),
+        Key::Ownership { .. } => OwnershipValue::decode(value).unwrap().encode(),
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn handle(
     // The access scope is a digest of the client's topic permissions. The coordinator shares the
     // matches of a regular expression only between members with the same scope.
     heartbeat.access_scope = authorizer.topic_scope();
-    let result = match send(shard, heartbeat.clone()).await {
+    let result = match send(shard, context, heartbeat.clone()).await {
         Err(GroupError::UnresolvedRegex(regex)) => {
             Box::pin(resolve_and_send(shard, context, heartbeat, regex)).await
         }
@@ -57,11 +57,13 @@ pub(crate) async fn handle(
 /// Sends a heartbeat to the group's coordinator.
 async fn send(
     shard: &Shard,
+    context: &RequestContext,
     heartbeat: ConsumerHeartbeat,
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
     let group = heartbeat.group.clone();
     let request = Request::ConsumerHeartbeat(heartbeat);
-    match shard.broker.call_group_coordinator(group, request).await? {
+    let broker = context.charging_broker(shard);
+    match broker.call_group_coordinator(group, request).await? {
         Reply::ConsumerHeartbeat(result) => result,
         other => unexpected_response(&other),
     }
@@ -96,7 +98,7 @@ async fn resolve_and_send(
 
     // Free the slot in the queue of regular expressions before waiting for the coordinator.
     drop(pattern);
-    send(shard, heartbeat).await
+    send(shard, context, heartbeat).await
 }
 
 fn from_request(

@@ -98,7 +98,8 @@ pub(crate) async fn handle(
     let acl_version = context.authorizer(shard).version();
 
     work.spend(request.partitions.len() + denied.len()).await;
-    let (mut outcome, reservation) = shard.broker.fetch_with_reservation(request, lags).await;
+    let broker = context.charging_broker(shard);
+    let (mut outcome, reservation) = broker.fetch_with_reservation(request, lags).await;
     if outcome.session_id != 0 {
         // Remember that every partition of the fetch session has been authorized at this ACL
         // version. Incremental fetches do not name the partitions again.

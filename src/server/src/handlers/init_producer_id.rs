@@ -59,8 +59,8 @@ pub(crate) async fn handle(
             let expected = has_id.then_some(current);
             let timeout_ms = request.transaction_timeout_ms;
             let id = Arc::from(&**id);
-            let initialized = shard
-                .broker
+            let initialized = context
+                .charging_broker(shard)
                 .init_transactional_id(id, timeout_ms, expected)
                 .await;
             initialized.map_err(|error| code(error, context.header.version, FENCED_FROM))

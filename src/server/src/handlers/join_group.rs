@@ -45,8 +45,8 @@ pub(crate) async fn handle(
 
     // The reply comes only when the rebalance completes, so release the request's memory as soon as
     // the coordinator has taken the request.
-    let response = shard
-        .broker
+    let response = context
+        .charging_broker(shard)
         .call_group_coordinator_parked(&group, Request::Join(join), || {
             context.admission.borrow_mut().release_request()
         })

@@ -45,8 +45,8 @@ pub(crate) async fn handle(
         members: leaving.collect_yielding().await,
     };
 
-    let reply = shard
-        .broker
+    let reply = context
+        .charging_broker(shard)
         .call_group_coordinator(group, Request::Leave(leave))
         .await;
 

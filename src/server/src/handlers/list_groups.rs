@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tailwater_fair_share::Priority;
 use tailwater_group::{ListGroups, Listed};
+use tailwater_metadata::error_code::CLUSTER_AUTHORIZATION_FAILED;
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::list_groups_response::ListedGroup;
 use tailwater_wire::messages::{GroupId, ListGroupsRequest, ListGroupsResponse};
-use tailwater_wire::{Response, StrBytes};
+use tailwater_wire::{Response, StrBytes, holdings};
 
 use super::common::text;
 use super::groups::shown;
@@ -38,7 +40,18 @@ pub(crate) async fn handle(
         lists_all || authorizer.is_allowed(Operation::Describe, ResourceType::Group, &group.group)
     };
     let visible = groups.iter().filter_yielding(is_visible).await;
-    let entries = visible.into_iter().map(listed).collect_yielding().await;
+
+    // Only an administrator may learn the names of the groups' users.
+    let shows_holdings = holdings::is_requested(&request.unknown_tagged_fields);
+    if shows_holdings && authorizer.priority() != Priority::Reserved {
+        return Response::ListGroups(response.with_error_code(CLUSTER_AUTHORIZATION_FAILED));
+    }
+    let entry = if shows_holdings {
+        listed_with_holdings
+    } else {
+        listed
+    };
+    let entries = visible.into_iter().map(entry).collect_yielding().await;
     Response::ListGroups(response.with_groups(entries))
 }
 
@@ -54,6 +67,12 @@ async fn filter(names: &[StrBytes]) -> Vec<Arc<str>> {
     };
     let distinct: BTreeSet<&str> = names.iter().map(known).collect_yielding().await;
     distinct.into_iter().map(Arc::from).collect()
+}
+
+fn listed_with_holdings(group: &Listed) -> ListedGroup {
+    let all = group.holdings.iter();
+    let fields = holdings::encode(all.map(|holding| (&*holding.principal, holding.bytes)));
+    listed(group).with_unknown_tagged_fields(fields)
 }
 
 fn listed(group: &Listed) -> ListedGroup {

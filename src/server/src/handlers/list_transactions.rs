@@ -4,14 +4,15 @@
 use std::sync::Arc;
 
 use tailwater_broker::transaction::{Filters, Listed, State};
-use tailwater_metadata::error_code::NONE;
+use tailwater_fair_share::Priority;
+use tailwater_metadata::error_code::{CLUSTER_AUTHORIZATION_FAILED, NONE};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::list_transactions_response::TransactionState;
 use tailwater_wire::messages::{
     ListTransactionsRequest, ListTransactionsResponse, ProducerId, TransactionalId,
 };
-use tailwater_wire::{Response, StrBytes};
+use tailwater_wire::{Response, StrBytes, holdings};
 
 use super::common::text;
 use crate::request::RequestContext;
@@ -70,6 +71,12 @@ async fn list(
     request: &ListTransactionsRequest,
     states: Vec<State>,
 ) -> Result<Vec<TransactionState>, i16> {
+    // Only an administrator may learn the names of the transactional IDs' users.
+    let shows_holdings = holdings::is_requested(&request.unknown_tagged_fields);
+    if shows_holdings && context.authorizer(shard).priority() != Priority::Reserved {
+        return Err(CLUSTER_AUTHORIZATION_FAILED);
+    }
+
     let principal = context.session.access.principal();
     let pattern = match pattern(request) {
         Some(pattern) => {
@@ -124,7 +131,17 @@ async fn list(
             .filter_yielding(|listed| is_visible(&listed.id))
             .await
     };
-    Ok(visible.iter().map(reply).collect_yielding().await)
+    let entry = if shows_holdings {
+        reply_with_holdings
+    } else {
+        reply
+    };
+    Ok(visible.iter().map(entry).collect_yielding().await)
+}
+
+fn reply_with_holdings(listed: &Listed) -> TransactionState {
+    let holding = listed.owner.as_deref().map(|owner| (owner, listed.bytes));
+    reply(listed).with_unknown_tagged_fields(holdings::encode(holding))
 }
 
 fn reply(listed: &Listed) -> TransactionState {

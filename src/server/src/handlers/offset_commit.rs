@@ -76,16 +76,21 @@ pub(crate) async fn handle(
     };
 
     let codes =
-        offsets.commit(async |offsets| call_coordinator(shard, version, commit(offsets)).await);
+        offsets.commit(async |offsets| call_coordinator(shard, context, commit(offsets)).await);
     response(request.topics, codes.await)
 }
 
 /// Sends the commit to the coordinator and returns an error code per offset.
-async fn call_coordinator(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
+async fn call_coordinator(
+    shard: &Shard,
+    context: &RequestContext,
+    commit: CommitOffsets,
+) -> Vec<i16> {
+    let version = context.header.version;
     let group = commit.group.clone();
     let count = commit.offsets.len();
-    let reply = shard
-        .broker
+    let reply = context
+        .charging_broker(shard)
         .call_group_coordinator(group, Request::Commit(commit))
         .await;
     let results = match reply {

@@ -46,7 +46,7 @@ pub(crate) async fn handle(
         })
         .filter_yielding(|(_, indexes)| !indexes.is_empty())
         .await;
-    let mut results = match delete(shard, &request, topics).await {
+    let mut results = match delete(shard, context, &request, topics).await {
         Ok(results) => results.into_iter(),
         Err(error) => {
             let response = OffsetDeleteResponse::default().with_error_code(error.code());
@@ -85,6 +85,7 @@ pub(crate) async fn handle(
 /// Sends the deletion to the coordinator and returns a result per partition.
 async fn delete(
     shard: &Shard,
+    context: &RequestContext,
     request: &OffsetDeleteRequest,
     topics: Vec<(Arc<str>, Vec<i32>)>,
 ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
@@ -100,7 +101,8 @@ async fn delete(
         group: group.clone(),
         topics,
     });
-    match shard.broker.call_group_coordinator(group, delete).await? {
+    let broker = context.charging_broker(shard);
+    match broker.call_group_coordinator(group, delete).await? {
         Reply::OffsetsDeleted(results) => results,
         other => unexpected_response(&other),
     }

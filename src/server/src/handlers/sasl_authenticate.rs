@@ -166,7 +166,7 @@ async fn authenticate(
                 session.fetch_authorization.set(None);
             }
 
-            session.on_authenticated();
+            session.on_authenticated(shard);
 
             // If the user is an edge site (a remote broker that forwards its records here) that is
             // over its quota, throttle this new connection too.

@@ -181,7 +181,8 @@ async fn run(
 
     // Per-user limits apply to this key: the principal, or the address of an anonymous client.
     let principal = context.session.access.limit_key();
-    Box::pin(shard.broker.share_fetch(
+    let broker = context.charging_broker(shard);
+    Box::pin(broker.share_fetch(
         &context.session.share_sessions,
         &principal,
         request,

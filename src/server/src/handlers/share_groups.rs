@@ -64,7 +64,8 @@ async fn try_heartbeat(
 
     let group = request.group_id.clone();
     let request = Request::ShareHeartbeat(identity(context), request);
-    match shard.broker.call_group_coordinator(group, request).await? {
+    let broker = context.charging_broker(shard);
+    match broker.call_group_coordinator(group, request).await? {
         Reply::ShareHeartbeat(result) => result,
         other => unexpected_response(&other),
     }
@@ -285,6 +286,7 @@ fn readable<'a>(authorizer: &'a Authorizer<'_>, name: &str) -> Result<&'a Topic,
 /// the change.
 async fn change_offsets(
     shard: &Shard,
+    context: &RequestContext,
     group: &Arc<str>,
     change: OffsetsChange,
 ) -> Result<Vec<ShareOffset>, GroupError> {
@@ -292,7 +294,7 @@ async fn change_offsets(
         return Err(GroupError::InvalidGroupId);
     }
 
-    let broker = &shard.broker;
+    let broker = context.charging_broker(shard);
     let request = Request::ChangeShareOffsets(group.clone(), change.clone());
     let reply = broker
         .call_group_coordinator(group.clone(), request)
@@ -376,7 +378,13 @@ async fn try_alter_offsets(
     });
     let topics = topics.collect_yielding().await;
 
-    change_offsets(shard, &request.group_id, OffsetsChange::Reset(offsets)).await?;
+    change_offsets(
+        shard,
+        context,
+        &request.group_id,
+        OffsetsChange::Reset(offsets),
+    )
+    .await?;
     Ok(topics)
 }
 
@@ -420,7 +428,7 @@ async fn try_delete_offsets(
     let topic_ids: Vec<Result<Uuid, GroupError>> =
         request.topics.iter().map(topic_id).collect_yielding().await;
     let change = OffsetsChange::Delete(topic_ids.iter().flatten().copied().collect());
-    let before = change_offsets(shard, &request.group_id, change).await?;
+    let before = change_offsets(shard, context, &request.group_id, change).await?;
 
     // A topic for which the group had no offsets is reported as unknown.
     let had_offsets: BTreeSet<Uuid> = before

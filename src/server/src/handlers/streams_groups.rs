@@ -94,7 +94,8 @@ async fn try_heartbeat(
 
     let group = request.group_id.clone();
     let request = Request::StreamsHeartbeat(identity(context), request);
-    let mut reply = match shard.broker.call_group_coordinator(group, request).await? {
+    let broker = context.charging_broker(shard);
+    let mut reply = match broker.call_group_coordinator(group, request).await? {
         Reply::StreamsHeartbeat(result) => *result?,
         other => unexpected_response(&other),
     };

@@ -53,8 +53,8 @@ pub(crate) async fn handle(
     // The reply may take until the leader has sent its assignment, so free the request now. The
     // callback releases the request's memory reservation once the coordinator has taken over.
     drop(request);
-    let response = shard
-        .broker
+    let response = context
+        .charging_broker(shard)
         .call_group_coordinator_parked(&group, Request::Sync(sync), || {
             context.admission.borrow_mut().release_request()
         })

@@ -90,7 +90,7 @@ pub(crate) async fn handle(
     let codes = offsets.commit(async |offsets| {
         let commit = commit(offsets);
         let count = commit.offsets.len();
-        let broker = &shard.broker;
+        let broker = context.charging_broker(shard);
         let committed = broker.commit_offsets_in_transaction(&transaction, producer, commit);
         match committed.await {
             Ok(results) => results.iter().map(code_of).collect(),

@@ -14,9 +14,13 @@
 //! [`QUEUED_PROGRESS_BYTES`]. For example, if the task waited 300 ms for the CPU and then reads 8
 //! KiB, those 300 ms do not count. If it reads a single byte, they do.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_broker::Owner;
+use tailwater_fair_share::{FairBudget, Priority};
 use tailwater_shards::{Instant, now, scheduling_delay};
 
 use crate::constants::{QUEUED_PROGRESS_BYTES, SLOW_PROGRESS_BYTES, STALL_OBSERVATION_AGE_MAX};
@@ -110,6 +114,11 @@ impl IoProgress {
         Some(stall.seen - stall.since)
     }
 
+    /// Returns whether the connection is blocked on the peer, however briefly.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.0.get().is_some()
+    }
+
     /// Returns whether the peer could have been stalled for the duration `least` by time `at`.
     fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
         let stall = self.0.get();
@@ -117,9 +126,21 @@ impl IoProgress {
     }
 }
 
+/// The bytes that each ordinary user holds in a shard's [`Pool::Parked`].
+pub(crate) type ParkedBytes = Rc<RefCell<FairBudget<Arc<str>>>>;
+
+/// Converts bytes to the units of a [`FairBudget`].
+pub(crate) fn to_units(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 /// The memory usage and I/O progress of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionUsage {
+    /// The client's principal once it has authenticated, with the priority that it had then.
+    owner: OnceCell<Owner>,
+    /// The counts to which an ordinary user's parked requests are added.
+    parked_bytes: OnceCell<ParkedBytes>,
     /// The bytes of request memory held, indexed by [`Pool`].
     held: [Cell<u64>; POOLS],
     /// Bytes held by unsent responses in each of the two response memory pools: index 0 for clients
@@ -135,16 +156,49 @@ pub(crate) struct ConnectionUsage {
 }
 
 impl ConnectionUsage {
+    /// Charges the connection's memory to `owner` from now on. Does nothing after a
+    /// re-authentication, which cannot change the principal.
+    pub(crate) fn set_owner(&self, owner: Owner, parked_bytes: &ParkedBytes) {
+        let priority = owner.priority;
+        if self.owner.set(owner).is_ok() && priority == Priority::Normal {
+            self.parked_bytes.get_or_init(|| Rc::clone(parked_bytes));
+        }
+    }
+
+    /// Returns the connection's owner, or `None` until the client has authenticated.
+    pub(crate) fn owner(&self) -> Option<&Owner> {
+        self.owner.get()
+    }
+
+    /// Returns the name of the connection's owner.
+    pub(crate) fn principal(&self) -> Option<&Arc<str>> {
+        self.owner().map(|owner| &owner.principal)
+    }
+
     /// Records that the connection holds `bytes` more in `pool`.
     pub(crate) fn add(&self, pool: Pool, bytes: u64) {
         let held = &self.held[pool as usize];
         held.set(held.get() + bytes);
+        if pool == Pool::Parked
+            && let Some(parked_bytes) = self.parked_bytes.get()
+            && let Some(principal) = self.principal()
+        {
+            parked_bytes.borrow_mut().charge(principal, to_units(bytes));
+        }
     }
 
     /// Records that the connection holds `bytes` fewer in `pool`.
     pub(crate) fn release(&self, pool: Pool, bytes: u64) {
         let held = &self.held[pool as usize];
         held.set(held.get() - bytes);
+        if pool == Pool::Parked
+            && let Some(parked_bytes) = self.parked_bytes.get()
+            && let Some(principal) = self.principal()
+        {
+            parked_bytes
+                .borrow_mut()
+                .release(principal, to_units(bytes));
+        }
     }
 
     /// Returns the bytes held in `pool`.

@@ -15,10 +15,17 @@
 //! [`SMALL_FRAME_BYTES_MAX`] bytes. A client that declares a large frame and sends little therefore
 //! costs at most that much. A client that stalls halfway through a large frame blocks only other
 //! large frames, and is evicted once there are waiters.
+//!
+//! Users share the pool for parked requests by the rule of [`tailwater_fair_share`], because a
+//! client decides how long its requests stay there. In the other pools, the slow client evictor
+//! closes connections of the largest holder when it delays another user.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
-use tailwater_broker::response_memory::MemoryWaiters;
+use tailwater_broker::Owner;
+use tailwater_broker::response_memory::{MemoryWaiters, WaitingPrincipals};
+use tailwater_fair_share::{FairBudget, Priority, Usage};
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
@@ -26,7 +33,7 @@ use crate::constants::{
     PARKED_DIVISOR, PEER_CONNECTIONS_MAX, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR,
     WORKING_BYTES_LIMIT, WORKING_BYTES_PER_PARTITION,
 };
-use crate::memory::connection_usage::ConnectionUsage;
+use crate::memory::connection_usage::{ConnectionUsage, ParkedBytes, to_units};
 
 /// A pool of request memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +68,9 @@ impl Pool {
 #[derive(Clone)]
 pub(crate) struct RequestMemory {
     budget: Budget,
+    parked_bytes: ParkedBytes,
+    /// The principals that wait for each pool.
+    waiting: Rc<[WaitingPrincipals; POOLS]>,
 }
 
 /// Returns the size of the pool for large frames, given the total request memory. No frame can be
@@ -88,9 +98,7 @@ impl RequestMemory {
             Semaphore::new(parked),
             Semaphore::smallest_first(working_bytes),
         ];
-        Self {
-            budget: Budget::new(pools),
-        }
+        Self::of_pools(pools)
     }
 
     /// Creates the memory for requests from other nodes: `bytes` for large frames and parked
@@ -106,9 +114,22 @@ impl RequestMemory {
             Semaphore::new(bytes / 2),
             Semaphore::smallest_first(working_bytes),
         ];
+        Self::of_pools(pools)
+    }
+
+    fn of_pools(pools: [Semaphore; POOLS]) -> Self {
+        let budget = Budget::new(pools);
+        let parked_bytes_max = to_units(budget.total(Pool::Parked as usize));
         Self {
-            budget: Budget::new(pools),
+            budget,
+            parked_bytes: Rc::new(RefCell::new(FairBudget::new(parked_bytes_max))),
+            waiting: Rc::default(),
         }
+    }
+
+    /// Charges the requests of a connection that has authenticated to `owner`.
+    pub(crate) fn assign(&self, usage: &ConnectionUsage, owner: Owner) {
+        usage.set_owner(owner, &self.parked_bytes);
     }
 
     /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
@@ -127,9 +148,15 @@ impl RequestMemory {
             return charge;
         }
 
+        self.wait_for(Pool::of(bytes), bytes as u64, usage).await
+    }
+
+    /// Queues for `bytes` of a pool that does not have them now.
+    async fn wait_for(&self, pool: Pool, bytes: u64, usage: &Rc<ConnectionUsage>) -> Charge {
         count(Counter::BackpressureRequestMemory);
-        let pool = Pool::of(bytes);
-        let permit = self.budget.take(pool as usize, bytes as u64).await;
+        let waiting = self.waiting_principals(pool);
+        let _entry = usage.principal().map(|principal| waiting.enter(principal));
+        let permit = self.budget.take(pool as usize, bytes).await;
         Charge::new(pool, permit, usage)
     }
 
@@ -147,14 +174,10 @@ impl RequestMemory {
     pub(crate) async fn charge_working(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
         let pool = Pool::Working as usize;
         let bytes = self.budget.total(pool).min(bytes as u64);
-        let permit = match self.budget.try_take(pool, bytes) {
-            Some(permit) => permit,
-            None => {
-                count(Counter::BackpressureRequestMemory);
-                self.budget.take(pool, bytes).await
-            }
-        };
-        Charge::new(Pool::Working, permit, usage)
+        match self.budget.try_take(pool, bytes) {
+            Some(permit) => Charge::new(Pool::Working, permit, usage),
+            None => self.wait_for(Pool::Working, bytes, usage).await,
+        }
     }
 
     /// Returns whether a connection may read `bytes` beyond the end of its current frame. That is
@@ -178,7 +201,7 @@ impl RequestMemory {
     }
 
     /// Moves a memory reservation to the long-poll pool, so that a request of unknown duration does
-    /// not block other requests. Returns `false` if that pool is full.
+    /// not block other requests. Returns `false` if that pool, or the user's share of it, is full.
     pub(crate) fn park(&self, charge: &mut Charge) -> bool {
         let bytes = match charge.pool {
             // Keep a quarter of the working memory: a waiting fetch holds only its partition list,
@@ -187,7 +210,20 @@ impl RequestMemory {
             _ => charge.bytes(),
         };
 
-        let Some(permit) = self.budget.try_take(Pool::Parked as usize, bytes) else {
+        let pool = Pool::Parked as usize;
+        if let Some(owner) = charge.usage.owner()
+            && owner.priority == Priority::Normal
+        {
+            let usage = Usage {
+                total: to_units(self.budget.total(pool) - self.budget.free(pool)),
+                ..self.parked_bytes.borrow().usage(&owner.principal)
+            };
+            if usage.check(to_units(bytes), owner.priority).is_err() {
+                return false;
+            }
+        }
+
+        let Some(permit) = self.budget.try_take(pool, bytes) else {
             return false;
         };
         *charge = Charge::new(Pool::Parked, permit, &charge.usage);
@@ -206,6 +242,11 @@ impl RequestMemory {
             requests: self.budget.waiters(pool),
             bytes: self.budget.wanted(pool),
         }
+    }
+
+    /// Returns the principals that wait for `pool`.
+    pub(crate) fn waiting_principals(&self, pool: Pool) -> &WaitingPrincipals {
+        &self.waiting[pool as usize]
     }
 
     /// Returns the free bytes in all pools.
@@ -306,6 +347,37 @@ mod tests {
             drop((held, parks, next));
             assert_eq!(memory.available(), 8 * MIB as u64);
             assert_eq!(usage.held(Pool::Small) + usage.held(Pool::Large), 0);
+        });
+    }
+
+    #[test]
+    fn parked_requests_of_greedy_users_leave_room_for_others() {
+        Simulation::new(4).run(async {
+            let memory = RequestMemory::new(8 * MIB as u64);
+            let fill = |principal: &str, priority| {
+                let usage = Rc::<ConnectionUsage>::default();
+                let principal = principal.into();
+                memory.assign(
+                    &usage,
+                    Owner {
+                        principal,
+                        priority,
+                    },
+                );
+                let park = || {
+                    let mut charge = memory.try_charge(512, &usage)?;
+                    memory.park(&mut charge).then_some(charge)
+                };
+                std::iter::from_fn(park).collect::<Vec<Charge>>()
+            };
+
+            let parked = ["a", "b", "c", "d", "newcomer"].map(|user| fill(user, Priority::Normal));
+            assert!(parked.iter().all(|charges| !charges.is_empty()));
+            assert!(fill("a", Priority::Normal).is_empty());
+            assert!(fill("admin", Priority::Reserved).len() >= 64);
+
+            drop(parked);
+            assert_eq!(memory.parked_bytes.borrow().total(), 0);
         });
     }
 

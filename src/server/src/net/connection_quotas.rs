@@ -5,13 +5,18 @@
 //! each accepted socket, it calls `limit_rate` and then `admit`, which returns a
 //! [`ConnectionPermit`]. The permit moves with the socket to the shard that serves it. Dropping the
 //! permit there decrements the counts, which is why they are atomic.
+//!
+//! Who a client is becomes known only later, on the shard that serves it. That shard then charges
+//! the permit to the client's principal ([`ConnectionPermit::assign`]), by the rule of
+//! [`tailwater_fair_share`]. Until then the connection is in the pool of `unauthenticated`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tailwater_fair_share::{FairBudget, Priority, Rejection};
 use tailwater_security::Bucket;
 use tailwater_shards::{Counter, ShardId, now};
 
@@ -30,17 +35,23 @@ pub(crate) enum ConnectionRejected {
     AddressFull(usize),
     #[error("the client address exceeds its quota of {0} new connections per second")]
     AddressTooFast(f64),
+    #[error("max.connections: {0}")]
+    PrincipalFull(Rejection),
 }
 
 impl ConnectionRejected {
     /// Returns the counter for this kind of rejection.
     pub(crate) fn counter(self) -> Counter {
         match self {
-            Self::Full(_) => Counter::RejectedMaxConnections,
+            Self::Full(_) | Self::PrincipalFull(_) => Counter::RejectedMaxConnections,
             Self::AddressFull(_) | Self::AddressTooFast(_) => Counter::RejectedMaxConnectionsPerIp,
         }
     }
 }
+
+/// The authenticated connections of each principal. Shards take the lock only when a connection
+/// opens or closes.
+type PrincipalConnections = Arc<Mutex<FairBudget<Arc<str>>>>;
 
 /// One connection's entry in the connection counts, released on drop.
 #[derive(Debug)]
@@ -48,10 +59,49 @@ pub(crate) struct ConnectionPermit {
     total: Arc<AtomicUsize>,
     of_shard: Arc<AtomicUsize>,
     of_address: Arc<AtomicUsize>,
+    by_principal: PrincipalConnections,
+    /// The principal that is charged for the connection, once it has authenticated.
+    principal: Option<Arc<str>>,
+}
+
+impl ConnectionPermit {
+    /// Charges the connection to the principal that has authenticated on it. Does nothing after a
+    /// re-authentication, which cannot change the principal.
+    ///
+    /// # Errors
+    /// The principal has its share of the connections; the connection must be closed.
+    pub(crate) fn assign(
+        &mut self,
+        principal: &Arc<str>,
+        priority: Priority,
+    ) -> Result<(), ConnectionRejected> {
+        if self.principal.is_none() {
+            self.lock()
+                .try_charge(principal, 1, priority)
+                .map_err(ConnectionRejected::PrincipalFull)?;
+            self.principal = Some(Arc::clone(principal));
+        }
+        Ok(())
+    }
+
+    /// Returns the part of `max.connections` that authenticated connections leave free.
+    pub(crate) fn unassigned(&self) -> usize {
+        let by_principal = self.lock();
+        by_principal.limit().saturating_sub(by_principal.total())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, FairBudget<Arc<str>>> {
+        self.by_principal
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
+        if let Some(principal) = &self.principal {
+            self.lock().release(principal, 1);
+        }
         self.total.fetch_sub(1, Ordering::Relaxed);
         self.of_shard.fetch_sub(1, Ordering::Relaxed);
         self.of_address.fetch_sub(1, Ordering::Relaxed);
@@ -82,6 +132,7 @@ pub(crate) struct ConnectionQuotas {
     total: Arc<AtomicUsize>,
     shards: Vec<Arc<AtomicUsize>>,
     addresses: BTreeMap<IpAddr, AddressState>,
+    by_principal: PrincipalConnections,
     rate_bucket: Bucket,
 }
 
@@ -93,6 +144,7 @@ impl ConnectionQuotas {
             total: Arc::default(),
             shards: (0..shards).map(|_| Arc::default()).collect(),
             addresses: BTreeMap::new(),
+            by_principal: Arc::new(Mutex::new(FairBudget::new(limits.connections_max))),
             rate_bucket: Bucket::default(),
         }
     }
@@ -179,6 +231,8 @@ impl ConnectionQuotas {
             total: Arc::clone(&self.total),
             of_shard: Arc::clone(of_shard),
             of_address: Arc::clone(of_address),
+            by_principal: Arc::clone(&self.by_principal),
+            principal: None,
         })
     }
 

@@ -11,3 +11,4 @@ pub(crate) mod listener;
 pub(crate) mod preamble;
 pub(crate) mod slow_client_evictor;
 pub(crate) mod tls;
+pub(crate) mod unauthenticated;

@@ -4,12 +4,16 @@
 //! *frame*), or for the peer to read its responses. The connection keeps its memory meanwhile.
 //!
 //! Each server thread runs [`SlowClientEvictor::watch`] as a task, which does nothing while no
-//! connection waits for memory. Once a pool has waiters, it proceeds in two steps:
+//! connection waits for memory. Once a pool has waiters, it proceeds in three steps:
 //!
 //! 1. For response memory, the connections copy their unsent bytes. That frees the WAL batches and
 //!    cache chunks that those bytes reference.
 //! 2. The connections that transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall
 //!    timeout are closed, longest stall first, until enough memory is free.
+//! 3. If a user has waited for [`FAIR_WAIT_MAX`] and another holds more than twice as much, the
+//!    largest holder's connections that wait for their peers are closed. Otherwise a user could
+//!    keep a pool for minutes, by transferring just enough not to count as stalled. Peers that have
+//!    not authenticated count as one user, and an administrator's connections are exempt.
 //!
 //! Even without memory pressure, [`close_unfinished`] closes a connection whose incomplete frame
 //! makes no progress ([`FRAME_STALL_MAX`]).
@@ -21,17 +25,19 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
 use tailwater_broker::response_memory::{MemoryWaiters, ResponseMemory};
+use tailwater_fair_share::{FairBudget, Priority};
 use tailwater_shards::{Counter, Instant, count, now, sleep, yield_now};
 
 use crate::constants::{
-    AUTH_TIMEOUT, FRAME_STALL_CHECK_INTERVAL, FRAME_STALL_MAX, STALL_CHECK_INTERVAL,
+    AUTH_TIMEOUT, FAIR_WAIT_MAX, FRAME_STALL_CHECK_INTERVAL, FRAME_STALL_MAX, STALL_CHECK_INTERVAL,
     STALL_TIMEOUT_MAX, STALL_TIMEOUT_MIN, STALL_TIMEOUT_WAITERS,
 };
-use crate::memory::connection_usage::ConnectionUsage;
+use crate::memory::connection_usage::{ConnectionUsage, to_units};
 use crate::memory::request_memory::{Pool, RequestMemory};
 use crate::net::connection::{ConnectionCommand, ConnectionControl};
 use crate::net::connection_registry::ConnectionRegistry;
@@ -86,6 +92,14 @@ impl Memory {
         }
     }
 
+    /// Returns whether a connection must wait for its peer before it can free this pool's memory.
+    fn is_blocked(self, usage: &ConnectionUsage) -> bool {
+        match self {
+            Self::Frames(_) => usage.reading.is_blocked() || usage.writing.is_blocked(),
+            Self::Replies { .. } => usage.writing.is_blocked(),
+        }
+    }
+
     fn counter(self) -> Counter {
         match self {
             Self::Frames(_) => Counter::ClosedRequestMemory,
@@ -129,6 +143,7 @@ impl SlowClientEvictor {
             // Copying may have freed enough, so count the waiters again.
             let waiters = self.waiters(memory);
             self.evict(memory, stall_timeout(waiters.requests), waiters.bytes);
+            self.evict_largest_holder(memory, waiters.bytes);
         }
         has_waiters
     }
@@ -178,6 +193,57 @@ impl SlowClientEvictor {
             freed_bytes += connection.held_bytes;
             close(&connection.control, memory.counter(), connection.duration);
         }
+    }
+
+    /// Closes connections of the user that holds the most of a pool, if it delays another user,
+    /// until `needed_bytes` are freed.
+    fn evict_largest_holder(&self, memory: Memory, needed_bytes: u64) {
+        let waiting = match memory {
+            Memory::Frames(pool) => self.requests.waiting_principals(pool),
+            Memory::Replies { lags } => self.replies.waiting_principals(lags),
+        };
+        let delayed = waiting.delayed_by(FAIR_WAIT_MAX);
+        if delayed.is_empty() {
+            return;
+        }
+
+        // Add up what each user holds. The memory of closing connections is as good as free.
+        let mut holdings = FairBudget::<Option<Arc<str>>>::new(usize::MAX);
+        let mut freed_bytes = 0;
+        self.registry.each(|control| {
+            let held_bytes = memory.held_bytes(&control.usage);
+            if control.command() == ConnectionCommand::Close {
+                freed_bytes += held_bytes;
+            } else {
+                holdings.charge(&control.usage.principal().cloned(), to_units(held_bytes));
+            }
+        });
+        let Some(largest) = holdings.largest_owner() else {
+            return;
+        };
+        let is_much_smaller = |principal: Arc<str>| {
+            holdings.held_by(&Some(principal)) < holdings.held_by(largest) / 2
+        };
+        if !delayed.into_iter().any(is_much_smaller) {
+            return;
+        }
+
+        self.registry.each(|control| {
+            let usage = &control.usage;
+            let held_bytes = memory.held_bytes(usage);
+            let is_exempt = usage
+                .owner()
+                .is_some_and(|owner| owner.priority == Priority::Reserved);
+            let is_evictable = held_bytes > 0
+                && usage.principal() == largest.as_ref()
+                && !is_exempt
+                && memory.is_blocked(usage)
+                && control.command() != ConnectionCommand::Close;
+            if is_evictable && freed_bytes < needed_bytes {
+                freed_bytes += held_bytes;
+                close(control, memory.counter(), FAIR_WAIT_MAX);
+            }
+        });
     }
 }
 
@@ -237,6 +303,7 @@ fn close(control: &ConnectionControl, counter: Counter, stalled_for: Duration) {
 
 #[cfg(test)]
 mod tests {
+    use tailwater_broker::Owner;
     use tailwater_shards::sim::Simulation;
     use tailwater_shards::spawn;
 
@@ -321,6 +388,96 @@ mod tests {
             // Release the memory as closing the connections would.
             held.drain(..2);
             waits.await.unwrap();
+        });
+    }
+
+    /// Lets three connections of `holder` and one of a small user fill the pool for large frames,
+    /// and transfer just enough not to stall, while `waiter` waits. Returns which are closed.
+    fn closed_while_trickling(holder: Option<(&str, Priority)>, waiter: &str) -> [bool; 4] {
+        let owner = |(principal, priority): (&str, Priority)| Owner {
+            principal: principal.into(),
+            priority,
+        };
+        let holder = holder.map(owner);
+        let small = owner(("small", Priority::Normal));
+        let waiter = owner((waiter, Priority::Normal));
+
+        Simulation::new(2).run(async move {
+            let registry = Rc::<ConnectionRegistry>::default();
+            let memory = RequestMemory::new(16 * MIB as u64);
+            let replies = ResponseMemory::new(0);
+            spawn("watch", pressure(&registry, &memory, &replies).watch()).detach();
+
+            let registered: [_; 4] = std::array::from_fn(|_| registry.register(None));
+            let controls = registered.each_ref().map(|registered| registered.control());
+            let owners = [Some(small), holder.clone(), holder.clone(), holder];
+            let mut held = Vec::new();
+            for (control, owner) in controls.iter().zip(owners) {
+                if let Some(owner) = owner {
+                    memory.assign(&control.usage, owner);
+                }
+                held.push(memory.charge(3 * MIB, &control.usage).await);
+                control.usage.reading.begin();
+            }
+
+            let usage = Rc::<ConnectionUsage>::default();
+            memory.assign(&usage, waiter);
+            let wait = async move { drop(memory.charge(3 * MIB, &usage).await) };
+            spawn("wait", wait).detach();
+            for _ in 0..10 {
+                sleep(STALL_TIMEOUT_MAX / 2).await;
+                for control in &controls {
+                    control.usage.reading.passed(SLOW_PROGRESS_BYTES);
+                }
+            }
+            controls.map(|control| control.command() == ConnectionCommand::Close)
+        })
+    }
+
+    #[test]
+    fn closes_slow_connections_of_the_largest_holder_only_if_it_delays_another_user() {
+        let eve = Some(("eve", Priority::Normal));
+        let one_of_the_largest = [false, true, false, false];
+        assert_eq!(closed_while_trickling(eve, "alice"), one_of_the_largest);
+        assert_eq!(closed_while_trickling(None, "alice"), one_of_the_largest);
+        assert_eq!(closed_while_trickling(eve, "eve"), [false; 4]);
+
+        let administrator = Some(("admin", Priority::Reserved));
+        assert_eq!(closed_while_trickling(administrator, "alice"), [false; 4]);
+    }
+
+    #[test]
+    fn closes_slow_reader_of_the_largest_holder_when_it_delays_another_user() {
+        Simulation::new(3).run(async {
+            let registry = Rc::<ConnectionRegistry>::default();
+            let memory = RequestMemory::new(MIB as u64);
+            let replies = ResponseMemory::new(8 * MIB as u64);
+            spawn("watch", pressure(&registry, &memory, &replies).watch()).detach();
+
+            let registered = registry.register(None);
+            let reader = registered.control();
+            let eve = Owner {
+                principal: "eve".into(),
+                priority: Priority::Normal,
+            };
+            memory.assign(&reader.usage, eve);
+            let reservation = replies.reserve(4 * MIB as u64, false).await;
+            reader.usage.replies.set([reservation.bytes(), 0]);
+            reader.usage.writing.begin();
+
+            for (waiter, expected) in [
+                ("eve", ConnectionCommand::Serve),
+                ("alice", ConnectionCommand::Close),
+            ] {
+                let replies = replies.clone().for_principal(Some(&waiter.into()));
+                let wait = async move { drop(replies.reserve(MIB as u64, false).await) };
+                spawn("wait", wait).detach();
+                for _ in 0..10 {
+                    sleep(STALL_TIMEOUT_MAX / 2).await;
+                    reader.usage.writing.passed(SLOW_PROGRESS_BYTES);
+                }
+                assert_eq!(reader.command(), expected);
+            }
         });
     }
 

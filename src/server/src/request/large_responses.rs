@@ -194,7 +194,9 @@ impl LargeResponses {
         let mut reservation = None;
         if bytes > REPLY_UNCHARGED_BYTES {
             self.bytes_last.set(bytes as u64);
-            reservation = Some(self.memory.reserve(bytes as u64, lags()).await);
+            let principal = context.session.control.usage.principal();
+            let memory = self.memory.clone().for_principal(principal);
+            reservation = Some(memory.reserve(bytes as u64, lags()).await);
         }
 
         let result = if bytes > INLINE_ENCODE_BYTES_MAX {

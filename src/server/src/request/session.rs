@@ -9,15 +9,20 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tailwater_broker::Owner;
 use tailwater_broker::fetch::ReplicaSession;
 use tailwater_broker::share::ShareSessions;
-use tailwater_shards::{Instant, now};
+use tailwater_fair_share::Priority;
+use tailwater_shards::{Instant, count, now};
 
 use crate::constants::AUTH_TIMEOUT;
 use crate::handlers::telemetry::TelemetrySession;
-use crate::net::connection::ConnectionControl;
+use crate::net::connection::{ConnectionCommand, ConnectionControl};
+use crate::net::connection_quotas::ConnectionPermit;
+use crate::net::unauthenticated::PoolEntry;
 use crate::observability::slow_request::EXPLAINED_CLIENT;
 use crate::security::{Access, QuotaTracker, SaslAuthenticator};
+use crate::shard::Shard;
 
 /// A note that the client may read all partitions of a fetch session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,6 +30,13 @@ pub(crate) struct FetchAuthorization {
     /// The version of the ACLs against which the partitions were checked.
     pub(crate) acl_version: u64,
     pub(crate) fetch_session_id: i32,
+}
+
+/// A client connection's place within the connection limits.
+pub(crate) struct ConnectionSlot {
+    pub(crate) permit: ConnectionPermit,
+    /// Present until the client has authenticated, if the listener has TLS or SASL.
+    pub(crate) unauthenticated: Option<PoolEntry>,
 }
 
 /// State shared by all requests of a connection.
@@ -52,6 +64,8 @@ pub(crate) struct Session {
     pub(crate) sasl: SaslAuthenticator,
     /// The connection's quota accounting.
     pub(crate) quotas: QuotaTracker,
+    /// `None` on the cluster listener, which has its own limit.
+    slot: Option<RefCell<ConnectionSlot>>,
 }
 
 impl Session {
@@ -60,6 +74,8 @@ impl Session {
         control: Rc<ConnectionControl>,
         access: Access,
         sasl: SaslAuthenticator,
+        slot: Option<ConnectionSlot>,
+        shard: &Shard,
     ) -> Self {
         let session = Self {
             control,
@@ -73,10 +89,11 @@ impl Session {
             access,
             sasl,
             quotas: QuotaTracker::default(),
+            slot: slot.map(RefCell::new),
         };
 
         if session.sasl.is_authenticated() {
-            session.on_authenticated();
+            session.on_authenticated(shard);
         } else {
             session
                 .control
@@ -86,12 +103,36 @@ impl Session {
         session
     }
 
-    /// Applies the principal after authentication succeeds, or when none is required.
-    pub(crate) fn on_authenticated(&self) {
+    /// Applies the principal after authentication succeeds, or when none is required. Closes the
+    /// connection if the principal already has its share of the connections.
+    pub(crate) fn on_authenticated(&self, shard: &Shard) {
         // The cached quotas belong to the previous principal.
         self.quotas.forget();
         let principal = self.access.principal();
         self.control.set_principal(Arc::clone(principal.full()));
+
+        let priority = if shard.serves_peers {
+            Priority::Reserved
+        } else {
+            self.access.priority(&shard.broker.image())
+        };
+        let owner = Owner {
+            principal: Arc::clone(principal.full()),
+            priority,
+        };
+        shard.request_memory.assign(&self.control.usage, owner);
+
+        let Some(slot) = &self.slot else {
+            return;
+        };
+        let mut slot = slot.borrow_mut();
+        slot.unauthenticated = None;
+        if let Err(rejected) = slot.permit.assign(principal.full(), priority) {
+            count(rejected.counter());
+            let principal = &**principal.full();
+            tracing::debug!(principal, reason = %rejected, "connection rejected");
+            self.control.send_command(ConnectionCommand::Close);
+        }
     }
 
     /// Limits frames to `bytes` until the client has authenticated.

@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tailwater_broker::{Broker, Owner};
 use tailwater_fair_share::Priority;
 use tailwater_metadata::{MetadataImage, Requester, TopicTarget};
 use tailwater_security::{
@@ -57,6 +58,26 @@ impl Access {
             self.principal().full().clone()
         } else {
             self.host.to_string().into()
+        }
+    }
+
+    /// Returns the principal's priority in shared budgets; see [`Authorizer::priority`].
+    pub(crate) fn priority(&self, image: &MetadataImage) -> Priority {
+        let Some(rules) = image.settings().access.as_deref() else {
+            return Priority::Reserved;
+        };
+
+        let is_administrator = self.decisions.borrow_mut().is_allowed(
+            image.access_version(),
+            (rules, &image.security().acls),
+            Operation::Alter,
+            ResourceType::Cluster,
+            CLUSTER_NAME,
+        );
+        if is_administrator {
+            Priority::Reserved
+        } else {
+            Priority::Normal
         }
     }
 
@@ -110,6 +131,21 @@ impl RequestContext {
             is_peer: shard.serves_peers,
             image: shard.broker.image(),
         }
+    }
+
+    /// Returns a handle to the broker that charges state and sessions to this request's
+    /// principal. All anonymous clients are one principal. Without ACLs, nobody is charged.
+    pub(crate) fn charging_broker(&self, shard: &Shard) -> Broker {
+        let authorizer = self.authorizer(shard);
+        let requester = authorizer.has_rules().then(|| {
+            let decisions = &self.session.access.decisions;
+            let principal = Arc::clone(decisions.borrow().principal().full());
+            Owner {
+                principal,
+                priority: authorizer.priority(),
+            }
+        });
+        shard.broker.on_behalf_of(requester)
     }
 }
 
@@ -243,23 +279,10 @@ impl Authorizer<'_> {
     ///
     /// Every API may call this. The decision is cached, and is neither counted nor audited.
     pub(crate) fn priority(&self) -> Priority {
-        let Some(rules) = self.rules() else {
+        if self.is_peer {
             return Priority::Reserved;
-        };
-
-        let mut decisions = self.context.session.access.decisions.borrow_mut();
-        let is_administrator = decisions.is_allowed(
-            self.image.access_version(),
-            (rules, &self.image.security().acls),
-            Operation::Alter,
-            ResourceType::Cluster,
-            CLUSTER_NAME,
-        );
-        if is_administrator {
-            Priority::Reserved
-        } else {
-            Priority::Normal
         }
+        self.context.session.access.priority(&self.image)
     }
 
     /// Returns the requester that the controller charges for new metadata. All anonymous clients

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
+use tailwater_client::security::Scram;
 use tailwater_shards::sleep;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, config};
 use crate::requests::*;
+use crate::security::{admin, connect_as, secret, secured_config};
 
 async fn is_served(client: &Client) -> bool {
     let request = crate::client::encode(METADATA, 1, &metadata(&[], false));
@@ -43,6 +45,71 @@ fn connection_over_per_ip_limit_is_closed() {
         second.close();
         sleep(Duration::from_secs(1)).await;
         assert!(is_served(&Client::connect().await).await);
+    });
+}
+
+#[test]
+fn unauthenticated_peers_and_greedy_users_leave_connections_for_others() {
+    let mut config = secured_config(&[]);
+    config.limits.connections_max = 128;
+    let mut cluster = Cluster::start(4, config);
+    cluster.client(|_| async move {
+        let mut administrator = admin().await;
+        for user in ["a", "b", "c", "d", "newcomer"] {
+            let password = secret("secret");
+            let added = administrator.set_password(user, &password, &[Scram::Sha256], 4096);
+            added.await.unwrap();
+        }
+
+        // Each user opens connections until it is rejected, and so gets fewer than the one before.
+        let mut clients = Vec::new();
+        let mut counts = Vec::new();
+        for user in ["a", "b", "c", "d"] {
+            let before = clients.len();
+            while let Ok(client) = connect_as(user, "secret").await {
+                clients.push(client);
+            }
+            counts.push(clients.len() - before);
+        }
+        assert!(
+            counts.is_sorted_by(|first, second| first > second),
+            "{counts:?}"
+        );
+
+        let mut strangers = Vec::new();
+        for _ in 0..500 {
+            strangers.push(Client::connect().await);
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert!(connect_as("newcomer", "secret").await.is_ok());
+        admin().await;
+        assert!(connect_as("a", "secret").await.is_err());
+    });
+}
+
+#[test]
+fn only_administrators_learn_who_holds_groups_and_transactional_ids() {
+    const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
+    let mut cluster = Cluster::start(5, secured_config(&[]));
+    cluster.client(|_| async move {
+        let mut administrator = admin().await;
+        let password = secret("secret");
+        let added = administrator.set_password("eve", &password, &[Scram::Sha256], 4096);
+        added.await.unwrap();
+        administrator.list_groups_with_holdings().await.unwrap();
+        administrator
+            .list_transactions_with_holdings()
+            .await
+            .unwrap();
+
+        let mut eve = connect_as("eve", "secret").await.unwrap();
+        let errors = [
+            eve.list_groups_with_holdings().await.unwrap_err(),
+            eve.list_transactions_with_holdings().await.unwrap_err(),
+        ];
+        for error in errors {
+            assert_eq!(error.code(), Some(CLUSTER_AUTHORIZATION_FAILED));
+        }
     });
 }
 

@@ -74,7 +74,7 @@ pub(crate) fn of(sasl: Option<SaslCredentials>) -> Config {
     config
 }
 
-async fn connect_as(user: &str, password: &str) -> Result<Client<OnShard>, Error> {
+pub(crate) async fn connect_as(user: &str, password: &str) -> Result<Client<OnShard>, Error> {
     Client::connect(OnShard, of(Some(by_scram(user, password)))).await
 }
 

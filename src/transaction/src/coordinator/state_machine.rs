@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
 use tailwater_coordinator::{
-    CoordinatorShard, Record, RecordError, ReplyTo, StepContext, Timers, Topics,
+    Charges, CoordinatorShard, Owner, Record, RecordError, ReplyTo, StepContext, Timers, Topics,
 };
 
 use super::{
-    CoordinatorResult, ScanPosition, Timer, TransactionCoordinatorShard, TxnEntry,
+    CoordinatorResult, MemoryUsage, ScanPosition, Timer, TransactionCoordinatorShard, TxnEntry,
     concurrent_txn_reply, estimated_bytes,
 };
 use crate::error::TransactionError;
@@ -42,7 +42,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             unwritten_markers: Vec::new(),
             expiry_timer: None,
             scan_position: ScanPosition::NotStarted,
-            bytes: 0,
+            memory: MemoryUsage::default(),
         }
     }
 
@@ -55,7 +55,20 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn bytes(&self) -> u64 {
-        self.bytes
+        self.memory.bytes
+    }
+
+    fn take_charges(&mut self) -> Charges {
+        std::mem::take(&mut self.memory.charges)
+    }
+
+    /// Charges added partitions to the ID's owner. The request may come from a partition's leader,
+    /// which does not say for whom it acts.
+    fn payer(&self, request: &Request, requester: Option<Owner>) -> Option<Owner> {
+        match request {
+            Request::Add(add) => self.owner(&add.id).cloned(),
+            _ => requester,
+        }
     }
 
     fn may_write(request: &Request) -> bool {
@@ -266,7 +279,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         }
 
         assert_eq!(
-            bytes, self.bytes,
+            bytes, self.memory.bytes,
             "memory accounting of transactional IDs is wrong"
         );
         assert_eq!(

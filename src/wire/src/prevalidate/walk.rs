@@ -13,14 +13,16 @@ use tailwater_codec::{DecodeError, MalformedReason};
 use super::schema::{Array, Schema, Struct};
 use crate::credential_check::CREDENTIAL_CHECK_TAG;
 use crate::forwarding::FORWARDING_TAG;
+use crate::holdings::HOLDINGS_TAG;
 use crate::partition_traffic::TRAFFIC_TAG;
 use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Tailwater's private tags that a canonical body may keep although no schema lists them.
-const PRIVATE_TAGS: [u16; 5] = [
+const PRIVATE_TAGS: [u16; 6] = [
     REMOTE_STATUS_TAG,
     TRAFFIC_TAG,
+    HOLDINGS_TAG,
     TOKEN_OWNER_TAG,
     FORWARDING_TAG,
     CREDENTIAL_CHECK_TAG,

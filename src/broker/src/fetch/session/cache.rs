@@ -2,16 +2,21 @@
 //!
 //! The cache is limited by the shard's part of `max.incremental.fetch.session.cache.slots` and by
 //! the memory of its sessions' partitions. When it is full, a new session evicts one that has been
-//! idle for two minutes, or a smaller one that is over two minutes old. Otherwise the fetch
-//! proceeds without a session, as in Kafka's `FetchSession.java`. A session that grows too large is
-//! closed, and its client starts over. A session lives on shard `id % shards`.
+//! idle for two minutes, or one of the user that holds the most, or a smaller one of its own user
+//! that is over two minutes old. Otherwise the fetch proceeds without a session. Where ACLs are not
+//! enforced, sessions have no users, and these are the rules of Kafka's `FetchSession.java`.
+//!
+//! A session that grows too large is closed, and its client starts over. A session lives on shard
+//! `id % shards`.
 
 use super::partitions::FetchPartitions;
 use crate::BrokerError;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
+use tailwater_fair_share::FairBudget;
 use tailwater_shards::{Instant, ShardId};
 
 /// The idle time or age after which a session may be evicted.
@@ -29,6 +34,8 @@ pub(crate) struct Session {
     pub(super) id: i32,
     /// The fetch session epoch that the next request must have.
     epoch: Cell<i32>,
+    /// The principal that created the session, if ACLs are enforced.
+    owner: Option<Arc<str>>,
     uses_topic_ids: bool,
     created: Instant,
     last_used: Cell<Instant>,
@@ -158,11 +165,12 @@ impl SessionCache {
     pub(super) fn create(
         &mut self,
         partitions: FetchPartitions,
+        owner: Option<&Arc<str>>,
         uses_topic_ids: bool,
         now: Instant,
         mut random: impl FnMut() -> u64,
     ) -> Result<Rc<Session>, Box<FetchPartitions>> {
-        if !self.make_room(partitions.len(), now) {
+        if !self.make_room(partitions.len(), owner, now) {
             return Err(Box::new(partitions));
         }
 
@@ -177,6 +185,7 @@ impl SessionCache {
         let session = Rc::new(Session {
             id,
             epoch: Cell::new(next_epoch(INITIAL_EPOCH)),
+            owner: owner.cloned(),
             uses_topic_ids,
             created: now,
             last_used: Cell::new(now),
@@ -200,12 +209,12 @@ impl SessionCache {
 
     /// Evicts sessions until a new one with `partitions` partitions fits. Returns false if that is
     /// not possible.
-    fn make_room(&mut self, partitions: usize, now: Instant) -> bool {
+    fn make_room(&mut self, partitions: usize, owner: Option<&Arc<str>>, now: Instant) -> bool {
         if partitions > self.partitions_max {
             return false;
         }
         while self.sessions.len() >= self.sessions_max || !self.has_capacity_for(partitions) {
-            if !self.evict(partitions, now) {
+            if !self.evict(partitions, owner, now) {
                 return false;
             }
         }
@@ -214,10 +223,11 @@ impl SessionCache {
 
     /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if
     /// none is evictable.
-    fn evict(&mut self, partitions: usize, now: Instant) -> bool {
+    fn evict(&mut self, partitions: usize, owner: Option<&Arc<str>>, now: Instant) -> bool {
         let victim = self
             .longest_idle(now)
-            .or_else(|| self.smallest_old(partitions, now));
+            .or_else(|| self.of_largest_owner(partitions, owner?))
+            .or_else(|| self.smallest_old(partitions, owner, now));
         victim.is_some_and(|id| self.sessions.remove(&id).is_some())
     }
 
@@ -232,13 +242,45 @@ impl SessionCache {
         (idle_time > EVICTION_AGE).then_some(session.id)
     }
 
-    /// Returns the ID of the smallest session that is older than [`EVICTION_AGE`], if it has at
-    /// most `partitions_max` partitions. Among equals, the least recently used session is chosen.
-    fn smallest_old(&self, partitions_max: usize, now: Instant) -> Option<i32> {
+    /// Returns the ID of the least recently used session of the owner that holds the most, if that
+    /// owner holds more than `owner` would with a new session of `partitions` partitions. Holdings
+    /// are counted in slots if those are exhausted, and otherwise in partitions.
+    fn of_largest_owner(&self, partitions: usize, owner: &Arc<str>) -> Option<i32> {
+        let lacks_slots = self.sessions.len() >= self.sessions_max;
+        let units = |partitions: usize| if lacks_slots { 1 } else { partitions };
+
+        let mut holdings = FairBudget::new(usize::MAX);
+        for session in self.sessions.values() {
+            if let Some(holder) = &session.owner {
+                holdings.charge(holder, units(session.partitions.borrow().len()));
+            }
+        }
+        let largest = holdings.largest_owner()?;
+        if holdings.held_by(largest) <= holdings.held_by(owner) + units(partitions) {
+            return None;
+        }
+
+        let session = self
+            .sessions
+            .values()
+            .filter(|session| session.owner.as_ref() == Some(largest))
+            .min_by_key(|session| session.last_used.get())?;
+        Some(session.id)
+    }
+
+    /// Returns the ID of the smallest session of `owner` that is older than [`EVICTION_AGE`], if it
+    /// has at most `partitions_max` partitions. Among equals, the least recently used is chosen.
+    fn smallest_old(
+        &self,
+        partitions_max: usize,
+        owner: Option<&Arc<str>>,
+        now: Instant,
+    ) -> Option<i32> {
         let size = |session: &Session| session.partitions.borrow().len();
         let session = self
             .sessions
             .values()
+            .filter(|session| session.owner.as_ref() == owner)
             .filter(|session| now - session.created > EVICTION_AGE)
             .min_by_key(|session| (size(session), session.last_used.get(), session.id))?;
         (size(session) <= partitions_max).then_some(session.id)

@@ -20,6 +20,7 @@ use cache::SessionGuard;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use tailwater_shards::{ShardId, now, random_u64, spawn};
 use tailwater_storage::TopicPartition;
 
@@ -105,8 +106,14 @@ impl FetchScope {
         }
     }
 
-    /// Finishes the fetch. Returns the ID of the session that continues, or 0.
-    pub(super) fn close(self, broker: &Rc<BrokerShard>, uses_topic_ids: bool) -> i32 {
+    /// Finishes the fetch. Returns the ID of the session that continues, or 0. A new session
+    /// belongs to `owner`.
+    pub(super) fn close(
+        self,
+        broker: &Rc<BrokerShard>,
+        owner: Option<&Arc<str>>,
+        uses_topic_ids: bool,
+    ) -> i32 {
         match self {
             Self::Incremental(session) => {
                 session.finish();
@@ -117,8 +124,13 @@ impl FetchScope {
                 wants_session: true,
             } => {
                 let mut sessions = broker.fetches.sessions.borrow_mut();
-                let created =
-                    sessions.create(partitions.into_inner(), uses_topic_ids, now(), random_u64);
+                let created = sessions.create(
+                    partitions.into_inner(),
+                    owner,
+                    uses_topic_ids,
+                    now(),
+                    random_u64,
+                );
                 match created {
                     Ok(session) => session.id,
                     // The cache is full, so the client continues without a session.

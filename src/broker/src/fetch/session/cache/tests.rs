@@ -35,8 +35,18 @@ fn cache(slots: usize) -> SessionCache {
 }
 
 fn create(cache: &mut SessionCache, partitions: i32, seconds: u64) -> Option<i32> {
+    create_as(cache, None, partitions, seconds)
+}
+
+fn create_as(
+    cache: &mut SessionCache,
+    owner: Option<&str>,
+    partitions: i32,
+    seconds: u64,
+) -> Option<i32> {
     let created = cache.create(
         fetch_partitions(partitions),
+        owner.map(Arc::from).as_ref(),
         false,
         at(seconds),
         counter(seconds * 1000),
@@ -156,6 +166,25 @@ fn full_cache_evicts_only_idle_or_smaller_sessions() {
         use_once(&mut cache, large, 2, 240),
         Err(BrokerError::FetchSessionIdNotFound { id: large })
     );
+}
+
+#[test]
+fn full_cache_evicts_sessions_of_the_largest_owner() {
+    // The first cache runs out of slots, and the second out of memory.
+    for (slots, partitions_max) in [(20, 1_000), (1_000, 19)] {
+        let mut cache = cache(slots);
+        cache.set_limit(partitions_max * PARTITION_BYTES);
+        let small = create_as(&mut cache, Some("small"), 1, 0).unwrap();
+        use_once(&mut cache, small, 1, 100).unwrap();
+        for owner in ["a", "b", "c"] {
+            while create_as(&mut cache, Some(owner), 2, 100).is_some() {}
+        }
+
+        // The small session is now old and not idle. Larger sessions of others do not evict it.
+        assert_eq!(create_as(&mut cache, Some("a"), 2, 130), None);
+        assert!(create_as(&mut cache, Some("newcomer"), 2, 130).is_some());
+        use_once(&mut cache, small, 2, 130).unwrap();
+    }
 }
 
 #[test]

@@ -1,0 +1,80 @@
+//! Tests of how transactional IDs are charged to principals, and of what that admits.
+
+use super::*;
+
+fn act_as(harness: &mut Harness, principal: &str, priority: Priority) {
+    harness.requester = Some(Owner {
+        principal: principal.into(),
+        priority,
+    });
+}
+
+/// Initializes a transactional ID. Returns false if the memory limit rejects it.
+fn init_id(harness: &mut Harness, id: &str) -> bool {
+    let request = Request::Init(Init {
+        id: id.into(),
+        timeout_ms: MINUTE_MS,
+        expected: None,
+        new_producer_id: 1,
+    });
+    match harness.call(request) {
+        Reply::Initialized(Ok(_)) => true,
+        Reply::Initialized(Err(TransactionError::LimitReached)) => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Lets `principal` create transactional IDs until it is rejected. Returns their number.
+fn fill(harness: &mut Harness, principal: &str, priority: Priority) -> usize {
+    act_as(harness, principal, priority);
+    let numbers = 0..;
+    numbers
+        .take_while(|number| init_id(harness, &format!("{principal}-{number}")))
+        .count()
+}
+
+#[test]
+fn greedy_users_leave_room_for_others_also_after_a_restart() {
+    let mut harness = Harness::new();
+    harness.budget = 100_000;
+    for principal in ["a", "b", "c", "d"] {
+        assert!(fill(&mut harness, principal, Priority::Normal) > 0);
+    }
+    let charges = harness.charges.clone();
+    harness.restart();
+    assert_eq!(harness.charges, charges);
+
+    act_as(&mut harness, "a", Priority::Normal);
+    assert!(!init_id(&mut harness, "a-more"));
+    assert!(init_id(&mut harness, "a-0"), "an ID stays usable");
+    assert!(!init_id(&mut harness, "b-0"), "a takeover needs room");
+    assert!(fill(&mut harness, "newcomer", Priority::Normal) > 0);
+    assert!(fill(&mut harness, "admin", Priority::Reserved) > 10);
+}
+
+#[test]
+fn partitions_are_charged_to_the_principal_that_last_initialized_the_id() {
+    let mut harness = Harness::new();
+    act_as(&mut harness, "admin", Priority::Reserved);
+    let producer = harness.init(None).unwrap();
+    harness.add(producer, &[0]).unwrap();
+
+    // The takeover aborts the open transaction, and must be retried afterwards.
+    act_as(&mut harness, "eve", Priority::Normal);
+    let concurrent = Err(TransactionError::ConcurrentTransactions);
+    assert_eq!(harness.init(None), concurrent);
+    harness.write_markers();
+    let producer = harness.init(None).unwrap();
+    assert_eq!(harness.charges.held_by("admin"), 0);
+
+    // A partition's leader adds partitions without saying for whom.
+    harness.requester = None;
+    harness.budget = 10_000;
+    harness.add(producer, &[0]).unwrap();
+    assert_eq!(harness.charges.held_by("eve"), harness.coordinator.bytes());
+    let many: Vec<i32> = (0..150).collect();
+    assert_eq!(
+        harness.add(producer, &many),
+        Err(TransactionError::LimitReached)
+    );
+}

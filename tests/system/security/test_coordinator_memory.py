@@ -1,0 +1,153 @@
+"""Several users fill the coordinators' memory together, and cannot block a newcomer or the administrator."""
+
+import itertools
+import json
+import shutil
+
+import pytest
+
+from system.harness.cluster import StableCluster, Standalone
+from system.harness.node import Login
+
+GROUP, TRANSACTION = 0, 1
+RETRIABLE = {14, 15, 16}
+INVALID_COMMIT_OFFSET_SIZE, POLICY_VIOLATION, GROUP_MAX_SIZE_REACHED = 28, 44, 81
+ATTACKERS = [Login(f"m{number}", "secret") for number in range(4)]
+NEWCOMER = Login("newcomer", "secret")
+ADMINISTRATOR = None
+TOPIC = "wide"
+SETTINGS = {"offsets.topic.num.partitions": 1, "transaction.state.log.num.partitions": 1}
+
+
+def start_standalone(broker):
+    broker.memory = "32MiB"
+    broker.configure(SETTINGS).enable_secure_mode().start()
+
+
+def start_cluster(cluster):
+    cluster.memory = "32MiB"
+    first, *others = cluster.configure(SETTINGS).add_voters("--secure")
+    first.start()
+    cluster.wait("node 1 has printed its banner", lambda: "recovered" in first.log.read_text())
+    for node in others:
+        shutil.copytree(first.data / "secure", node.data / "secure")
+        node.start()
+    cluster.secure = first.data / "secure"
+    cluster.wait_until_replicated()
+
+
+def coordinator(cluster, kind):
+    """Returns the node that coordinates all groups, or all transactional IDs."""
+
+    def find():
+        found = cluster.running()[0].call(10, 3, {"key": "any", "key_type": kind})
+        return next((node for node in cluster.running() if node.id == found["node_id"]), None)
+
+    return cluster.wait("there is a coordinator", find)
+
+
+def error_code(cluster, kind, send):
+    """Returns the error code that `send(node)` gets from the coordinator, once that is available."""
+
+    def attempt():
+        code = send(coordinator(cluster, kind))
+        return None if code in RETRIABLE else [code]
+
+    return cluster.wait("the coordinator responds", attempt)[0]
+
+
+def join_share_group(cluster, login, group):
+    request = {"group_id": group, "member_id": "member", "subscribed_topic_names": [TOPIC]}
+    code = error_code(cluster, GROUP, lambda node: node.call(76, 1, request, login)["error_code"])
+    if code == 0:
+        leave = {"group_id": group, "member_id": "member", "member_epoch": -1}
+        assert error_code(cluster, GROUP, lambda node: node.call(76, 1, leave, login)["error_code"]) == 0
+    return code
+
+
+def commit(cluster, login, group, partitions=(0,), metadata=""):
+    offsets = [{"partition_index": index, "committed_metadata": metadata} for index in partitions]
+    topics = [{"name": TOPIC, "partitions": offsets}]
+    request = {"group_id": group, "generation_id_or_member_epoch": -1, "topics": topics}
+    return error_code(
+        cluster, GROUP, lambda node: node.call(8, 8, request, login)["topics"][0]["partitions"][-1]["error_code"]
+    )
+
+
+def init_transactional_id(cluster, login, name):
+    request = {"transactional_id": name, "transaction_timeout_ms": 60_000, "producer_id": -1, "producer_epoch": -1}
+    return error_code(cluster, TRANSACTION, lambda node: node.call(22, 4, request, login)["error_code"])
+
+
+def first_error(create, prefix):
+    """Calls `create` with new names until it returns an error code."""
+    return next(code for number in itertools.count() if (code := create(f"{prefix}-{number}")))
+
+
+def rows(cluster, *command):
+    output = cluster.command(*command, "--format", "json", at=cluster.running()[0])
+    return [json.loads(line) for line in output.splitlines()]
+
+
+def attack(cluster):
+    for login in ATTACKERS:
+        code = first_error(lambda name, login=login: join_share_group(cluster, login, name), f"{login.name}-share")
+        assert code == GROUP_MAX_SIZE_REACHED
+    for login in ATTACKERS:
+        code = first_error(lambda name, login=login: init_transactional_id(cluster, login, name * 4000), login.name)
+        assert code == POLICY_VIOLATION
+
+    # Another user's group does not give the last attacker more room.
+    assert commit(cluster, ADMINISTRATOR, "of-admin") == 0
+    assert commit(cluster, ATTACKERS[-1], "of-admin", range(150), "m" * 4000) == INVALID_COMMIT_OFFSET_SIZE
+
+
+def check_others_work(cluster, suffix):
+    assert commit(cluster, ATTACKERS[0], f"m0-{suffix}") == INVALID_COMMIT_OFFSET_SIZE
+    assert commit(cluster, NEWCOMER, f"newcomer-{suffix}") == 0
+    assert init_transactional_id(cluster, NEWCOMER, f"newcomer-{suffix}") == 0
+    assert join_share_group(cluster, ADMINISTRATOR, f"admin-{suffix}") == 0
+    assert init_transactional_id(cluster, ADMINISTRATOR, f"admin-{suffix}") == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"),
+    [(Standalone, start_standalone), pytest.param(StableCluster, start_cluster, marks=pytest.mark.slow)],
+    ids=["one node", "three nodes"],
+)
+def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind, start):
+    with deploy("coordinator-memory", kind) as cluster:
+        start(cluster)
+        cluster.create_topic(TOPIC, 150, factor=1)
+        for login in (*ATTACKERS, NEWCOMER):
+            cluster.command("users", "add", login.name, stdin=f"{login.password}\n")
+        for resource in ("topic:*", "group:*", "transactional-id:*"):
+            cluster.command("acls", "allow", "*", "all", resource)
+        for node in cluster.running():
+            cluster.wait(
+                f"{node} has the ACLs",
+                lambda node=node: node.call(10, 3, {"key": "a", "key_type": TRANSACTION}, NEWCOMER)["error_code"] == 0,
+            )
+
+        attack(cluster)
+        check_others_work(cluster, "before")
+        holdings = rows(cluster, "users", "usage")
+        assert next(row["user"] for row in holdings if row["budget"] == "groups") == "m0"
+        assert "m0" in {row["user"] for row in holdings if row["budget"] == "transactional IDs"}
+        assert "of-admin" in {row["name"] for row in rows(cluster, "users", "usage", "m3")}
+        assert "of-admin" not in {row["group"] for row in rows(cluster, "groups", "list", "--owner", "m3")}
+
+        # A standalone broker restarts, and in a cluster another node takes over.
+        victim = coordinator(cluster, GROUP)
+        victim.wait_for_log("coordinator memory limit reached.*largest_owner=.?User:m0")
+        victim.kill()
+        if not cluster.running():
+            cluster.start()
+        assert commit(cluster, NEWCOMER, "newcomer-before") == 0
+        assert rows(cluster, "users", "usage") == holdings
+        check_others_work(cluster, "after")
+
+        # The listing finds the groups to delete.
+        groups = [row["group"] for row in rows(cluster, "groups", "list", "--owner", "m0")]
+        cluster.command("groups", "delete", *groups, "--yes", at=cluster.running()[0])
+        assert rows(cluster, "groups", "list", "--owner", "m0") == []
