@@ -513,7 +513,8 @@ impl Watch {
         let names: Vec<&str> = self.topics.iter().map(String::as_str).collect();
         let requested = Some(names.as_slice()).filter(|names| !names.is_empty());
         let cluster = block_on(client.describe(requested))?;
-        let topics = cluster.topics.values().filter(|topic| !topic.is_internal);
+        let described = cluster.topics.values();
+        let topics = described.filter(|topic| requested.is_some() || !topic.is_internal);
 
         let end = |topic: &Arc<Topic>| {
             if topic.error != 0 {

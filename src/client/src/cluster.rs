@@ -7,6 +7,7 @@ use kafka_protocol::messages::MetadataResponse;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponsePartition, MetadataResponseTopic,
 };
+use tailwater_security::is_reserved_topic;
 use uuid::Uuid;
 
 use crate::Address;
@@ -40,7 +41,8 @@ pub struct Topic {
     pub name: Arc<str>,
     /// The topic ID, or nil from brokers before Kafka 2.8.
     pub id: Uuid,
-    /// Whether this is an internal topic.
+    /// Whether this is an internal topic. The topics of Tailwater's services and jobs count also on
+    /// Apache Kafka, which does not mark them.
     pub is_internal: bool,
     /// The Kafka error code, or 0 on success.
     pub error: i16,
@@ -86,10 +88,11 @@ impl Topic {
     fn of(topic: MetadataResponseTopic) -> Self {
         let mut partitions: Vec<_> = topic.partitions.into_iter().map(Partition::of).collect();
         partitions.sort_unstable_by_key(|partition| partition.index);
+        let name = topic.name.as_ref().map_or("", |name| &**name);
         Self {
-            name: Arc::from(topic.name.as_ref().map_or("", |name| &**name)),
+            name: Arc::from(name),
             id: topic.topic_id,
-            is_internal: topic.is_internal,
+            is_internal: topic.is_internal || is_reserved_topic(name),
             error: topic.error_code,
             partitions,
         }

@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tailwater_metadata::link::Pattern;
-use tailwater_security::{
-    Acl, NamePattern, Operation, Permission, ResourceType, belongs_to_services,
-};
+use tailwater_security::{Acl, NamePattern, Operation, Permission, ReservedName, ResourceType};
 
 pub(crate) const WILDCARD: &str = "*";
 
@@ -61,18 +59,19 @@ impl AclScope<'_> {
     }
 }
 
-/// Returns the operations that a grant allows on a name that it matches. Some topics and groups
-/// belong to Tailwater's built-in services. On those, a wildcard grant allows only reading and
-/// describing.
+/// Returns the operations that a grant allows on a name that it matches. On a reserved name, a
+/// grant that is too broad allows at most describing, and narrowing it must not allow more.
 fn operations_on(grant: &Acl, name: &str) -> Vec<Operation> {
-    use Operation::{All, Describe, DescribeConfigs, Read};
-    match grant.operation {
-        operation if !is_wildcard(grant) || !belongs_to_services(grant.resource, name) => {
-            vec![operation]
-        }
-        All => vec![Read, DescribeConfigs],
-        operation @ (Read | Describe | DescribeConfigs) => vec![operation],
-        _ => Vec::new(),
+    use Operation::{All, Describe, DescribeConfigs};
+    let reserved = ReservedName::parse(grant.resource, name);
+    let is_accepted = |operation| reserved.is_none_or(|name| name.accepts(grant, operation));
+
+    if is_accepted(grant.operation) {
+        vec![grant.operation]
+    } else if grant.operation == All && is_accepted(Describe) {
+        vec![Describe, DescribeConfigs]
+    } else {
+        Vec::new()
     }
 }
 
@@ -116,11 +115,11 @@ pub(crate) fn broader(literal: &Acl) -> impl Iterator<Item = Acl> {
     };
 
     let prefixes = (1..=name.len()).filter_map(move |end| name.get(..end));
-    let by_prefix =
-        prefixes.map(move |prefix| grant(NamePattern::Prefixed, prefix, literal.operation));
-    let by_wildcard = [literal.operation, Operation::All]
-        .into_iter()
-        .map(move |operation| grant(NamePattern::Literal, WILDCARD, operation));
+    let operations = [literal.operation, Operation::All];
+    let by_prefix = prefixes.flat_map(move |prefix| {
+        operations.map(|operation| grant(NamePattern::Prefixed, prefix, operation))
+    });
+    let by_wildcard = operations.map(|operation| grant(NamePattern::Literal, WILDCARD, operation));
 
     let is_narrow_grant = literal.permission == Permission::Allow && !is_broad(literal);
     by_prefix.chain(by_wildcard).filter(move |broad| {

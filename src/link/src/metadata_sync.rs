@@ -30,6 +30,7 @@ use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, has_failed_over, is_local_config};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{Handover, MetadataImage, Origin, Phase, SourceTopic, error_code};
+use tailwater_security::is_reserved_topic;
 use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
@@ -191,9 +192,10 @@ impl MetadataSync<'_> {
         }
         self.report.source_cluster_id.clone_from(&cluster.id);
 
-        cluster
-            .topics
-            .retain(|name, topic| self.source.link.selects(name) && !topic.is_internal);
+        // The services' topics are internal too, but a link can select them by name.
+        cluster.topics.retain(|name, topic| {
+            self.source.link.selects(name) && (!topic.is_internal || is_reserved_topic(name))
+        });
 
         if !self.link.broker.manages_links() {
             self.publish_routes(&cluster, Some(requested_at));

@@ -135,6 +135,12 @@ impl Topic {
     pub fn is_internal(&self) -> bool {
         matches!(&*self.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC)
     }
+
+    /// Returns whether responses mark this topic as internal. That includes the topics of services
+    /// and jobs, which write them as ordinary clients.
+    pub fn is_listed_as_internal(&self) -> bool {
+        self.is_internal() || tailwater_security::is_reserved_topic(&self.name)
+    }
 }
 
 /// All topics and the broker's settings at one version. A change creates a new image that shares

@@ -89,16 +89,17 @@ impl<T> ByResource<T> {
         } else {
             self.of(resource, NamePattern::Literal).get(ANY_NAME)
         };
-        self.matching_by_name(resource, name).chain(wildcard)
+        let by_name = self.matching_by_name(resource, name);
+        by_name.map(|(_, value)| value).chain(wildcard)
     }
 
-    /// Returns the values of the resource's literal name and of each prefix.
+    /// Returns the entries of the resource's literal name and of each prefix.
     fn matching_by_name<'a>(
         &'a self,
         resource: ResourceType,
         name: &'a str,
-    ) -> impl Iterator<Item = &'a T> {
-        let exact = self.of(resource, NamePattern::Literal).get(name);
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a T)> {
+        let exact = self.of(resource, NamePattern::Literal).get_key_value(name);
         exact.into_iter().chain(Prefixes {
             map: self.of(resource, NamePattern::Prefixed),
             name,
@@ -107,7 +108,7 @@ impl<T> ByResource<T> {
     }
 }
 
-/// An iterator over the values whose keys are prefixes of `name`, longest first.
+/// An iterator over the entries whose keys are prefixes of `name`, longest first.
 ///
 /// It walks backwards through the sorted keys. After a key that is not a prefix, it jumps to the
 /// part that the key and `name` have in common, because no key in between can be a prefix. With the
@@ -127,9 +128,9 @@ struct Prefixes<'a, T> {
 }
 
 impl<'a, T> Iterator for Prefixes<'a, T> {
-    type Item = &'a T;
+    type Item = (&'a Arc<str>, &'a T);
 
-    fn next(&mut self) -> Option<&'a T> {
+    fn next(&mut self) -> Option<Self::Item> {
         loop {
             let range = (Bound::Unbounded, self.upto?);
             let Some((found, value)) = self.map.range::<str, _>(range).next_back() else {
@@ -141,7 +142,7 @@ impl<'a, T> Iterator for Prefixes<'a, T> {
             let (prefix, _) = self.name.split_at(common);
             if common == found.len() {
                 self.upto = Some(Bound::Excluded(prefix));
-                return Some(value);
+                return Some((found, value));
             }
             self.upto = Some(Bound::Included(prefix));
         }
@@ -348,20 +349,25 @@ impl Acls {
             .filter_map(|name| self.by_principal.get(name))
     }
 
-    /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs
-    /// that deny it.
-    pub(crate) fn allows_by_name(
+    /// Returns the length of the longest name or prefix, other than `*`, on which an ACL allows the
+    /// operation, or 0 if there is none. Ignores the ACLs that deny it.
+    pub(crate) fn longest_allowing_name(
         &self,
         requester: &Requester,
         operation: Operation,
         resource: ResourceType,
         name: &str,
-    ) -> bool {
+    ) -> usize {
+        let allows = |rule: &Rule| {
+            rule.is_from(requester.host)
+                && rule.permission_for(operation) == Some(Permission::Allow)
+        };
         self.rules_of(requester)
             .flat_map(|by_resource| by_resource.matching_by_name(resource, name))
-            .flat_map(|rules| rules.iter())
-            .filter(|rule| rule.is_from(requester.host))
-            .any(|rule| rule.permission_for(operation) == Some(Permission::Allow))
+            .filter(|(_, rules)| rules.iter().any(allows))
+            .map(|(acl_name, _)| acl_name.len())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Decides whether the requester may perform the operation on the named resource.
@@ -427,7 +433,8 @@ impl Acls {
                     let wildcard = by_resource.of(resource, NamePattern::Literal).get(ANY_NAME);
                     let map = by_resource.of(resource, NamePattern::Prefixed);
                     let upto = Some(Bound::Included(&**name));
-                    let mut covering = wildcard.into_iter().chain(Prefixes { map, name, upto });
+                    let prefixes = Prefixes { map, name, upto }.map(|(_, rules)| rules);
+                    let mut covering = wildcard.into_iter().chain(prefixes);
                     covering.any(|rules| has_permission(rules, Permission::Deny))
                 }
             })

@@ -14,8 +14,8 @@
 //! 1. If the principal is an edge site's user, the operation is one that a site may be granted.
 //! 2. The ACLs allow the operation from the connection's address, and from the forwarded address if
 //!    there is one. If the resource has no ACLs, `allow.everyone.if.no.acl.found` decides.
-//! 3. A change to a resource of the services is not allowed merely by a wildcard ACL, unless the
-//!    principal may also alter the cluster.
+//! 3. If the resource has a [reserved name](ReservedName), one of the allowing ACLs spells that name
+//!    out, or the principal owns the name or may alter the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -28,6 +28,7 @@ use rustc_hash::FxHasher;
 use crate::acl::{ANY_NAME, Operation, ResourceType};
 use crate::acls::{AclDecision, Acls, Requester};
 use crate::principal::{Principal, roles_of};
+use crate::reserved::ReservedName;
 use crate::site::{is_grantable, site_of_user};
 
 /// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that
@@ -36,40 +37,6 @@ const CACHE_BYTES_MAX: usize = 16 * 1024;
 
 /// The name of the cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
-
-/// The topics whose records the services trust. Whoever can change these topics can act as other
-/// users, so an ACL on `topic:*` allows changes only to a principal that may also create ACLs.
-/// Kafka has no such exception.
-const SERVICE_TOPICS: [&str; 3] = ["_schemas", "_tailwater_jobs", "_tailwater_mqtt"];
-/// The schema registry's transactional ID. Whoever can use it can fence the registry's writes, so
-/// `transactional-id:*` is restricted like `topic:*`.
-const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
-/// The prefix of the MQTT gateways' transactional IDs, which are protected likewise.
-const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
-/// The prefix of the topics and transactional IDs of edge sites, with `_` for `.`. Whoever can
-/// write them controls the sites.
-const FLEET_PREFIX: &str = "_tailwater_fleet_";
-
-/// Returns whether a resource belongs to the services. A topic also counts if its name differs from
-/// a service's topic only in `.` versus `_`.
-pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
-    // Kafka treats `.` and `_` as colliding in topic names, so compare with `_` for both.
-    let unified = || {
-        name.bytes()
-            .map(|byte| if byte == b'.' { b'_' } else { byte })
-    };
-    let is_of_fleet = unified().take(FLEET_PREFIX.len()).eq(FLEET_PREFIX.bytes());
-    match resource {
-        ResourceType::Topic | ResourceType::TransactionalId if is_of_fleet => true,
-        ResourceType::Topic => SERVICE_TOPICS
-            .iter()
-            .any(|topic| unified().eq(topic.bytes())),
-        ResourceType::TransactionalId => {
-            name == REGISTRY_TRANSACTIONAL_ID || name.starts_with(MQTT_TRANSACTIONAL_PREFIX)
-        }
-        _ => false,
-    }
-}
 
 /// The cluster-wide authorizer settings that apply in addition to the ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -200,7 +167,7 @@ impl CachingAuthorizer {
         let is_allowed = site.is_none_or(|site| is_grantable(site, operation, resource, name))
             && self
                 .requesters()
-                .all(|requester| Self::decide(requester, (rules, acls), operation, resource, name));
+                .all(|requester| self.decide(requester, (rules, acls), operation, resource, name));
 
         // Cache the decision. A full cache is cleared first.
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
@@ -221,33 +188,50 @@ impl CachingAuthorizer {
 
     /// Decides for one requester, without the cache.
     fn decide(
+        &self,
         requester: &Requester,
         (rules, acls): (&Rules, &Acls),
         operation: Operation,
         resource: ResourceType,
         name: &str,
     ) -> bool {
-        use Operation::{Alter, AlterConfigs, Create, Delete, Write};
-        let affects_services = matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
-            && belongs_to_services(resource, name);
-
-        match acls.decide(requester, operation, resource, name) {
-            // A wildcard ACL is not enough here. The exception is a requester with Alter on the
-            // cluster, who could create the missing ACL anyway.
-            AclDecision::Allowed if affects_services => {
-                acls.allows_by_name(requester, operation, resource, name)
-                    || Self::decide(
-                        requester,
-                        (rules, acls),
-                        Alter,
-                        ResourceType::Cluster,
-                        CLUSTER_NAME,
-                    )
-            }
+        let is_granted = |operation: Operation, resource: ResourceType, name: &str| match acls
+            .decide(requester, operation, resource, name)
+        {
             AclDecision::Allowed => true,
             AclDecision::Denied => false,
             AclDecision::NoAclFound => rules.allow_if_no_acl_found,
+        };
+        if !is_granted(operation, resource, name) {
+            return false;
         }
+
+        let Some(reserved) = ReservedName::parse(resource, name) else {
+            return true;
+        };
+        let spelled_bytes = acls.longest_allowing_name(requester, operation, resource, name);
+        spelled_bytes >= reserved.acl_bytes_min(operation)
+            || reserved.is_owned_by(self.principal.name())
+            || is_granted(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME)
+    }
+
+    /// Returns whether the principal's Create or Delete on the cluster extends to this topic. Such a
+    /// grant is for all topics, so for a reserved name it counts as a wildcard.
+    pub fn cluster_grant_covers(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+        topic: &str,
+    ) -> bool {
+        let reserved = ReservedName::parse(ResourceType::Topic, topic);
+        reserved.is_none_or(|name| name.is_owned_by(self.principal.name()))
+            || self.is_allowed(
+                version,
+                (rules, acls),
+                Operation::Alter,
+                ResourceType::Cluster,
+                CLUSTER_NAME,
+            )
     }
 
     /// Returns whether the principal may perform the operation on at least one resource of this
@@ -421,41 +405,28 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_alone_allows_no_change_to_the_topics_of_services() {
-        use NamePattern::{Literal, Prefixed};
-        use ResourceType::{Cluster, Topic};
-        let is_allowed = |operation, topic, grants: &[(ResourceType, NamePattern, &str)]| {
-            let mut acls = Acls::default();
-            for &(resource, pattern, name) in grants {
-                acls.insert(&Acl {
-                    resource,
-                    pattern,
-                    name: name.into(),
-                    operation: Operation::All,
-                    ..allows("User:alice")
-                });
-            }
-            let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
-            authorizer.is_allowed(0, (&Rules::default(), &acls), operation, Topic, topic)
+    fn cluster_grant_covers_reserved_topics_only_for_owners_and_administrators() {
+        let rules = Rules::default();
+        let mut acls = Acls::default();
+        let topics = [
+            "t",
+            "_tailwater..by.alice",
+            "_tailwater..by.bob",
+            ".schemas",
+        ];
+        let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+        let mut covered = |version, acls: &Acls| {
+            topics.map(|topic| authorizer.cluster_grant_covers(version, (&rules, acls), topic))
         };
-        let any = (Topic, Literal, "*");
-        let cluster = (Cluster, Literal, CLUSTER_NAME);
-        assert!(is_allowed(Operation::Write, "_other", &[any]));
-        for topic in SERVICE_TOPICS.into_iter().chain([".tailwater.jobs"]) {
-            assert!(is_allowed(Operation::Read, topic, &[any]));
-            for change in [
-                Operation::Create,
-                Operation::Write,
-                Operation::Delete,
-                Operation::AlterConfigs,
-            ] {
-                assert!(!is_allowed(change, topic, &[any]));
-                assert!(!is_allowed(change, topic, &[cluster]));
-                assert!(is_allowed(change, topic, &[any, cluster]));
-                assert!(is_allowed(change, topic, &[(Topic, Literal, topic)]));
-                assert!(is_allowed(change, topic, &[(Topic, Prefixed, &topic[..4])]));
-            }
-        }
+
+        assert_eq!(covered(0, &acls), [true, true, false, false]);
+        acls.insert(&Acl {
+            resource: ResourceType::Cluster,
+            name: CLUSTER_NAME.into(),
+            operation: Operation::Alter,
+            ..allows("User:alice")
+        });
+        assert_eq!(covered(1, &acls), [true; 4]);
     }
 
     #[test]

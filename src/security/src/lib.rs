@@ -19,6 +19,7 @@ mod principal;
 mod protocol;
 mod quota;
 mod quota_table;
+mod reserved;
 mod scram;
 mod token;
 
@@ -35,13 +36,14 @@ pub use acl::{
     ResourceType,
 };
 pub use acls::{AclDecision, Acls};
-pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules, belongs_to_services};
+pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
 pub use mapping::{Mapping, MappingError};
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
 pub use protocol::{Mechanism, Protocol};
 pub use quota::{Bucket, Buckets, Consumption, ConsumptionReport, EntityConsumption};
 pub use quota_table::{AppliedQuota, Entity, EntityName, QuotaKey, QuotaTable};
+pub use reserved::{ReservedName, escape_user, is_reserved_topic, owned_name};
 pub use scram::{
     Authenticated, ClientExchange, ClientFirst, Credential, ITERATIONS_DEFAULT, ITERATIONS_MAX,
     ITERATIONS_MIN, SaltedPassword, Scram, ScramError, ServerExchange, Shape,

@@ -44,7 +44,8 @@ def test_another_users_index_does_not_displace_ones_own(broker, service, indexes
         "POST", "/v1/indexes", {"name": f"{topic}-empty", "topic": topic, "index": {"fields": ["none"]}}, other
     ).ok(201)
     indexes.catch_up(f"{topic}-empty")
-    assert "of User:squatter has only the fields none" in indexes.search(topic, "bob").ok()["warnings"][0]
+    named = indexes.search(topic, "bob", index=f"{topic}-empty").ok()
+    assert "of User:squatter has only the fields none" in named["warnings"][0]
     indexes.create(topic, {"fields": ["customer"]})
     indexes.catch_up(topic)
     result = indexes.search(topic, "bob").ok()

@@ -209,7 +209,7 @@ def test_rate_limit_covers_all_connections_of_a_user(broker, gateway, device):
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["read topic:messages", "write topic:messages", "read group:*", "password"])
 def test_revocation_closes_the_connection(broker, gateway, lost):
-    user = broker.user(name := unique("user"), "topic:messages=read,write", "group:*=read")
+    user = broker.user(name := unique("user"), "topic:messages=read,write", "group:tailwater-mqtt.g.*=read")
     watcher, options = (
         gateway.subscriber(name, user=broker.root),
         {"user": user, "will": will(name, b"will", 1), **PERSISTENT},
@@ -228,9 +228,11 @@ def test_secure_mode_creates_the_user_and_protects_the_state(deploy):
     with deploy("secure", Standalone) as broker:
         broker.enable_secure_mode()
         services = SupervisedServices(broker, ["mqtt"]).start()
-        user = broker.user("app", "topic:*=all", "group:*=read", "transactional-id:*=all")
+        user = broker.user(
+            "app", "topic:*=all", "group:*=all", "group:tailwater-mqtt.g.*=read", "transactional-id:*=all"
+        )
         with Client(services.urls["mqtt"], ca=broker.ca).connected(user=user, **PERSISTENT) as client:
-            assert client.subscribe("a", "$share/g/a", qos=1) == [1, 1]
+            assert client.subscribe("a", "$share/g/a", "$share/other/a", qos=1) == [1, 1, NOT_AUTHORIZED]
             client.publish("a", b"1", 2, retain=True)
             assert [client.message().payload for _ in range(2)] == [b"1", b"1"]
         login, write = Login(*user.split(":")), 1 << 4

@@ -25,8 +25,8 @@ def test_callers_have_only_their_own_permissions(stack):
         "owner": stack.broker.user(
             "owner",
             "topic:orders=all",
-            "topic:_http_idempotency.owner=all",
-            "transactional-id:_http_idempotency.owner.*=write",
+            "topic:_tailwater_idempotency..by.owner=all",
+            "transactional-id:_tailwater_idempotency..by.owner.*=write",
         ),
         "reader": stack.broker.user("reader", "topic:orders=read"),
         "other": stack.broker.user("other", "topic:other=all"),
@@ -133,7 +133,10 @@ def test_consumer_instances_end_with_their_login(stack, monkeypatch):
 
 @pytest.mark.slow  # Waits until a cached login is verified again.
 def test_idempotency_keys_outlive_a_login(stack):
-    markers = ["topic:_http_idempotency.retrier=all", "transactional-id:_http_idempotency.retrier.*=write"]
+    markers = [
+        "topic:_tailwater_idempotency..by.retrier=all",
+        "transactional-id:_tailwater_idempotency..by.retrier.*=write",
+    ]
     old = stack.broker.user("retrier", "topic:retried=all", "topic:read-only=read,create", *markers)
 
     def call(user, method, topic):
@@ -164,7 +167,8 @@ def test_idempotency_keys_outlive_a_login(stack):
             "--services http --http 127.0.0.1:0 --services-registry-url http://registry.invalid",
             "unencrypted",
         ),
-        ("PLAINTEXT", "--services http --http 127.0.0.1:0 --audit-log topic:audit", "--services-audit-log"),
+        ("PLAINTEXT", "--services http --http 127.0.0.1:0 --audit-log topic:_tailwater_audit", "--services-audit-log"),
+        ("PLAINTEXT", "--audit-log topic:audit", "begins with _tailwater"),
         ("PLAINTEXT", "--services http --http 127.0.0.1:0 --http-origins https://app.example/path", "http-origins"),
     ],
 )
@@ -182,6 +186,26 @@ def test_wildcard_acl_cannot_forge_schemas(stack):
     caller(stack.registry, user=writer, ca=stack.broker.ca)("POST", "/subjects/honest-value/versions", record("a")).ok()
     api("POST", "/v1/topics/_schemas/records?key=forged", {}).rejected(40301)
     api("DELETE", "/v1/topics/_schemas").rejected(40301)
+    api("GET", "/v1/topics/_schemas/records").rejected(40301)
+
+
+def test_wildcard_acl_covers_only_ones_own_idempotency_keys(stack):
+    def api(name):
+        user = stack.broker.user(name, "topic:*=all", "transactional-id:*=all")
+        return caller(stack.api, user=user, ca=stack.broker.ca, headers={"Idempotency-Key": "k"})
+
+    keyer, upgraded, markers = api("keyer"), api("upgraded"), "/v1/topics/_tailwater_idempotency..by.keyer"
+    stack.cli.run("topics", "create", "keyed", *stack.broker.admin_flags)
+    keyer("POST", "/v1/topics/keyed/records", 1).ok()
+    assert keyer("GET", markers).ok()["internal"]
+    upgraded("GET", f"{markers}/records").rejected(40301)
+    upgraded("DELETE", markers).rejected(40301)
+
+    # The keys of an older build are neither trusted nor ignored.
+    stack.cli.run("topics", "create", "_http_idempotency.upgraded", *stack.broker.admin_flags)
+    upgraded("POST", "/v1/topics/keyed/records", 1).rejected(42201, "older version")
+    upgraded("DELETE", "/v1/topics/_http_idempotency.upgraded").ok(204)
+    upgraded("POST", "/v1/topics/keyed/records", 1).ok()
 
 
 def test_wildcard_acl_cannot_fence_the_registry(stack):

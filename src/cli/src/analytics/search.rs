@@ -58,7 +58,7 @@ pub(crate) struct Search {
     /// Maximum number of results, up to 1000
     #[arg(short = 'n', long, value_name = "N", default_value_t = SEARCH_LIMIT_DEFAULT)]
     limit: usize,
-    /// Index to use [default: your own, or else the most complete one that supports the mode]
+    /// Index to use [default: your own, or else an administrator's complete one]
     #[arg(long, value_name = "NAME")]
     index: Option<String>,
     #[command(flatten)]

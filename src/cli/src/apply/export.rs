@@ -9,12 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
-use tailwater_analytics_api::{
-    AnalyticsClient, AnalyticsError, JOBS_TOPIC, JobKind, STATE_TOPIC_PREFIX,
-};
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JOBS_TOPIC, JobKind};
 use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
 use tailwater_schema::{RegistryClient, RegistryError};
+use tailwater_security::is_reserved_topic;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{TerminalSafe, notice};
 
@@ -91,13 +90,13 @@ pub(super) fn run(
         notice!("warning: {warning}");
     }
 
-    // Omit the topics that the file must not manage: the internal state topics of jobs, and the
+    // Omit the topics that the file must not manage: the topics of services and jobs, and the
     // mirrors that links copy from other clusters.
     let mirrors = links::mirrors(client)?;
     let topics = state
         .topics
         .iter()
-        .filter(|(name, _)| !name.starts_with(STATE_TOPIC_PREFIX) && !mirrors.contains(*name))
+        .filter(|(name, _)| !is_reserved_topic(name) && !mirrors.contains(*name))
         .map(|(name, topic)| {
             let entry = TopicEntry {
                 partitions: Some(topic.partitions),

@@ -116,7 +116,7 @@ impl ClusterState {
         is_listed: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
         let mut topics = block_on(client.describe(None))?.topics;
-        topics.retain(|name, topic| !topic.is_internal && !is_broker_topic(name));
+        topics.retain(|name, _| !is_broker_topic(name));
 
         // Read the configurations of only the listed topics.
         let names = topics.keys().map(|name| &**name);

@@ -16,6 +16,7 @@ use serde_json::json;
 use tailwater_client::{LinkConfigs, block_on};
 use tailwater_metadata::error_code::SECURITY_DISABLED;
 use tailwater_metadata::link::{LinkConfig, Pattern};
+use tailwater_security::is_reserved_topic;
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::{interval, size};
 use tailwater_terminal::table::{Column, Row};
@@ -199,7 +200,7 @@ impl Create {
 
         let mut rows = Vec::new();
         for (name, topic) in &remote.topics {
-            if topic.is_internal || !config.selects(name) {
+            if (topic.is_internal && !is_reserved_topic(name)) || !config.selects(name) {
                 continue;
             }
 

@@ -7,6 +7,8 @@ use std::num::NonZeroU64;
 use std::str::FromStr;
 use std::time::Duration;
 
+use tailwater_security::is_reserved_topic;
+
 use super::Pattern;
 use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, link_default};
 use crate::{MetadataError, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, check_topic_name};
@@ -86,9 +88,7 @@ impl LinkConfig {
         match name {
             OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
             "_schemas" => self.syncs_schemas,
-            _ if name.starts_with("_tailwater") => {
-                self.topics.names().any(|literal| literal == name)
-            }
+            _ if is_reserved_topic(name) => self.topics.names().any(|literal| literal == name),
             _ => self.topics.matches(name),
         }
     }

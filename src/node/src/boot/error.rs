@@ -41,6 +41,11 @@ pub(super) enum InvalidValue {
     NotUserAndFile,
     #[error("expected a file, or topic:NAME")]
     EmptyAuditLog,
+    #[error(
+        "a wildcard ACL would allow forging this topic: use a name that begins with _tailwater, \
+         such as topic:_tailwater_audit"
+    )]
+    UnprotectedAuditTopic,
     #[error("cannot write to this file: {0}")]
     Unwritable(io::Error),
     #[error("expected the path of a file with one `Name: value` on each line: {0}")]

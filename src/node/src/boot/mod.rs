@@ -304,7 +304,11 @@ fn audit_log(text: &str, settings: &Settings) -> Result<String, InvalidValue> {
         return Err(InvalidValue::EmptyAuditLog);
     }
 
-    if !text.starts_with("topic:") {
+    if let Some(topic) = text.strip_prefix("topic:") {
+        if !tailwater_security::is_reserved_topic(topic) {
+            return Err(InvalidValue::UnprotectedAuditTopic);
+        }
+    } else {
         let data_dir = settings.value("data-dir").map(|(dir, _)| dir);
         check_appendable(text.as_ref(), data_dir.unwrap_or_default().as_ref())
             .map_err(InvalidValue::Unwritable)?;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tailwater_group::{
     ConsumerHeartbeat, ConsumerHeartbeatReply, GroupError, RegexMatches, Reply, Request,
 };
-use tailwater_security::{Operation, ResourceType};
+use tailwater_security::{Operation, ResourceType, is_reserved_topic};
 use tailwater_wire::Response;
 use tailwater_wire::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use tailwater_wire::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
@@ -87,8 +87,13 @@ async fn resolve_and_send(
         .image()
         .topics()
         .map(|topic| Arc::clone(&topic.name));
-    let is_visible =
-        |name: &str| authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name);
+
+    // Leave out the topics of services and jobs. A wildcard ACL lets a member describe them but not
+    // read them, so a subscription to `.*` would fail.
+    let is_visible = |name: &str| {
+        !is_reserved_topic(name)
+            && authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name)
+    };
     heartbeat.access_scope = authorizer.topic_scope();
     heartbeat.regex_matches = Some(RegexMatches {
         regex,

@@ -281,10 +281,12 @@ impl TopicDescriber<'_> {
         rejections: &mut BTreeMap<Arc<str>, i16>,
     ) {
         // Without the permission on the cluster, the client needs the permission on each topic.
-        let can_create_any = self.authorizer.is_allowed_on_cluster(Operation::Create);
-        if !can_create_any && image.settings().auto_create_topics {
+        if self.authorizer.has_rules() && image.settings().auto_create_topics {
             let can_create = |name: &Arc<str>| {
-                let is_authorized = self.authorizer.authorize_topic(Operation::Create, name);
+                let is_authorized = self
+                    .authorizer
+                    .is_allowed_by_cluster(Operation::Create, name)
+                    || self.authorizer.authorize_topic(Operation::Create, name);
                 if !is_authorized {
                     rejections.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
                 }
@@ -359,7 +361,7 @@ impl TopicDescriber<'_> {
             .with_error_code(NONE)
             .with_name(Some(topic_name(&topic.name)))
             .with_topic_id(topic.id)
-            .with_is_internal(topic.is_internal())
+            .with_is_internal(topic.is_listed_as_internal())
             .with_partitions((0..topic.partitions).map(partition).collect())
             .with_topic_authorized_operations(self.operations(&topic.name))
     }

@@ -217,10 +217,25 @@ impl Authorizer<'_> {
     /// Authorizes a topic operation that may be granted on either the topic or the cluster, like
     /// [`Authorizer::authorize`].
     pub(crate) fn authorize_topic_or_cluster(&self, operation: Operation, name: &str) -> bool {
-        let is_allowed = self.is_allowed_on_cluster(operation)
+        let is_allowed = self.is_allowed_by_cluster(operation, name)
             || self.is_allowed(operation, ResourceType::Topic, name);
         self.record_decision(operation, ResourceType::Topic, name, is_allowed);
         is_allowed
+    }
+
+    /// Returns whether the client has `operation` on the cluster, and that extends to this topic
+    /// ([`CachingAuthorizer::cluster_grant_covers`]). Does not count or audit.
+    pub(crate) fn is_allowed_by_cluster(&self, operation: Operation, topic: &str) -> bool {
+        let Some(rules) = self.rules() else {
+            return true;
+        };
+        if !self.is_allowed_on_cluster(operation) {
+            return false;
+        }
+
+        let acls = &self.image.security().acls;
+        let mut decisions = self.context.session.access.decisions.borrow_mut();
+        decisions.cluster_grant_covers(self.version(), (rules, acls), topic)
     }
 
     /// Checks a permission like [`Authorizer::authorize`], without counting or auditing. Used to

@@ -115,6 +115,10 @@ pub struct JobSpec {
     /// The connector that defines the job. Only Kafka Connect's API sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connector: Option<Box<JobConnector>>,
+    /// The user who owns the job's state topics and transactional IDs, whose names end with this
+    /// user's. Only the service sets it. Without it, these names have no owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_owner: Option<String>,
     /// The job's output, under the name of its kind.
     #[serde(flatten)]
     pub output: JobOutput,
@@ -201,6 +205,8 @@ impl JobSpec {
     pub fn buffer_topic(&self, id: impl fmt::Display) -> Option<String> {
         match self.pipeline()?.output {
             PipelineOutput::Topic(_) => None,
+            // Only a `.` ends the owner in a name.
+            _ if self.state_owner.is_some() => Some(self.state_topic(id) + ".buffer"),
             _ => Some(self.state_topic(id) + "-buffer"),
         }
     }
@@ -230,14 +236,26 @@ impl JobSpec {
         topics
     }
 
-    /// Returns the name of a processor's state topic, which is also its transactional ID. It ends
-    /// with the first 8 characters of the job's `id`, as in `_tailwater-state-totals..3f2a9c1e`.
+    /// Returns the name of a processor's state topic, which is also its transactional ID. It has
+    /// the first 8 characters of the job's `id`, as in
+    /// `_tailwater-state-totals..3f2a9c1e..by.alice`.
     ///
     /// No processor's name contains `..`, so an ACL on the prefix `_tailwater-state-totals..`
     /// covers no other job.
     #[must_use]
     pub fn state_topic(&self, id: impl fmt::Display) -> String {
-        format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string())
+        let name = format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string());
+        self.with_state_owner(name)
+    }
+
+    /// Appends [`JobSpec::state_owner`] to a reserved name, so that the broker lets that user's
+    /// wildcard ACLs cover it.
+    #[must_use]
+    pub fn with_state_owner(&self, name: String) -> String {
+        match &self.state_owner {
+            Some(user) => tailwater_security::owned_name(&name, user),
+            None => name,
+        }
     }
 
     /// Returns whether [`JobSpec::topic`] is a list or a pattern. A pipeline's is always a list,

@@ -22,7 +22,7 @@ use crate::clients::{ClientTable, ConnectedClient};
 use crate::connector::{Connector, DISCOVERY_INTERVAL, KnownBrokers};
 use crate::login::{Login, LoginId};
 use crate::logins::{ConnectionAuth, Logins};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, MetricsFilter};
 use crate::pipeline::Pipeline;
 use crate::readiness::{NotReady, Readiness};
 use crate::server::Transport;
@@ -246,6 +246,22 @@ impl ServiceContext {
     /// Exports a metric as `tailwater_<service>_<name>`. A counter's name gets the suffix `_total`.
     pub fn register_metric(&self, name: &str, help: &str, metric: impl Metric) {
         lock(&self.metrics.registry).register(name, help, metric);
+    }
+
+    /// Makes `GET /metrics` show each caller only the lines that pass the caller's filter. A service
+    /// needs this if its labels have names that not every user may see.
+    ///
+    /// # Panics
+    /// If it is called twice.
+    pub fn filter_metrics(
+        &self,
+        filter_for: impl Fn(Caller) -> BoxFuture<'static, Result<MetricsFilter, ServiceError>>
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        let is_first = self.metrics.filter_for.set(Box::new(filter_for)).is_ok();
+        assert!(is_first, "a service has one filter for its metrics");
     }
 
     /// Makes `GET /ready` fail with this reason, which anyone can read, or clears the reason.

@@ -95,7 +95,7 @@ pub use memory::{
     MemoryReservation, admit_request, is_memory_short, reserve_memory, resize_memory,
     set_memory_limit,
 };
-pub use metrics::GaugeGuard;
+pub use metrics::{GaugeGuard, MetricsFilter};
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use permissions::is_legal_topic_name;
 pub use pool::{ClientPool, PooledClient};

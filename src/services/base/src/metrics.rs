@@ -6,14 +6,15 @@
 //! the response.
 
 use std::borrow::Cow;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts as _, RawPathParams, Request};
 use axum::http::{Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -21,7 +22,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::logins::Logins;
-use crate::{ServiceError, lock};
+use crate::{Caller, ServiceError, lock};
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Maximum label sets of the request counter. Further ones have the route [`OTHER`].
@@ -34,8 +35,16 @@ const METHODS: [&str; 7] = ["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD", "OP
 #[derive(Clone)]
 pub(crate) struct Route(pub(crate) String);
 
+/// A function that returns whether one caller may see a line of `GET /metrics`.
+pub type MetricsFilter = Box<dyn Fn(&str) -> bool + Send>;
+
+type FilterSource =
+    Box<dyn Fn(Caller) -> BoxFuture<'static, Result<MetricsFilter, ServiceError>> + Send + Sync>;
+
 pub(crate) struct Metrics {
     pub(crate) registry: Mutex<Registry>,
+    /// The source of each caller's filter. Without one, every caller sees all metrics.
+    pub(crate) filter_for: OnceLock<FilterSource>,
     pub(crate) connections: Gauge,
     requests: Family<[(&'static str, Cow<'static, str>); 3], Counter>,
     /// The number of times that `requests` lacked a label set. Up to [`SERIES_MAX`], this is the
@@ -51,6 +60,7 @@ impl Metrics {
                 "tailwater_{}",
                 logins.service
             ))),
+            filter_for: OnceLock::new(),
             connections: Gauge::default(),
             requests: Family::default(),
             series: AtomicUsize::new(0),
@@ -104,10 +114,17 @@ impl Metrics {
         self.duration.observe(elapsed.as_secs_f64());
     }
 
-    pub(crate) fn response(&self) -> Result<Response, ServiceError> {
+    /// Returns the metrics that `caller` may see.
+    pub(crate) async fn response(&self, caller: Caller) -> Result<Response, ServiceError> {
         let mut text = String::new();
         let encoded = prometheus_client::encoding::text::encode(&mut text, &lock(&self.registry));
         encoded.map_err(|_| ServiceError::Internal)?;
+
+        if let Some(filter_for) = self.filter_for.get() {
+            let is_visible = filter_for(caller).await?;
+            let lines = text.split_inclusive('\n');
+            text = lines.filter(|line| is_visible(line)).collect();
+        }
         Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
     }
 }

@@ -184,7 +184,7 @@ impl Pipeline {
             .authenticate_headers(&parts.headers, address, connection)
             .await?;
         if is_get && path == "/metrics" {
-            return labelled(context.metrics.response()?);
+            return labelled(context.metrics.response(caller).await?);
         }
         if is_get && path == "/clients" && context.is_gateway {
             return labelled(Box::pin(self.list_clients(&caller, &parts.uri)).await?);

@@ -186,7 +186,7 @@ fn narrows_grants_to_what_is_mirrored_and_keeps_denials() {
     let narrowed = [
         to(Operation::All, TOPIC),
         denial,
-        to(Operation::Read, "_schemas"),
+        to(Operation::Describe, "_schemas"),
         to(Operation::DescribeConfigs, "_schemas"),
         on(ResourceType::Group, "group"),
     ];

@@ -45,7 +45,7 @@ pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<S
     principal.0.get_or_try_init(request).await.cloned()
 }
 
-pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> {
+pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, ServiceError> {
     Ok(caller
         .cluster_operations()
         .await?
@@ -53,7 +53,7 @@ pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> 
 }
 
 /// Returns whether the caller may read all of `topics`.
-pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, JobError> {
+pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, ServiceError> {
     let allowed = caller.topic_operations(topics).await?;
     Ok(allowed
         .iter()
@@ -61,7 +61,7 @@ pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, J
 }
 
 /// Returns whether the caller may see a job's settings and status.
-pub(crate) async fn may_see(caller: &Caller, job: &StoredJob) -> Result<bool, JobError> {
+pub(crate) async fn may_see(caller: &Caller, job: &StoredJob) -> Result<bool, ServiceError> {
     if caller.principal() == job.definition.owner {
         return Ok(true);
     }
@@ -126,6 +126,17 @@ pub(crate) async fn check_control(
     } else {
         Ok(())
     }
+}
+
+/// Returns the error for a new job whose name belongs to a job that the caller may not see. The
+/// error says nothing of that job, and the audit log shows a caller who guesses names.
+pub(crate) fn deny_name(caller: &Caller, spec: &JobSpec) -> JobError {
+    caller.audit_denial("create", &spec.kind().to_string(), &spec.name);
+    JobError::Forbidden(format!(
+        "you may not create {} {}: use another name",
+        spec.kind(),
+        spec.name
+    ))
 }
 
 /// Records a denied operation in the audit log, and returns the error that says what the caller

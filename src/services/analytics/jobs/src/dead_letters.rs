@@ -11,6 +11,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_analytics_api::JobSpec;
 use tailwater_analytics_api::dead_letter as header;
 use tailwater_client::now_ms;
 use tailwater_client::{
@@ -63,7 +64,7 @@ impl DeadLetters {
             context.id
         };
 
-        let producer = start_producer(&context.kafka, topic, id).await?;
+        let producer = start_producer(&context.kafka, &context.spec, topic, id).await?;
         let sent = read_sent(context, topic, positions)
             .await
             .map_err(|error| unusable(topic, error))?;
@@ -171,6 +172,7 @@ fn unusable(topic: &str, error: impl std::fmt::Display) -> JobError {
 /// Starts the producer of a job's dead letters, which fences all earlier ones.
 pub(crate) async fn start_producer(
     kafka: &Config,
+    spec: &JobSpec,
     topic: &str,
     job: Uuid,
 ) -> Result<TransactionalProducer, JobError> {
@@ -183,7 +185,7 @@ pub(crate) async fn start_producer(
     // The transactional ID starts with the topic's name and a slash. No topic's name has a slash,
     // so a prefix ACL for this dead-letter topic cannot cover the IDs for another.
     let prefix = format!("tailwater-dlq-{topic}-/");
-    let mut config = TransactionConfig::new(format!("{prefix}{job}"));
+    let mut config = TransactionConfig::new(spec.with_state_owner(format!("{prefix}{job}")));
     // A record may have fit its topic only because it was compressed.
     config.producer.compression = Compression::of(Codec::Zstd);
 

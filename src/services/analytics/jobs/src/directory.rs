@@ -25,6 +25,8 @@ pub struct PlacedJob {
     pub id: Uuid,
     /// The settings and status. [`Job::instance`] is `None` while no live instance has the job.
     pub job: Job,
+    /// Whether the job's owner had `Alter` on the cluster when the job was created.
+    pub by_administrator: bool,
     /// Whether the job is assigned to this instance.
     pub is_local: bool,
     /// Text that was stored with the new job and never changes, such as the plan of a view's query.
@@ -66,6 +68,14 @@ impl JobDirectory {
     /// Creates a job for `caller`, with the checks and errors of the HTTP API.
     pub async fn create(&self, caller: &Caller, spec: JobSpec) -> Result<(), JobError> {
         Box::pin(self.request(caller, spec.kind()).await?.create(spec)).await
+    }
+
+    /// Returns whether a job exists that `caller` may see.
+    pub async fn is_visible(&self, caller: &Caller, kind: JobKind, name: &str) -> bool {
+        match self.request(caller, kind).await {
+            Ok(request) => request.visible(name).await.is_ok(),
+            Err(_) => false,
+        }
     }
 
     /// Changes a connector's job for `caller`, with the checks and errors of the HTTP API. It is a
@@ -173,6 +183,7 @@ impl JobDirectory {
             }
             placed.push(PlacedJob {
                 id: job.id,
+                by_administrator: job.definition.by_administrator,
                 is_invalid: kind == JobKind::View && invalid.contains(&spec.name),
                 plan: Arc::clone(&job.definition.plan),
                 topic_id: job.definition.own_topics.get(&spec.name).copied(),

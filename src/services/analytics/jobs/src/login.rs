@@ -31,6 +31,8 @@ const NEEDS_SCRAM: &str =
 pub(crate) struct OwnerLogin {
     pub(crate) client: Client<Tokio>,
     pub(crate) kafka: Config,
+    /// The result of [`user_of`].
+    pub(crate) user: Option<String>,
     /// When the job must log in again, in Unix milliseconds.
     pub(crate) renew_at_ms: i64,
 }
@@ -42,6 +44,28 @@ pub(crate) struct OwnerLogin {
 /// permission, and the service has no login of that job's owner.
 pub(crate) fn needs_alter(runtime: &JobRuntime, spec: &JobSpec) -> bool {
     runtime.authenticates() && spec.is_privileged() && spec.credentials_secret.is_none()
+}
+
+/// Returns the user as whom a job logs in. Returns `None` if its credentials do not tell, as without
+/// SASL or with a secret that has a token.
+pub(crate) fn user_of(
+    runtime: &JobRuntime,
+    owner: &str,
+    spec: &JobSpec,
+) -> Result<Option<String>, JobError> {
+    if !runtime.authenticates() {
+        return Ok(None);
+    }
+    let Some(secret) = &spec.credentials_secret else {
+        return Ok(Some(owner.to_owned()));
+    };
+
+    Ok(match from_secret(runtime, secret)? {
+        SaslCredentials::Scram { by_token: true, .. } | SaslCredentials::OAuthBearer(_) => None,
+        SaslCredentials::Scram { user, .. }
+        | SaslCredentials::SaltedScram { user, .. }
+        | SaslCredentials::Plain { user, .. } => Some(user),
+    })
 }
 
 impl OwnerLogin {
@@ -90,6 +114,7 @@ impl OwnerLogin {
                     return Ok(Self {
                         client,
                         kafka,
+                        user: user_of(runtime, owner, spec)?,
                         renew_at_ms,
                     });
                 }

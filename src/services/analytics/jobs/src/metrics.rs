@@ -3,14 +3,20 @@
 //! The scheduler copies each job's status to the metrics with [`JobMetrics::update`] about once a
 //! second, and removes them when the job leaves the process. A *capture* is a job that copies a
 //! database's changes to topics.
+//!
+//! The labels disclose the names of jobs, so each caller gets only what [`filter_for`] lets pass.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus, SourceStatus};
-use tailwater_service::ServiceContext;
+use tailwater_security::Operation;
+use tailwater_service::{Caller, MetricsFilter, ServiceContext, ServiceError};
+
+use crate::{JobRuntime, access};
 
 type Labels = [(&'static str, String); 2];
 
@@ -34,6 +40,35 @@ fn labels(spec: &JobSpec) -> Labels {
         ("kind", spec.kind().to_string()),
         ("name", spec.name.clone()),
     ]
+}
+
+/// Returns the filter that hides the series of the jobs that `caller` may not see. Describe on the
+/// cluster shows them all, as it shows the names of all topics and groups, so that Prometheus needs
+/// no access to records.
+pub(crate) async fn filter_for(
+    runtime: &JobRuntime,
+    caller: &Caller,
+) -> Result<MetricsFilter, ServiceError> {
+    let cluster_operations = caller.cluster_operations().await?;
+    if cluster_operations.contains(&Operation::Describe) {
+        return Ok(Box::new(|_| true));
+    }
+
+    let mut jobs = runtime.state().jobs();
+    jobs.retain(|job| runtime.state().is_local(job));
+    let mut visible = BTreeSet::new();
+    for job in &jobs {
+        if access::may_see(caller, job).await? {
+            // Neither a kind nor a name has a character that a label would escape.
+            let spec = &job.settings.spec;
+            visible.insert(format!(r#"kind="{}",name="{}""#, spec.kind(), spec.name));
+        }
+    }
+
+    Ok(Box::new(move |line| {
+        let labels = line.split(['{', '}']).nth(1).unwrap_or_default();
+        !labels.contains("name=") || visible.contains(labels)
+    }))
 }
 
 impl JobMetrics {

@@ -37,7 +37,7 @@ use crate::processing::provision;
 use crate::progress::set_end_offsets;
 use crate::runner::STOP_TIMEOUT;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
-use crate::{JobError, JobRuntime, Prepared, access, history, lineage, topics, validation};
+use crate::{JobError, JobRuntime, Prepared, access, history, lineage, login, topics, validation};
 
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit
@@ -211,20 +211,30 @@ impl JobRequest {
         };
         let id = random_id();
         let name = spec.name.clone();
-        let is_reserved = access::is_administrator(caller).await?;
-        let priority = if is_reserved {
+        spec.state_owner = login::user_of(runtime, &owner, &spec)?;
+        let by_administrator = access::is_administrator(caller).await?;
+        let priority = if by_administrator {
             Priority::Reserved
         } else {
             Priority::Normal
         };
-        self.check_name_and_limits(&name, &owner, 0, priority)?;
+        if self.visible(&name).await.is_ok() {
+            return Err(self.already_exists(&name));
+        }
+        self.check_limits(&owner, 0, priority)?;
 
         // Fail now if this instance cannot use its directory.
         runtime.instance_id().await?;
 
-        // Record where the job starts.
+        // Compare the job with other users' jobs only after all authorization. A caller who could
+        // not create it anyway then gets the same error whether or not those jobs exist.
         let (topics, mut client) =
-            Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
+            Box::pin(validation::authorize(runtime, caller, id, &owner, &spec)).await?;
+        self.check_name(id, &spec).await?;
+        lineage::check_flows(&runtime.state().jobs(), &spec)?;
+        Box::pin(validation::create_topics(caller, &spec, &topics)).await?;
+
+        // Record where the job starts.
         let start_fingerprints = fingerprints_to_store(&mut client, &topics, spec.start).await;
         let start = offsets_to_store(&spec, &topics, spec.start);
         check_start_size(&(&start.of_only_topic, &start.by_topic, &start_fingerprints))?;
@@ -246,7 +256,7 @@ impl JobRequest {
         let is_paused = connector.is_some_and(|connector| connector.target != TargetState::Running);
         let mut definition = Definition {
             owner,
-            is_reserved,
+            by_administrator,
             topic_id: only_topic(&spec, &topics).map_or(Uuid::nil(), |topic| topic.id),
             start_offsets: start.of_only_topic,
             start_offsets_by_topic: start.by_topic,
@@ -264,7 +274,7 @@ impl JobRequest {
         let stored = self.store_definition(id, &definition).await;
 
         // If another request was faster, delete the topics of this job again.
-        if let Err(JobError::Conflict(_)) = stored {
+        if let Err(JobError::Conflict(_) | JobError::Forbidden(_)) = stored {
             // Keep a view's topic, which has the view's name and may belong to the other job.
             definition.own_topics.remove(&name);
             Box::pin(provision::delete_own_topics(
@@ -296,8 +306,18 @@ impl JobRequest {
             .check("alter", &mut spec, Some(&job.settings.spec))
             .await?;
         let owner = &job.definition.owner;
-        let preparing = validation::prepare(&self.runtime, &self.caller, job.id, owner, &spec);
-        let (_, client) = Box::pin(preparing).await?;
+
+        // A state topic cannot be renamed, so it keeps its owner even if the job's user changes.
+        spec.state_owner = if self.kind.is_processor() {
+            job.settings.spec.state_owner.clone()
+        } else {
+            login::user_of(&self.runtime, owner, &spec)?
+        };
+
+        let authorizing = validation::authorize(&self.runtime, &self.caller, job.id, owner, &spec);
+        let (topics, client) = Box::pin(authorizing).await?;
+        lineage::check_flows(&self.runtime.state().jobs(), &spec)?;
+        Box::pin(validation::create_topics(&self.caller, &spec, &topics)).await?;
         if !prepared.records.is_empty() {
             let state_topic = spec.state_topic(job.id);
             Box::pin(provision::store(client, state_topic, &prepared.records)).await?;
@@ -330,20 +350,18 @@ impl JobRequest {
         // Check again under the lock, because other requests may have created jobs meanwhile.
         let _changing = self.runtime.changing.lock().await;
         let spec = &definition.initial.spec;
+        self.check_name(id, spec).await?;
         let record = definition.record(id);
         let bytes = record.value.as_deref().map_or(0, <[u8]>::len);
-        self.check_name_and_limits(&spec.name, &definition.owner, bytes, definition.priority())?;
+        self.check_limits(&definition.owner, bytes, definition.priority())?;
         let check_connector = || self.runtime.state().check_connector(id, spec);
         check_connector()?;
 
         self.write("create", spec, record).await?;
 
         // Another instance may have created the same name first.
-        let winner = self.runtime.state().find(self.kind, &spec.name);
-        match winner {
-            Some(job) if job.id != id => Err(self.already_exists(&spec.name)),
-            _ => check_connector(),
-        }
+        self.check_name(id, spec).await?;
+        check_connector()
     }
 
     /// Deletes a job, and the topics that were created for it.
@@ -421,10 +439,12 @@ impl JobRequest {
             validation::check_spec(&self.runtime, spec)?;
             access::check_settings(&self.caller, operation, spec).await?;
         }
-        // Look for conflicts before a capture is prepared, because that changes its database.
+        // Look for conflicts before a capture is prepared, because that changes its database. Only
+        // administrators get here with a capture, and they may see all jobs.
         if spec.capture().is_some() && old.is_none() {
+            self.check_name(Uuid::nil(), spec).await?;
             // `create` checks the owner's share later.
-            self.check_name_and_limits(&spec.name, self.caller.name(), 0, Priority::Reserved)?;
+            self.check_limits(self.caller.name(), 0, Priority::Reserved)?;
             lineage::check_flows(&self.runtime.state().jobs(), spec)?;
         }
         if self.kind == JobKind::Cdc {
@@ -450,8 +470,6 @@ impl JobRequest {
             let mut client = self.caller.client().await?;
             Box::pin(history::check_start(&mut client, spec)).await?;
         }
-        let jobs = self.runtime.state().jobs();
-        lineage::check_flows(&jobs, spec)?;
         Ok(prepared)
     }
 
@@ -478,18 +496,23 @@ impl JobRequest {
         Ok(spec)
     }
 
-    /// Fails if the name is taken, or the owner has no room for a job whose definition has `bytes`.
-    fn check_name_and_limits(
-        &self,
-        name: &str,
-        owner: &str,
-        bytes: usize,
-        priority: Priority,
-    ) -> Result<()> {
-        let state = self.runtime.state();
-        if state.find(self.kind, name).is_some() {
-            return Err(self.already_exists(name));
+    /// Fails if a job other than `id` has the name in `spec`.
+    async fn check_name(&self, id: Uuid, spec: &JobSpec) -> Result<()> {
+        let found = self.runtime.state().find(self.kind, &spec.name);
+        let Some(other) = found.filter(|job| job.id != id) else {
+            return Ok(());
+        };
+
+        if access::may_see(&self.caller, &other).await? {
+            Err(self.already_exists(&spec.name))
+        } else {
+            Err(access::deny_name(&self.caller, spec))
         }
+    }
+
+    /// Fails if the owner has no room for a job whose definition has `bytes`.
+    fn check_limits(&self, owner: &str, bytes: usize, priority: Priority) -> Result<()> {
+        let state = self.runtime.state();
         JobBudget::of(&state).check(owner, bytes, priority)
     }
 
@@ -502,7 +525,7 @@ impl JobRequest {
     }
 
     /// Returns a job that the caller may see. Any other job seems not to exist.
-    async fn visible(&self, name: &str) -> Result<StoredJob> {
+    pub(crate) async fn visible(&self, name: &str) -> Result<StoredJob> {
         let found = self.runtime.state().find(self.kind, name);
         match found {
             Some(job) if access::may_see(&self.caller, &job).await? => Ok(job),

@@ -11,14 +11,14 @@ use std::sync::{Arc, MutexGuard};
 use axum::Router;
 use tailwater_analytics_api::JobKind;
 use tailwater_client::{Config, SaslCredentials};
-use tailwater_service::{KnownBrokers, ServiceContext, lock};
+use tailwater_service::{KnownBrokers, ServiceContext, ServiceError, lock};
 use tailwater_source::RegistryClient;
 use tokio::sync::{Mutex, Notify, OnceCell};
 use uuid::Uuid;
 
 use crate::instance::InstanceFile;
 use crate::log::JobLog;
-use crate::metrics::JobMetrics;
+use crate::metrics::{self, JobMetrics};
 use crate::scheduler::Scheduler;
 use crate::state::ClusterState;
 use crate::{
@@ -113,7 +113,22 @@ impl JobRuntime {
         if runtime.is_enabled() {
             runtime.register_readiness(context);
         }
+        if runtime.authenticates() {
+            runtime.register_metrics_filter(context);
+        }
         runtime
+    }
+
+    /// Makes `GET /metrics` hide the jobs that its caller may not see.
+    fn register_metrics_filter(self: &Arc<Self>, context: &ServiceContext) {
+        let weak = Arc::downgrade(self);
+        context.filter_metrics(move |caller| {
+            let runtime = weak.upgrade();
+            Box::pin(async move {
+                let runtime = runtime.ok_or(ServiceError::Internal)?;
+                metrics::filter_for(&runtime, &caller).await
+            })
+        });
     }
 
     /// Makes `GET /ready` fail while the service's credentials cannot use the jobs topic.

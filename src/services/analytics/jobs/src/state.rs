@@ -64,9 +64,9 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
     pub(crate) owner: String,
-    /// Whether the owner was an administrator when it created the job.
-    #[serde(default)]
-    pub(crate) is_reserved: bool,
+    /// Whether the owner had `Alter` on the cluster when the job was created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) by_administrator: bool,
     /// The ID of the job's only topic, or nil if the job can have several.
     pub(crate) topic_id: Uuid,
     /// Where the job starts in its only topic.
@@ -94,7 +94,7 @@ pub(crate) struct Definition {
 impl Definition {
     /// Returns whether the job may use the reserve of a budget.
     pub(crate) fn priority(&self) -> Priority {
-        if self.is_reserved {
+        if self.by_administrator {
             Priority::Reserved
         } else {
             Priority::Normal
@@ -622,7 +622,7 @@ mod tests {
                 own_topics: BTreeMap::new(),
                 plan: Arc::default(),
                 owner: "alice".to_owned(),
-                is_reserved: false,
+                by_administrator: false,
                 topic_id: id,
                 start_offsets: Offsets::new(),
                 start_offsets_by_topic: BTreeMap::new(),

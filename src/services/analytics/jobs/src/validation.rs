@@ -1,7 +1,8 @@
 //! Checks a new or changed job before it is stored, so that the user sees mistakes in the response.
 //!
-//! [`check_spec`] applies the rules that need only the settings. [`prepare`] then logs in as the
-//! job would, checks its ACLs, and creates the missing output and dead-letter topics.
+//! [`check_spec`] applies the rules that need only the settings. [`authorize`] then logs in as the
+//! job would and checks its ACLs, and [`create_topics`] creates the missing output and dead-letter
+//! topics.
 //!
 //! The checks depend on how the job runs:
 //!
@@ -13,9 +14,9 @@
 
 use std::collections::BTreeSet;
 
-use tailwater_analytics_api::{ErrorPolicy, JOBS_TOPIC, JobKind, JobSpec, STATE_TOPIC_PREFIX};
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
-use tailwater_security::Operation;
+use tailwater_security::{Operation, is_reserved_topic};
 use tailwater_service::{Caller, ServiceError};
 use tailwater_source::TopicSnapshot;
 use uuid::Uuid;
@@ -140,14 +141,11 @@ fn is_valid_topic_name(topic: &str) -> bool {
 }
 
 fn is_internal(topic: &str) -> bool {
-    [JOBS_TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic)
-        || topic.starts_with("__")
-        || topic.starts_with(STATE_TOPIC_PREFIX)
+    is_reserved_topic(topic) || topic.starts_with("__")
 }
 
-/// Checks that a job can run as its user, and creates its dead-letter topic and its outputs.
-/// Returns the source topics, and a client of that user.
-pub(crate) async fn prepare(
+/// Checks that a job can run as its user. Returns the source topics, and a client of that user.
+pub(crate) async fn authorize(
     runtime: &JobRuntime,
     caller: &Caller,
     id: Uuid,
@@ -160,7 +158,7 @@ pub(crate) async fn prepare(
         runtime.job_type(spec.kind()).validate(spec, caller).await?;
     }
 
-    // Check the permissions with the job's own login. Topics are created with the caller's.
+    // Check the permissions with the job's own login.
     let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
     if needs_alter(runtime, spec) {
         login.require_alter().await?;
@@ -171,8 +169,6 @@ pub(crate) async fn prepare(
     if is_processor {
         let limits = runtime.config.limits;
         Box::pin(provision::check(&mut login, id, spec, limits)).await?;
-        let mut client = caller.client().await?;
-        Box::pin(provision::create_outputs(&mut client, spec, &topics)).await?;
     }
 
     if let Some(dead_letter_topic) = &spec.dead_letter_topic {
@@ -182,17 +178,24 @@ pub(crate) async fn prepare(
         if has_session {
             let needed = [Operation::Read, Operation::Write];
             require(&mut login.client, dead_letter_topic, &needed).await?;
-            start_producer(&login.kafka, dead_letter_topic, id).await?;
+            start_producer(&login.kafka, spec, dead_letter_topic, id).await?;
         }
-        let mut client = caller.client().await?;
-        Box::pin(create_dead_letter_topic(
-            &mut client,
-            dead_letter_topic,
-            &topics,
-        ))
-        .await?;
     }
     Ok((topics, login.client))
+}
+
+/// Creates a job's missing outputs and its dead-letter topic, with the caller's login.
+pub(crate) async fn create_topics(
+    caller: &Caller,
+    spec: &JobSpec,
+    sources: &[TopicSnapshot],
+) -> Result<(), JobError> {
+    let mut client = caller.client().await?;
+    Box::pin(provision::create_outputs(&mut client, spec, sources)).await?;
+    if let Some(name) = &spec.dead_letter_topic {
+        Box::pin(create_dead_letter_topic(&mut client, name, sources)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the job's topics, as the caller sees them. With the job's ID, they include its buffer.

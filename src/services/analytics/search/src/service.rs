@@ -221,11 +221,19 @@ impl Search<'_> {
                 }
             };
 
-            let response = if placed.is_local {
+            let mut response = if placed.is_local {
                 self.search_locally(&placed, &topic).await?
             } else {
                 self.forward(&placed.job).await?
             };
+            if self.request.index.is_none() && !self.is_own(&placed.job) {
+                response.warnings.push(format!(
+                    "used index {} of the administrator {}, because you have no suitable index \
+                     and named none",
+                    placed.job.spec.name, placed.job.owner
+                ));
+            }
+
             let records = if self.request.forwarded {
                 Vec::new()
             } else {
@@ -239,7 +247,8 @@ impl Search<'_> {
             .map_err(|_| SearchError::TimedOut)?
     }
 
-    /// Returns the best of the topic's indexes that support the request.
+    /// Returns the index that the request names, or else the best of those that support the request
+    /// and that the caller can rely on.
     fn choose_index(&self) -> Result<PlacedJob> {
         let SearchRequest {
             topic,
@@ -263,8 +272,7 @@ impl Search<'_> {
         };
 
         // Choose the index with the least drawbacks, which are listed from the most to the least
-        // serious. Any reader of the topic can create an index, so another user's index must not
-        // displace the caller's own.
+        // serious.
         let drawbacks = |placed: &PlacedJob| {
             (
                 !self.is_own(&placed.job),
@@ -290,11 +298,27 @@ impl Search<'_> {
                  sentence-transformers/all-MiniLM-L6-v2`"
             ),
         };
-        Ok(jobs
-            .into_iter()
-            .filter(supports_mode)
-            .min_by_key(drawbacks)
-            .ok_or(JobError::NotFound(message))?)
+        jobs.retain(supports_mode);
+        if jobs.is_empty() {
+            return Err(JobError::NotFound(message).into());
+        }
+
+        let reliable = jobs
+            .iter()
+            .filter(|placed| index.is_some() || self.is_reliable(placed));
+        let best = reliable.min_by_key(|placed| drawbacks(placed));
+        best.cloned().ok_or_else(|| needs_name(topic, &jobs))
+    }
+
+    /// Returns whether an index may be used although the request does not name it. Any reader of the
+    /// topic can create an index that omits records, so another user's index must be an
+    /// administrator's, and must be kept up to date with all records and fields.
+    fn is_reliable(&self, placed: &PlacedJob) -> bool {
+        let job = &placed.job;
+        let is_complete = job.spec.start == StartPosition::Earliest
+            && index_spec(&job.spec).fields.is_empty()
+            && !matches!(job.status.state, JobState::Paused | JobState::Failed);
+        self.is_own(job) || (placed.by_administrator && is_complete)
     }
 
     /// Sends the request to the instance that runs the index's job.
@@ -451,6 +475,17 @@ impl Search<'_> {
         self.blocking(move || Ok(embedder.embed(&[&text])?.concat()))
             .await
     }
+}
+
+/// Returns the error for a search that could use only `others`, which the caller cannot rely on.
+fn needs_name(topic: &str, others: &[PlacedJob]) -> SearchError {
+    let describe = |placed: &PlacedJob| format!("{} of {}", placed.job.spec.name, placed.job.owner);
+    let names = Vec::from_iter(others.iter().map(describe)).join(", ");
+    JobError::NotFound(format!(
+        "topic {topic} has no index of your own and no complete one of an administrator; create \
+         one with `tailwater indexes create`, or name the index to use: {names}"
+    ))
+    .into()
 }
 
 fn start_warning(job: &Job) -> Option<String> {

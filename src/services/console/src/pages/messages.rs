@@ -135,6 +135,7 @@ fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup 
             (form::select("From", "from", &STARTS, location.get("from")))
             label.position { span { "Offset or time" } (input("at", "42, -5m, 2026-01-15T14:30")) }
             (form::select("Match", "match", &modes, location.get("match")))
+            @if search::mode(location).is_some() { label.narrow { span { "Index" } (input("index", "default")) } }
             label.grow { span { "Filter" } (input("filter", "text, pattern, or path.to.field=value")) }
             button { "Show" }
         }

@@ -58,6 +58,7 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
     let request = SearchRequest {
         topic: topic.to_owned(),
         query: query.to_owned(),
+        index: cx.location.get("index").map(str::to_owned),
         mode,
         filter: partition.map(|index| format!("_partition:{index}")),
         from_ms,

@@ -71,10 +71,16 @@ pub(crate) async fn check(
     limits: ProcessorLimits,
 ) -> Result<(), JobError> {
     let state = spec.state_topic(id);
+
+    // A user who takes over another's state, through a new secret, needs an ACL with its owner.
+    let prefix = if login.user == spec.state_owner {
+        format!("{STATE_TOPIC_PREFIX}{}..", spec.name)
+    } else {
+        state.clone()
+    };
     let forbidden = |what| {
         JobError::Forbidden(format!(
-            "the job's user needs {what} with the prefix {STATE_TOPIC_PREFIX}{}..",
-            spec.name
+            "the job's user needs {what} with the prefix {prefix}"
         ))
     };
 
@@ -102,7 +108,7 @@ pub(crate) async fn check(
         ..login.kafka.clone()
     };
     let client = connect(&kafka).await?;
-    match TransactionalProducer::init(client, TransactionConfig::new(state + "-check")).await {
+    match TransactionalProducer::init(client, TransactionConfig::new(state + ".check")).await {
         Ok(_) => Ok(()),
         Err(error) if error.is_unauthorized() => Err(forbidden("Write on the transactional IDs")),
         Err(error) => Err(error.into()),

@@ -46,6 +46,8 @@ enum Advance {
 pub(super) struct FileTail {
     directory: Directory,
     files: Vec<FilePosition>,
+    /// Whether `files` are the stored positions, which no scan has checked yet.
+    is_restored: bool,
     /// The directory at the last scan.
     version: Option<DirectoryVersion>,
     /// The index of the file that is being read. It is past the last file when a scan is next.
@@ -86,6 +88,7 @@ impl FileTail {
             directory,
             current: files.len(),
             files,
+            is_restored: true,
             version,
             chunk: Bytes::new(),
             consumed: 0,
@@ -201,9 +204,12 @@ impl FileTail {
         let is_recent = self
             .scanned
             .is_some_and(|scanned| scanned.elapsed() < SCAN_AGE_MAX);
-        let scan = self
+        let mut scan = self
             .directory
             .scan(&self.files, self.version.as_ref(), is_recent)?;
+        if self.is_restored {
+            self.directory.drop_foreign_files(&mut scan)?;
+        }
         self.scanned = Some(Instant::now());
         if scan.warning.is_some() {
             self.warning = scan.warning;
@@ -294,6 +300,7 @@ impl Source for FileTail {
         match self.next.take().expect("an item has been read") {
             Advance::Files(files) => {
                 self.files = files;
+                self.is_restored = false;
                 self.current = 0;
             }
             Advance::Line(line) => {

@@ -608,6 +608,67 @@ impl Directory {
         Ok(scan)
     }
 
+    /// Returns whether a file's name is selected, or is what rotation makes of a selected name:
+    /// `app.log.1` or `app-2.log` for `app.log`.
+    fn has_source_name(&self, entry: &Entry) -> bool {
+        let name = &entry.name;
+        let is_rotation = name.match_indices(['.', '-', '_']).any(|(start, _)| {
+            let number = &name[start + 1..];
+            let rest = number.trim_start_matches(|letter: char| {
+                letter.is_ascii_digit() || matches!(letter, '-' | '_')
+            });
+            let original = &name[..start];
+            matches_pattern(&self.pattern, original)
+                || matches_pattern(&self.pattern, &format!("{original}{rest}"))
+        });
+        self.selects(entry) || is_rotation
+    }
+
+    /// Removes the files that do not belong to the source from the first scan after a restart.
+    ///
+    /// The stored positions come from a topic, and a forged one could name any file in the
+    /// directory by its inode. A file with an unrelated name is therefore read only if its position
+    /// has a full context, which shows that the position's author has read that file.
+    pub(super) fn drop_foreign_files(&self, scan: &mut Scan) -> io::Result<()> {
+        // The earlier targets of a link have unrelated names by design, so any context will do.
+        let is_link = |file: &FilePosition| {
+            self.selects(&file.entry) && self.path.join(&file.entry.name).is_symlink()
+        };
+        let context_bytes_min = if scan.files.iter().any(is_link) {
+            1
+        } else {
+            CONTEXT_BYTES
+        };
+
+        let mut renamed = Vec::new();
+        for file in &scan.files {
+            if !self.has_source_name(&file.entry)
+                && file.context_bytes() >= context_bytes_min
+                && self.continues(&file.entry, file)?
+            {
+                renamed.push(file.entry.clone());
+            }
+        }
+
+        let is_foreign = |file: &mut FilePosition| {
+            !self.has_source_name(&file.entry)
+                && !renamed.iter().any(|own| file.entry.is_in_series_of(own))
+        };
+        for file in scan.files.extract_if(.., is_foreign) {
+            let reason = format!(
+                "the stored position leads to {}, which is not read because its name is neither {} \
+                 nor a rotation of that",
+                file.entry.name, self.pattern
+            );
+            if file.offset < file.entry.bytes {
+                scan.losses.push(reason);
+            } else {
+                scan.warning.get_or_insert(reason);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether the directory now has other names or inodes than those `listed`.
     fn has_changed_since(&self, listed: &[Entry]) -> io::Result<bool> {
         fn identity(entry: &Entry) -> (&str, u64) {

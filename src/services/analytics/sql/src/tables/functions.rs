@@ -30,7 +30,7 @@ impl TableFunctionImpl for LatestFunction {
     }
 }
 
-/// `search('topic', 'query' [, limit [, 'mode']])`.
+/// `search('topic', 'query' [, limit [, 'mode' [, 'index']]])`.
 #[derive(Debug)]
 pub(crate) struct SearchFunction(pub(crate) Arc<TopicCatalog>);
 
@@ -39,11 +39,11 @@ impl TableFunctionImpl for SearchFunction {
         let usage = || {
             plan_datafusion_err!(
                 "expected search('topic', 'query' [, limit [, 'text' | 'any-word' | 'semantic' | \
-                 'hybrid']])"
+                 'hybrid' [, 'index']]])"
             )
         };
         let arguments = constants(call.exprs())
-            .filter(|all| (2..=4).contains(&all.len()))
+            .filter(|all| (2..=5).contains(&all.len()))
             .ok_or_else(usage)?;
         let argument = |index: usize| arguments.get(index).and_then(Option::as_deref);
         let topic = argument(0).ok_or_else(usage)?;
@@ -60,6 +60,7 @@ impl TableFunctionImpl for SearchFunction {
                     serde_json::from_value(mode.into())
                 })
                 .map_err(|_| usage())?,
+            index: argument(4).map(str::to_owned),
             ..SearchRequest::default()
         };
         table(&self.0, topic, RecordSelection::Search(Box::new(request)))

@@ -189,14 +189,11 @@ impl ViewStatement {
         };
 
         // A conflict can have other causes than an existing view. IF NOT EXISTS ignores it only if
-        // a view has this name.
-        let view_exists = || {
-            jobs.jobs(JobKind::View)
-                .iter()
-                .any(|view| view.job.spec.name == self.name)
-        };
+        // the caller may see a view with this name.
         match jobs.create(caller, JobSpec::clone(spec)).await {
-            Err(JobError::Conflict(_)) if self.is_conditional && view_exists() => {}
+            Err(JobError::Conflict(_))
+                if self.is_conditional
+                    && jobs.is_visible(caller, JobKind::View, &self.name).await => {}
             other => other?,
         }
         Ok("CREATE MATERIALIZED VIEW")

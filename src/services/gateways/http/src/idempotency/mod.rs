@@ -18,13 +18,13 @@ mod writer;
 
 use bytes::Bytes;
 use std::collections::HashMap;
-use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
 use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
+use tailwater_security::{escape_user, owned_name};
 use tailwater_service::{Caller, Quota, QuotaPermit, StateKind, lock, token_subject};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -42,8 +42,6 @@ const QUEUED_BYTES_MAX: usize = 256 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time after which an unused writer closes its connections and drops its index.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest escaped user name in the name of a marker topic. A longer one is hashed.
-const ESCAPED_USER_BYTES_MAX: usize = 200;
 
 /// A produce request with an idempotency key.
 pub(crate) struct KeyedRequest {
@@ -156,7 +154,7 @@ impl Idempotency {
     fn enqueue(&self, caller: &Caller, job: Job) -> Result<(), ApiError> {
         let partition = job.request.key[0] % PARTITIONS;
         let key = WriterKey {
-            user: caller.name().to_owned(),
+            user: caller.owner().to_owned(),
             partition,
         };
         let mut queues = lock(&self.queues);
@@ -232,26 +230,14 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Digest {
     *hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
 }
 
-/// Returns the name of a user's marker topic. The part for the user contains no '.', so a prefix
-/// ACL can select one user.
+/// Returns the name of a user's marker topic.
 fn marker_topic(user: &str) -> String {
-    let mut escaped = String::new();
-    for byte in user.bytes() {
-        if byte.is_ascii_alphanumeric() {
-            escaped.push(char::from(byte))
-        } else {
-            _ = write!(escaped, "-{byte:02x}");
-        }
-    }
+    owned_name("_tailwater_idempotency", user)
+}
 
-    // Use a hash if the name would be too long for a topic. No escaped name starts with `--`.
-    if escaped.len() > ESCAPED_USER_BYTES_MAX {
-        "--".clone_into(&mut escaped);
-        for byte in ring::digest::digest(&SHA256, user.as_bytes()).as_ref() {
-            _ = write!(escaped, "{byte:02x}");
-        }
-    }
-    format!("_http_idempotency.{escaped}")
+/// Returns the name that older builds gave a user's marker topic, which wildcard ACLs cover.
+fn unprotected_marker_topic(user: &str) -> String {
+    format!("_http_idempotency.{}", escape_user(user))
 }
 
 #[cfg(test)]
@@ -261,7 +247,7 @@ mod tests {
 
     #[test]
     fn every_user_has_a_distinct_legal_marker_topic() {
-        assert_eq!(marker_topic("app_1"), "_http_idempotency.app-5f1");
+        assert_eq!(marker_topic("app_1"), "_tailwater_idempotency..by.app-5f1");
         let long = "é".repeat(99);
         let longer = "é".repeat(100);
         let mut topics = ["a.b", "a_b", "a-2eb", &long, &longer].map(marker_topic);

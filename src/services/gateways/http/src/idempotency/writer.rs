@@ -28,7 +28,7 @@ use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::index::{Decision, Marker, MarkerIndex, RETENTION_MS};
-use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
+use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out, unprotected_marker_topic};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 
@@ -64,7 +64,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new(caller: Caller, partition: u8, index: MarkerIndex, metrics: Metrics) -> Self {
         Self {
-            topic: marker_topic(caller.name()).into(),
+            topic: marker_topic(caller.owner()).into(),
             caller,
             is_authorized: false,
             partition: partition.into(),
@@ -279,10 +279,29 @@ impl Writer {
         Ok(())
     }
 
+    /// Fails if the user has a marker topic of an older build. Its markers cannot be trusted, and
+    /// ignoring them could write a retried request twice.
+    async fn check_no_older_markers(&self, client: &mut Client<Tokio>) -> Result<(), ApiError> {
+        let older = unprotected_marker_topic(self.caller.name());
+        let cluster = client.describe(Some(&[&older])).await?;
+        let found = cluster.topics.get(older.as_str());
+        if found.is_some_and(|topic| topic.error == 0) {
+            let message = format!(
+                "topic {older} has the idempotency keys of an older version: 15 minutes after its \
+                 last record, delete it or create {} with {PARTITIONS} partitions",
+                self.topic
+            );
+            return Err(ApiError::new(REJECTED, message));
+        }
+        Ok(())
+    }
+
     /// Returns the marker topic, and creates it if it is missing.
     async fn ensure_topic(&self, client: &mut Client<Tokio>) -> Result<Arc<Topic>, ApiError> {
         let topic = match describe(client, &self.topic).await {
             Err(error) if error.error_code == UNKNOWN_TOPIC => {
+                Box::pin(self.check_no_older_markers(client)).await?;
+
                 let configs = [
                     ("cleanup.policy", "delete"),
                     ("retention.ms", "3600000"),
