@@ -139,9 +139,9 @@ class Deployment:
 
     def tool(self, name, *words):
         """Runs one of Kafka's tools, and returns its output."""
-        package = "kafka.admin" if name == "ConfigCommand" else "org.apache.kafka.tools"
         return self._run(
-            [*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], ""
+            [*JAVA, "-cp", CLASSPATH, f"org.apache.kafka.tools.{name}", "--bootstrap-server", self.bootstrap, *words],
+            "",
         )
 
     def java(self, name, *words):

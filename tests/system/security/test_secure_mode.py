@@ -274,10 +274,14 @@ def rotate_by_configuration(report, address, secure, tool):
         capture_output=True,
     )
     words = ["--entity-type", "brokers", "--entity-name", "1", "--alter", "--add-config"]
-    output = tool("kafka.admin.ConfigCommand", *words, "listener.name.sasl_ssl.ssl.keystore.location=/etc/passwd")
+    output = tool(
+        "org.apache.kafka.tools.ConfigCommand", *words, "listener.name.sasl_ssl.ssl.keystore.location=/etc/passwd"
+    )
     report("an invalid keystore is rejected", "no certificate" in output or "InvalidConfiguration" in output, output)
     output = tool(
-        "kafka.admin.ConfigCommand", *words, f"listener.name.sasl_ssl.ssl.keystore.location={secure}/other.p12"
+        "org.apache.kafka.tools.ConfigCommand",
+        *words,
+        f"listener.name.sasl_ssl.ssl.keystore.location={secure}/other.p12",
     )
     report(
         "a PKCS#12 keystore takes effect immediately", ssl.get_server_certificate((host, int(port))) != before, output
@@ -390,7 +394,7 @@ def test_tools(report, broker, address, secure, work):
         done = subprocess.run([*line, *words], capture_output=True, text=True, check=False, timeout=60)
         return done.stdout + done.stderr
 
-    acls, configs = "org.apache.kafka.tools.AclCommand", "kafka.admin.ConfigCommand"
+    acls, configs = "org.apache.kafka.tools.AclCommand", "org.apache.kafka.tools.ConfigCommand"
     tokens = "org.apache.kafka.tools.DelegationTokenCommand"
     tool(
         acls,
