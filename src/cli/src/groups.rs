@@ -22,7 +22,7 @@ use tailwater_terminal::{Usage, counted, notice};
 use crate::dry_run::Execute;
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
-use crate::{completions, share_groups, times};
+use crate::{completions, owners, share_groups, times};
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
@@ -33,6 +33,9 @@ pub(crate) enum Groups {
         /// Accepted as in kafka-consumer-groups; the state is always shown
         #[arg(long, hide = true)]
         state: bool,
+        /// Only list the groups that this user has created
+        #[arg(long, value_name = "USER")]
+        owner: Option<String>,
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
@@ -268,10 +271,17 @@ pub(crate) fn age_seconds(timestamp_ms: i64, now_ms: i64) -> Option<f64> {
 impl Groups {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Groups::List { cluster_args, .. } => {
+            Groups::List {
+                owner,
+                cluster_args,
+                ..
+            } => {
                 let rows = |client: &mut BlockingClient| {
-                    let groups = block_on(client.list_groups())?.into_iter();
-                    let rows = groups.map(|group| {
+                    let groups = match owner {
+                        Some(owner) => owners::owned_groups(client, owner)?,
+                        None => block_on(client.list_groups())?,
+                    };
+                    let rows = groups.into_iter().map(|group| {
                         vec![json!(group.group), json!(group.state), json!(group.kind)]
                     });
                     Ok(rows.collect())

@@ -1,12 +1,13 @@
-//! The metadata that is charged to users: `users usage` lists it, and `configs clear` removes one
-//! user's configurations. Topics are deleted with `topics delete`.
+//! The metadata, groups and transactional IDs that are charged to users. `users usage` lists them,
+//! and `configs clear` removes one user's configurations. Topics and groups are deleted with `topics
+//! delete` and `groups delete`, and transactional IDs expire.
 
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{ConfigResource, block_on};
+use tailwater_client::{ConfigResource, Listed, block_on};
 use tailwater_metadata::{Budget, OwnedItem, OwnedItems};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
@@ -34,17 +35,69 @@ pub(crate) struct ClearConfigs {
     cluster_args: ClusterArgs,
 }
 
-const BUDGET: Column = Column("budget", "the limit that the metadata counts against");
-const COUNT: Column = Column("count", "number of partitions, configurations or entities");
-const BYTES: Column = Column("bytes", "size of the names and values");
+const BUDGET: Column = Column("budget", "the limit that the items count against");
+const COUNT: Column = Column(
+    "count",
+    "number of partitions, configurations or other items",
+);
+const BYTES: Column = Column("bytes", "size of the names and values, or estimated memory");
 
 const TOTALS: [Column; 4] = [Column("user", "user name"), BUDGET, COUNT, BYTES];
 const ITEMS: [Column; 4] = [
-    Column("name", "topic, group, subscription or quota entity"),
+    Column(
+        "name",
+        "topic, group, transactional ID, subscription or quota entity",
+    ),
     BUDGET,
     COUNT,
     BYTES,
 ];
+
+/// Something that is charged to a user, in the metadata or in a coordinator.
+struct Charge {
+    principal: String,
+    /// The name of the budget.
+    budget: &'static str,
+    name: String,
+    count: usize,
+    bytes: usize,
+}
+
+impl Charge {
+    fn of_metadata(item: OwnedItem) -> Self {
+        Self {
+            principal: item.owner.to_string(),
+            budget: item.budget.name(),
+            name: item.name,
+            count: item.count,
+            bytes: item.bytes,
+        }
+    }
+
+    fn of_coordinator(
+        budget: &'static str,
+        name: &str,
+        holding: tailwater_client::Holding,
+    ) -> Self {
+        Self {
+            principal: holding.principal,
+            budget,
+            name: name.to_owned(),
+            count: 1,
+            bytes: usize::try_from(holding.bytes).unwrap_or(usize::MAX),
+        }
+    }
+
+    /// Returns a row of [`ITEMS`].
+    fn row(&self) -> Row {
+        vec![
+            json!(self.name),
+            json!(self.budget),
+            json!(self.count),
+            json!(self.bytes),
+        ]
+    }
+}
 
 /// What one user holds of one budget.
 #[derive(Default)]
@@ -58,8 +111,7 @@ pub(crate) fn owned_items(
     client: &mut BlockingClient,
     user: Option<&str>,
 ) -> anyhow::Result<Vec<OwnedItem>> {
-    let is_selected =
-        |item: &OwnedItem| user.is_none_or(|user| user == user_name(item) || user == &*item.owner);
+    let is_selected = |item: &OwnedItem| user.is_none_or(|user| is_user(&item.owner, user));
 
     let mut items = Vec::new();
     let mut position = None;
@@ -77,26 +129,57 @@ pub(crate) fn owned_items(
     }
 }
 
-fn user_name(item: &OwnedItem) -> &str {
-    item.owner.strip_prefix("User:").unwrap_or(&item.owner)
+/// Returns the groups that `user` has created. Groups to which it has only added are left out.
+pub(crate) fn owned_groups(client: &mut BlockingClient, user: &str) -> anyhow::Result<Vec<Listed>> {
+    let mut groups = block_on(client.list_groups_with_holdings())?;
+    groups.retain(|group| {
+        let owner = group.holdings.first();
+        owner.is_some_and(|owner| is_user(&owner.principal, user))
+    });
+    Ok(groups)
 }
 
-fn item_row(item: &OwnedItem) -> Row {
-    vec![
-        json!(item.name),
-        json!(item.budget.name()),
-        json!(item.count),
-        json!(item.bytes),
-    ]
+/// Returns everything that is charged to `user`, or to any user.
+fn charges(client: &mut BlockingClient, user: Option<&str>) -> anyhow::Result<Vec<Charge>> {
+    let metadata = owned_items(client, user)?;
+    let mut charges = Vec::from_iter(metadata.into_iter().map(Charge::of_metadata));
+
+    for group in block_on(client.list_groups_with_holdings())? {
+        for holding in group.holdings {
+            charges.push(Charge::of_coordinator("groups", &group.group, holding));
+        }
+    }
+    for listed in block_on(client.list_transactions_with_holdings())? {
+        if let Some(holding) = listed.holding {
+            charges.push(Charge::of_coordinator(
+                "transactional IDs",
+                &listed.id,
+                holding,
+            ));
+        }
+    }
+
+    charges.retain(|charge| user.is_none_or(|user| is_user(&charge.principal, user)));
+    Ok(charges)
+}
+
+fn user_name(principal: &str) -> &str {
+    principal.strip_prefix("User:").unwrap_or(principal)
+}
+
+/// Returns whether `user`, such as `alice` or `User:alice`, names `principal`.
+fn is_user(principal: &str, user: &str) -> bool {
+    user == principal || user == user_name(principal)
 }
 
 /// Returns one row of [`TOTALS`] for each budget and user, with a budget's largest holder first.
-fn total_rows(items: &[OwnedItem]) -> Vec<Row> {
-    let mut holdings = BTreeMap::<(Budget, &str), Holding>::new();
-    for item in items {
-        let holding = holdings.entry((item.budget, user_name(item))).or_default();
-        holding.count += item.count;
-        holding.bytes += item.bytes;
+fn total_rows(charges: &[Charge]) -> Vec<Row> {
+    let mut holdings = BTreeMap::<(&str, &str), Holding>::new();
+    for charge in charges {
+        let user = user_name(&charge.principal);
+        let holding = holdings.entry((charge.budget, user)).or_default();
+        holding.count += charge.count;
+        holding.bytes = holding.bytes.saturating_add(charge.bytes);
     }
 
     let mut holdings = Vec::from_iter(holdings);
@@ -106,7 +189,7 @@ fn total_rows(items: &[OwnedItem]) -> Vec<Row> {
     let rows = holdings.into_iter().map(|((budget, user), holding)| {
         vec![
             json!(user),
-            json!(budget.name()),
+            json!(budget),
             json!(holding.count),
             json!(holding.bytes),
         ]
@@ -128,12 +211,14 @@ impl ShowUsage {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self.name.as_deref() {
             Some(user) => self.cluster_args.show(&ITEMS, |client| {
-                let items = owned_items(client, Some(user))?;
-                Ok(items.iter().map(item_row).collect())
+                Ok(charges(client, Some(user))?
+                    .iter()
+                    .map(Charge::row)
+                    .collect())
             }),
-            None => self.cluster_args.show(&TOTALS, |client| {
-                Ok(total_rows(&owned_items(client, None)?))
-            }),
+            None => self
+                .cluster_args
+                .show(&TOTALS, |client| Ok(total_rows(&charges(client, None)?))),
         }
     }
 }
@@ -146,7 +231,7 @@ impl ClearConfigs {
             for item in owned_items(client, Some(&self.owner))? {
                 if let Some(resource) = clearable_resource(&item) {
                     resources.push(resource);
-                    rows.push(item_row(&item));
+                    rows.push(Charge::of_metadata(item).row());
                 }
             }
             Ok(rows)

@@ -39,7 +39,7 @@ pub(crate) enum Users {
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
-    /// Show the partitions, configurations and quota entities that are charged to users
+    /// Show the partitions, groups, configurations and other state that are charged to users
     Usage(ShowUsage),
 }
 

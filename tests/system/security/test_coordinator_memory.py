@@ -86,20 +86,22 @@ def first_error(create, prefix):
 
 def rows(cluster, *command):
     output = cluster.command(*command, "--format", "json", at=cluster.running()[0])
-    return [json.loads(line) for line in output.splitlines()]
+    return json.loads(output)
 
 
 def attack(cluster):
-    for login in ATTACKERS:
+    """Lets each attacker take all the memory that it can, by one of three means."""
+    *of_groups, of_transactions, of_offsets = ATTACKERS
+    for login in of_groups:
         code = first_error(lambda name, login=login: join_share_group(cluster, login, name), f"{login.name}-share")
         assert code == GROUP_MAX_SIZE_REACHED
-    for login in ATTACKERS:
-        code = first_error(lambda name, login=login: init_transactional_id(cluster, login, name * 4000), login.name)
-        assert code == POLICY_VIOLATION
 
-    # Another user's group does not give the last attacker more room.
+    code = first_error(lambda name: init_transactional_id(cluster, of_transactions, name * 1000), "long")
+    assert code == POLICY_VIOLATION
+
+    # An administrator's group does not lend its reserve to others.
     assert commit(cluster, ADMINISTRATOR, "of-admin") == 0
-    assert commit(cluster, ATTACKERS[-1], "of-admin", range(150), "m" * 4000) == INVALID_COMMIT_OFFSET_SIZE
+    assert commit(cluster, of_offsets, "of-admin", range(150), "m" * 4000) == INVALID_COMMIT_OFFSET_SIZE
 
 
 def check_others_work(cluster, suffix):
@@ -133,7 +135,7 @@ def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind, start):
         check_others_work(cluster, "before")
         holdings = rows(cluster, "users", "usage")
         assert next(row["user"] for row in holdings if row["budget"] == "groups") == "m0"
-        assert "m0" in {row["user"] for row in holdings if row["budget"] == "transactional IDs"}
+        assert next(row["user"] for row in holdings if row["budget"] == "transactional IDs") == "m2"
         assert "of-admin" in {row["name"] for row in rows(cluster, "users", "usage", "m3")}
         assert "of-admin" not in {row["group"] for row in rows(cluster, "groups", "list", "--owner", "m3")}
 
@@ -151,3 +153,4 @@ def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind, start):
         groups = [row["group"] for row in rows(cluster, "groups", "list", "--owner", "m0")]
         cluster.command("groups", "delete", *groups, "--yes", at=cluster.running()[0])
         assert rows(cluster, "groups", "list", "--owner", "m0") == []
+        assert join_share_group(cluster, ATTACKERS[0], "m0-again") == 0
