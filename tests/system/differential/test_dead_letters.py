@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.brokers("standalone", "kafka")
+pytestmark = pytest.mark.brokers("standalone", "cluster", "kafka")
 
 ENABLE = "errors.deadletterqueue.group.enable=true"
 # The reason is a sentence in each broker's own words. Only Tailwater marks a record whose content was not copied.

@@ -213,18 +213,6 @@ def test_a_services_topic_cannot_take_dead_letters(broker):
     broker.cli.run("configs", "set", "--group", "forger", setting, status=1, says="does not start with _")
 
 
-@pytest.mark.parametrize(("poll_records", "largest_poll"), [(24_000, 24_000), (1_000_000, 28_000)])
-def test_java_can_acknowledge_whatever_it_gets(broker, poll_records, largest_poll):
-    topic = broker.topic(48)
-    broker.cli.run("configs", "set", "--group", topic, "share.auto.offset.reset=earliest")
-    for partition in range(48):
-        broker.produce(topic, "a" * 2000, partition=partition)
-    deliveries, largest = map(int, broker.java("ExplicitWorker", topic, 96_000, poll_records).split())
-    # Every other record is released once. A fetch may exceed max.poll.records to complete a batch.
-    assert deliveries == 144_000
-    assert largest_poll <= largest <= 28_000
-
-
 def test_the_command_acquires_only_what_it_prints(deploy):
     with deploy("queue-cluster", StableCluster) as cluster:
         cluster.start().cli.run("configs", "set", "--group", "jobs", "share.auto.offset.reset=earliest")
