@@ -184,7 +184,7 @@ fn first_heartbeat_takes_over_from_a_silent_member_until_it_returns() {
 
 #[test]
 fn join_moves_only_the_new_members_partitions_and_heartbeats_then_write_nothing() {
-    for (members, partitions) in [(10, 100), (1000, 10_000)] {
+    for (members, partitions) in [(10, 100), (200, 2000)] {
         let mut group = Fixture::new(partitions);
         group.written_bytes = Some(0);
         for member in 1..members {

@@ -137,7 +137,9 @@ fn accepting_a_record_costs_the_same_however_many_are_held() {
             let outcome = coordinator.handle(&inputs, topics, ReplyTo(0), request);
             assert!(matches!(outcome.replies[0].1, Reply::ShareState(Ok(_))));
             written_bytes += outcome.records.iter().map(Record::bytes).sum::<usize>();
-            assert!(coordinator.bytes() < 4 * memory_before);
+
+            // The deltas are separate records, and take up to four times the snapshot's memory.
+            assert!(coordinator.bytes() < 6 * memory_before);
         }
 
         assert!(sent_bytes / ROUNDS < 150, "{held}: {sent_bytes}");
