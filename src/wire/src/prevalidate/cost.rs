@@ -216,6 +216,9 @@ mod tests {
 
     #[test]
     fn worst_share_fetch_costs_the_published_maximum() {
+        // The tagged field of the gaps is charged once for each request.
+        const TAG_BYTES: usize = 16;
+
         for (partitions, records) in [(1, 28_000), (10_000, 3)] {
             let batch = m::AcknowledgementBatch {
                 acknowledge_types: vec![1],
@@ -241,7 +244,7 @@ mod tests {
 
             let cost = working_bytes(ApiKey::ShareFetch, 2, &request.encoded(2), usize::MAX);
             let each = SHARE_PARTITION_BYTES_MAX + records * ACKNOWLEDGED_RECORD_BYTES_MAX;
-            assert_eq!(cost, Ok(partitions * each));
+            assert_eq!(cost, Ok(TAG_BYTES + partitions * each));
         }
     }
 
