@@ -6,8 +6,8 @@
 //! tables.
 //!
 //! Plug-ins that cannot restrict access have no effect: metric reporters, custom replica selectors,
-//! tiered storage, the share persister, and the classes with which a broker obtains its own client
-//! credentials.
+//! tiered storage, the share persister, the store of topology descriptions, and the classes with
+//! which a broker obtains its own client credentials.
 
 use crate::MetadataError;
 
@@ -115,9 +115,10 @@ mod tests {
 
     #[test]
     fn every_class_key_is_rejected_or_known_to_be_harmless() {
-        const HARMLESS: [&str; 8] = [
+        const HARMLESS: [&str; 9] = [
             "group.share.dlq.manager.class.name",
             "group.share.persister.class.name",
+            "group.streams.topology.description.plugin.class",
             "remote.log.metadata.manager.class.name",
             "remote.log.storage.manager.class.name",
             "replica.selector.class",
