@@ -216,7 +216,8 @@ ACKNOWLEDGE = [
 
 
 def state_request(ctx, group, topic_id=None, **more):
-    partition = {"partition": 0, "state_epoch": 50, "leader_epoch": 3, "start_offset": 2, **more}
+    # The state epoch must exceed the group's own, which Tailwater takes from the end of its coordinator's log.
+    partition = {"partition": 0, "state_epoch": 1_000_000, "leader_epoch": 3, "start_offset": 2, **more}
     return {"group_id": group, "topics": [{"topic_id": topic_id or ctx.id(TOPIC), "partitions": [partition]}]}
 
 
