@@ -172,7 +172,8 @@ def quotas(new):
     node = start(new("quotas"), "--metrics-max-quotas", 2)
     cli = node.cluster.cli
     cli.run("topics", "create", "orders")
-    cli.run("quotas", "set", "--user", "ANONYMOUS", "--client-id", "default", "produce=1000")
+    # The connection that sets the quota is subject to it too, so it uses one of the IDs below.
+    cli.run("quotas", "set", "--user", "ANONYMOUS", "--client-id", "default", "produce=1000", "-X", "client.id=light")
     for client_id, size in (("heavy", 11_500), ("medium", 3000), ("light", 10), ("lighter", 1)):
         cli.run("produce", "orders", "-X", f"client.id={client_id}", stdin=b"x" * size)
 

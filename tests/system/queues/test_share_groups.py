@@ -206,6 +206,7 @@ def test_a_dead_letter_topic_is_created_only_if_its_owner_may(broker):
     finally:
         broker.cli.run("configs", "unset", AUTO_CREATE)
     assert [it.value() for it in broker.consume(target)] == [None]
+    assert [row["topic"] for row in broker.cli.rows("topics", "list", "--owner", "creator")] == [target]
 
 
 def test_a_services_topic_cannot_take_dead_letters(broker):
