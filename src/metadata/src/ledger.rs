@@ -213,7 +213,7 @@ impl Item {
 /// A request that does not fit in a budget, or in its user's share.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "Cannot add {added} to the cluster's {unit}{name}, because {rejection}. {remedy}",
+    "Cannot add more {unit}{name} ({added} requested), because {rejection}. {remedy}",
     name = .budget.name(),
     remedy = .budget.remedy()
 )]

@@ -191,7 +191,7 @@ fn attack(add: Add, large: usize, budget: &str) -> World {
 #[test]
 fn attackers_leave_room_for_partitions() {
     let add: Add = |world, user, size| world.create_topic(user, size, &[]).map(drop);
-    let mut world = attack(add, 100, "the cluster's partitions");
+    let mut world = attack(add, 100, "more partitions (1 requested)");
 
     // The first attacker cannot grow its topic either, but can delete it.
     world.grow("a", "1", 101).unwrap_err();
