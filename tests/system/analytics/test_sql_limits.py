@@ -140,7 +140,7 @@ def test_one_users_statements_and_results_have_a_share_of_the_memory(start_servi
         results = (connection.pgconn.prepare(b"s%d" % n, b"SELECT '%s'" % (b"x" * 250_000)) for n in range(16))
         return next(filter(None, (result.error_message for result in results)), b"")
 
-    assert [b"for one user" in prepare_in_new_session() for _ in range(9)] == [False] * 8 + [True]
+    assert [b"for one user" in prepare_in_new_session() for _ in range(10)] == [False] * 9 + [True]
     Queries(service, cleanup).query("SELECT repeat('x', 1000000)").rejected(MEMORY_LIMIT, "for one user")
 
 

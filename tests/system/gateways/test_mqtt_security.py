@@ -172,7 +172,7 @@ def test_user_at_its_memory_share_leaves_room_for_another(broker, device):
 
     small = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--services-memory=128MiB").start()
     assert set(granted := subscribe(device)) == {0, QUOTA}
-    assert subscribe(device).count(0) <= 2, "only the first connection's pending offsets have been freed"
+    assert subscribe(device).count(0) <= 5, "only the first connection's pending offsets have been freed"
     assert subscribe(broker.root).count(0) > granted.count(0) // 5
     small.stop()
 

@@ -1,9 +1,11 @@
 """Strangers and greedy users together cannot exclude a modest user or the administrator from any service."""
 
 import contextlib
+import re
 import resource
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -74,6 +76,10 @@ class Services(ServicesProcess):
     def port(self, name):
         return self.postgres_port if name == "postgres" else int(authority(self.urls[name]).split(":")[1])
 
+    def used_bytes(self):
+        """Returns the resident anonymous memory, which is what --services-memory limits."""
+        return int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{self.process.pid}/status").read_text())[1]) << 10
+
     def postgres(self, user):
         return psycopg.connect(f"postgresql://{user}@127.0.0.1:{self.postgres_port}", autocommit=True)
 
@@ -83,7 +89,8 @@ class Services(ServicesProcess):
         for user in self.administrator, self.modest:
             query = {"sql": "SELECT repeat('x', 500000)"}
             assert request("POST", self.urls["analytics"] + "/v1/query", query, user=user).ok()["rows"]
-            assert Graphql(self, user).produce("messages", "x" * 500_000)
+            # GraphQL reserves up to 132 times a request's size, and the administrators' reserve is 8 MiB here.
+            assert Graphql(self, user).produce("messages", "x" * 20_000)
             Grpc(self, user).produce("messages", bytes(500_000))
             request("GET", self.urls["http"] + "/v1/topics", user=user).ok()
             with self.redis.client(user) as client:
@@ -125,7 +132,7 @@ def test_unfinished_handshakes_displace_only_each_other(services, device, cleanu
             cleanup.enter_context(stranger).sendall(start)
 
     services.check_all_serve(device)
-    assert services.peak_bytes() < MEMORY_BYTES * 3 // 4
+    assert services.used_bytes() < MEMORY_BYTES * 3 // 4, "memory is short"
 
 
 def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):

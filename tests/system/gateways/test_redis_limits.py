@@ -1,6 +1,5 @@
 """The Redis gateway's limits on what one user can take. Without authentication, each address is a user."""
 
-import itertools
 import resource
 
 import pytest
@@ -31,9 +30,15 @@ def large(broker):
 
 def subscribe_until_rejected(connection, prefix):
     """Returns the number of patterns to which a connection could subscribe."""
-    for count in itertools.count():
-        if "distinct patterns" in connection.call(f"PSUBSCRIBE {prefix}-{count}"):
-            return count
+    count, step = 0, 512
+    while step:
+        patterns = (f"{prefix}-{number}" for number in range(count, count + step))
+        if "distinct patterns" in connection.call(f"PSUBSCRIBE {' '.join(patterns)}"):
+            step //= 2
+        else:
+            assert all(connection.reply().startswith("*3 psubscribe") for _ in range(step - 1))
+            count += step
+    return count
 
 
 def test_shared_pattern_counts_for_each_user_while_it_is_subscribed(connect):
@@ -66,8 +71,12 @@ def test_connections_are_limited_for_an_address_and_in_total(gateway, connect):
 
 
 @pytest.mark.parametrize("gateway", [["--services-memory=128MiB"]], indirect=True)
-def test_reply_counts_in_its_users_memory(broker, connect):
-    broker.produce(large := broker.topic(), [LARGE] * 45)
+def test_reply_counts_in_its_users_memory(connect, large):
+    # Open transactions take a third of the user's share, so that the whole stream no longer fits.
+    for holder in connect(1), connect(1):
+        assert holder.call("MULTI") == "+OK"
+        assert {holder.call(f"XADD {large} * field {'x' * 60_000}") for _ in range(100)} == {"+QUEUED"}
+
     connection = connect(1)
     assert "--services-memory" in connection.call(f"XRANGE {large} - +")[:200]
     assert connection.call(f"XRANGE {large} - + COUNT 2").startswith("*2 ")

@@ -15,7 +15,7 @@
 //! that memory is.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
@@ -23,8 +23,7 @@ use tokio::time::Instant;
 
 use crate::connections::Eviction;
 use crate::holdings::Holdings;
-use crate::share::fits_outside_reserve;
-use crate::{Quota, QuotaPermit, ServiceError, lock};
+use crate::{Quota, QuotaPermit, ServiceError, check_share, lock};
 
 /// The time for which a measurement is used.
 pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,6 +31,9 @@ pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 /// The smallest reservation for which a connection can be evicted. Smaller ones are frequent and
 /// mostly brief.
 const EVICTABLE_BYTES_MIN: usize = 16 << 10;
+/// Evictions pause while buffers that are still to be dropped take one part in this many of the
+/// memory for reservations, because their memory is given away in advance.
+const EVICTED_DIVISOR: usize = 4;
 const SHARE_USED_UP: ServiceError =
     ServiceError::Busy("memory for one user (its share of --services-memory)");
 
@@ -115,6 +117,8 @@ struct ReservedMemory {
     bytes: Quota,
     /// The reservations that end with a connection, by principal.
     buffers: Mutex<Holdings<String, Arc<Eviction>>>,
+    /// The size of the buffers that have been evicted, but not yet dropped.
+    evicted_bytes: AtomicUsize,
     sequence: AtomicU64,
 }
 
@@ -123,6 +127,7 @@ impl ReservedMemory {
         Arc::new(Self {
             bytes: Quota::new(limit_bytes),
             buffers: Mutex::new(Holdings::new()),
+            evicted_bytes: AtomicUsize::new(0),
             sequence: AtomicU64::new(0),
         })
     }
@@ -168,6 +173,7 @@ impl ReservedMemory {
                 memory: Arc::clone(self),
                 principal,
                 sequence,
+                bytes,
             }));
         }
         true
@@ -175,12 +181,17 @@ impl ReservedMemory {
 
     /// Adds `bytes` to a permit, from its owner's share or else from a much larger holder.
     fn grow(&self, permit: &mut QuotaPermit, bytes: usize) -> bool {
-        self.bytes.try_grow(permit, bytes)
-            || permit.grow_if(bytes, |usage, _| {
-                // The evicted connections free their memory a moment later, so the request must
-                // fit beside them.
-                fits_outside_reserve(usage, bytes) && self.evict_for(usage.owned, bytes)
-            })
+        permit.grow_if(bytes, |mut usage, principal| {
+            // Count the buffers of evicted connections as free, which they are a moment later.
+            let evicted_bytes = self.evicted_bytes.load(Ordering::Relaxed);
+            usage.total = usage.total.saturating_sub(evicted_bytes);
+            if check_share(usage, principal, bytes).is_ok() {
+                return true;
+            }
+
+            evicted_bytes.saturating_add(bytes) <= usage.limit / EVICTED_DIVISOR
+                && self.evict_for(usage.owned, bytes)
+        })
     }
 
     /// Evicts connections with `bytes` of buffers for a principal that holds `owned_bytes`, and
@@ -201,6 +212,7 @@ impl ReservedMemory {
             victim.value.set();
             freed_bytes += victim.units;
         }
+        self.evicted_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
         true
     }
 }
@@ -211,11 +223,18 @@ struct ConnectionBuffer {
     memory: Arc<ReservedMemory>,
     principal: String,
     sequence: u64,
+    bytes: usize,
 }
 
 impl Drop for ConnectionBuffer {
     fn drop(&mut self) {
-        lock(&self.memory.buffers).remove(&self.principal, self.sequence);
+        let entry = lock(&self.memory.buffers).remove(&self.principal, self.sequence);
+        if entry.is_none() {
+            // An eviction has removed the entry.
+            self.memory
+                .evicted_bytes
+                .fetch_sub(self.bytes, Ordering::Relaxed);
+        }
     }
 }
 
@@ -369,11 +388,31 @@ mod tests {
         assert_eq!(evicted(), 0);
         assert!(memory.reserve("small", 15 * MIB, || None).is_some());
         assert_eq!(evicted(), 15);
-        assert!(memory.reserve("small", 20 * MIB, || None).is_none());
+        assert!(memory.reserve("small", 25 * MIB, || None).is_none());
         assert_eq!(evicted(), 15);
 
         drop(reservations);
         assert_eq!(lock(&memory.buffers).total(), 0);
+        assert_eq!(memory.evicted_bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn request_can_be_larger_than_what_greedy_principals_have_left() {
+        let memory = ReservedMemory::new(64 << 20);
+        let _largest = memory
+            .reserve("largest", 30 << 20, || Some(Arc::default()))
+            .unwrap();
+
+        // The others take what is left, and nothing of that can be evicted.
+        let mut others = Vec::new();
+        for other in 0..25 {
+            let mut permit = memory.bytes.empty_permit(other.to_string());
+            assert!(permit.grow_if(1 << 20, |_, _| true));
+            others.push(permit);
+        }
+
+        let _newcomer = memory.reserve("newcomer", 12 << 20, || None).unwrap();
+        assert!(memory.reserve("device", 1 << 10, || None).is_some());
     }
 
     #[test]

@@ -296,7 +296,7 @@ mod tests {
         let _of_same_address = admit(2).unwrap();
         assert_eq!(evicted(), [false, false, true, false]);
         let _of_new_address = admit(3).unwrap();
-        assert_eq!(evicted(), [false, false, false, true]);
+        assert_eq!(evicted(), [false, false, true, true]);
     }
 
     #[test]
