@@ -24,7 +24,7 @@ def test_users_with_many_indexes_block_nobody_and_can_be_cleaned_up(broker, serv
     def check_admission():
         broker.wait("the hoarders' shares are used up", is_saturated)
         for user in (broker.user(unique("newcomer"), grant), service.root):
-            service.wait_for_state("indexes", create(user).ok(201)["name"], "running", user=user)
+            service.wait_for_state("indexes", create(user).ok(201)["spec"]["name"], "running", user=user)
 
     topic = broker.topic()
     grant = f"topic:{topic}=read,describe-configs"
@@ -38,7 +38,9 @@ def test_users_with_many_indexes_block_nobody_and_can_be_cleaned_up(broker, serv
     service.restart()
     check_admission()
 
-    listed = cli.rows("indexes", "list", "-F", broker.properties(service.root))
+    listed = cli.rows(
+        "indexes", "list", "--analytics-url", service.urls["analytics"], "-F", broker.properties(service.root)
+    )
     left_behind = [job["name"] for job in listed if job["owner"] == "User:hoarder2"]
     assert len(left_behind) == 8
     for name in left_behind:

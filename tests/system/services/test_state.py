@@ -68,7 +68,7 @@ def test_users_with_many_idempotency_keys_block_nobody(broker, services):
         return request("POST", url, [{"value": 0}] * count, {"Idempotency-Key": str(key)}, user)
 
     def new_user(name):
-        markers = f"_http_idempotency.{name}"
+        markers = f"_tailwater_idempotency..by.{name}"
         return broker.user(name, f"topic:{topic}=write", f"topic:{markers}=all", f"transactional-id:{markers}.*=write")
 
     topic = broker.topic()
