@@ -208,3 +208,32 @@ impl EmbedderLoader {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn user_with_a_local_model_leaves_room_for_others() {
+        let loader = EmbedderLoader {
+            hub: ModelHub::from_environment(PathBuf::from("/missing")),
+            secrets: Secrets::default(),
+            allows_insecure: false,
+            loaded: Arc::default(),
+            models: Quota::new(MODELS_MAX),
+        };
+        let _first = loader.models.reserve("a", 1, Priority::Normal).unwrap();
+
+        // A load that is admitted fails too, because the model does not exist.
+        for (owner, priority, has_room) in [
+            ("a", Priority::Normal, false),
+            ("b", Priority::Normal, true),
+            ("a", Priority::Reserved, true),
+        ] {
+            let name = "/missing/model".to_owned();
+            let error = loader.load_local(name, owner, priority).await.err();
+            assert_eq!(error.unwrap().to_string().contains("no room"), !has_room);
+        }
+        assert_eq!(loader.models.counts().total(), 1);
+    }
+}
