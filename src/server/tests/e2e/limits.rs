@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
 use tailwater_client::security::Scram;
+use tailwater_client_shards::OnShard;
 use tailwater_shards::sleep;
 
 use crate::client::Client;
@@ -48,6 +49,14 @@ fn connection_over_per_ip_limit_is_closed() {
     });
 }
 
+/// Connects as `user`, and returns the client if the broker serves it. A user without room is
+/// disconnected only after it has authenticated.
+async fn served_client(user: &str, password: &str) -> Option<tailwater_client::Client<OnShard>> {
+    let mut client = connect_as(user, password).await.ok()?;
+    client.describe(None).await.ok()?;
+    Some(client)
+}
+
 #[test]
 fn unauthenticated_peers_and_greedy_users_leave_connections_for_others() {
     let mut config = secured_config(&[]);
@@ -66,8 +75,9 @@ fn unauthenticated_peers_and_greedy_users_leave_connections_for_others() {
         let mut counts = Vec::new();
         for user in ["a", "b", "c", "d"] {
             let before = clients.len();
-            while let Ok(client) = connect_as(user, "secret").await {
+            while let Some(client) = served_client(user, "secret").await {
                 clients.push(client);
+                assert!(clients.len() < 128, "no user is rejected");
             }
             counts.push(clients.len() - before);
         }
@@ -81,9 +91,9 @@ fn unauthenticated_peers_and_greedy_users_leave_connections_for_others() {
             strangers.push(Client::connect().await);
             sleep(Duration::from_millis(1)).await;
         }
-        assert!(connect_as("newcomer", "secret").await.is_ok());
-        admin().await;
-        assert!(connect_as("a", "secret").await.is_err());
+        assert!(served_client("newcomer", "secret").await.is_some());
+        assert!(served_client("admin", "admin's").await.is_some());
+        assert!(served_client("a", "secret").await.is_none());
     });
 }
 
