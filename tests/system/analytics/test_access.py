@@ -5,7 +5,7 @@ import json
 
 import pytest
 from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from system.analytics.indexes import ORDERS
 from system.analytics.jobs import UNDECODABLE, orders
@@ -85,7 +85,8 @@ def test_broad_acls_reach_no_state_of_another_users_pipeline(broker, cli, pipeli
         cli.run("consume", target, *flags, status=1, says=DENIED)
         assert_denied(admin.delete_topics([target]))
         assert_denied(admin.create_partitions([NewPartitions(target, 2)]))
-        assert_denied(admin.alter_configs([ConfigResource("topic", target, {"retention.ms": "1"})]))
+        change = ConfigEntry("retention.ms", "1", incremental_operation=AlterConfigOpType.SET)
+        assert_denied(admin.incremental_alter_configs([ConfigResource("topic", target, incremental_configs=[change])]))
     assert_denied(admin.create_topics([NewTopic(it) for it in ("_tailwater_mqtt", ".schemas", f"{state}.other")]))
     with pytest.raises(KafkaException, match=DENIED):
         broker.producer({"transactional.id": state, **settings}).init_transactions(60)
