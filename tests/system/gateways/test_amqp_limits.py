@@ -25,7 +25,8 @@ from system.gateways.api_clients import metric
 
 @pytest.fixture
 def gateway(broker):
-    yield (gateway := AmqpGateway(broker).start())
+    # The raw clients send no heartbeats.
+    yield (gateway := AmqpGateway(broker, "--amqp-idle-timeout=10m").start())
     gateway.kill()
 
 
