@@ -159,7 +159,8 @@ impl Model {
             rng,
             topics,
             config: GroupConfig {
-                consumer_migration: MigrationPolicy::Disabled,
+                // Classic members may join, but the group never becomes a classic one.
+                consumer_migration: MigrationPolicy::Upgrade,
                 // Compute assignments in a job whenever possible, for larger groups only, or never.
                 inline_assignment_size_max: [0, 15, usize::MAX][seed as usize % 3],
                 ..GroupConfig::default()
