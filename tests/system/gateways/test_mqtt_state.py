@@ -6,6 +6,7 @@ import pytest
 
 from system.gateways.mqtt_client import PUBACK, PUBLISH, will
 from system.gateways.mqtt_gateway import PERSISTENT, QUOTA, Gateway, payloads_before
+from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.services import create_service_users
 from system.harness.web import request
@@ -122,6 +123,14 @@ def test_largest_holder_keeps_using_what_it_has(gateway, new_device):
     assert [client.message().payload for _ in range(50)] == [b"queued"] * 50
     client.disconnect()
     gateway.connect(client.client_id, **options, clean=True, session_expiry=3600).disconnect()
+
+
+def test_shared_subscriptions_are_charged_for_their_partitions(deploy):
+    with deploy("partitions", Standalone) as broker:
+        broker.start()
+        routes = f"--services-routes=narrow={broker.topic(1)},wide={broker.topic(100)}"
+        client = Gateway(broker, routes, "--mqtt-state-memory=4MiB").start().connect()
+        assert client.subscribe("$share/g/wide", "$share/g/narrow", qos=1) == [QUOTA, 1]
 
 
 def test_concurrent_writes_cannot_exceed_a_share(gateway, new_device):

@@ -38,7 +38,7 @@ use crate::instance::Instance;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::Filter;
-use crate::store::{Claim, Part, SHARE_BYTES, Share, ShareStatus, StateKey, share_name};
+use crate::store::{Claim, Part, Share, ShareStatus, StateKey, share_name};
 
 /// The configuration of each share group. With `earliest`, the group reads a topic from its
 /// beginning if the topic is recreated or gets its route later, so no message is lost.
@@ -74,15 +74,12 @@ pub(crate) async fn open_share(
 
     let claim = store.claim_unless_connected(&share_name(&group)).await?;
     let existing = store.table().share(claim.name());
-    let growth = match existing {
+    let charged_bytes = match existing {
         Some(status) if status.has_sessions => return Ok(claim),
         // A share without sessions starts afresh, and may already count for this principal.
-        Some(status) if status.share.principal == *principal => 0,
-        _ => SHARE_BYTES,
+        Some(status) if status.share.principal == *principal => status.share.charge_bytes(),
+        _ => 0,
     };
-    let reservation = store
-        .memory
-        .reserve(Part::Content, principal, growth, priority)?;
 
     // Find the end of each partition.
     let mut starts = BTreeMap::new();
@@ -102,6 +99,10 @@ pub(crate) async fn open_share(
         starts,
         principal: Arc::clone(principal),
     };
+    let growth = share.charge_bytes().saturating_sub(charged_bytes);
+    let reservation = store
+        .memory
+        .reserve(Part::Content, principal, growth, priority)?;
     store
         .append_and_read_back(StateKey::Share(Arc::clone(claim.name())).with(&share))
         .await?;

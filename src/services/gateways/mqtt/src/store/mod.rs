@@ -48,7 +48,7 @@ pub(crate) use record::{
     split_session_name,
 };
 use table::Takeover;
-pub(crate) use table::{SHARE_BYTES, SessionSummary, ShareStatus, StateTable, TopicKey};
+pub(crate) use table::{SessionSummary, ShareStatus, StateTable, TopicKey};
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;

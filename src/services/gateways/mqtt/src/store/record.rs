@@ -82,6 +82,21 @@ pub(crate) struct Share {
     pub(crate) principal: Arc<str>,
 }
 
+impl Share {
+    /// Returns the memory that the subscription counts as.
+    ///
+    /// The brokers charge its group to the gateway's user, so only this charge keeps one device
+    /// from using up that user's share. A partition counts as much more than a broker needs for it,
+    /// because the brokers' budget is usually the smaller one.
+    pub(crate) fn charge_bytes(&self) -> usize {
+        const CONSUMER_BYTES: usize = 256 << 10;
+        const PARTITION_BYTES: usize = 32 << 10;
+
+        let partitions: usize = self.starts.values().map(|offsets| offsets.0.len()).sum();
+        CONSUMER_BYTES + partitions * PARTITION_BYTES
+    }
+}
+
 /// Returns the name under which a session is stored and claimed. Each user has its own client IDs,
 /// which have no NUL.
 pub(crate) fn session_name(client_id: &str, user: &str) -> Arc<str> {

@@ -28,8 +28,6 @@ const SILENT_HEARTBEATS_MAX: u32 = 6;
 /// The time after which a shared subscription without sessions is deleted. Its consumers have left
 /// by then.
 const SHARE_LINGER_MS: u64 = 10_000;
-/// The memory that a shared subscription counts as, for its consumers and its group.
-pub(crate) const SHARE_BYTES: usize = 256 << 10;
 /// The most connections that wait for one client ID.
 const WAITING_MAX: usize = 64;
 
@@ -199,14 +197,14 @@ impl StateTable {
     fn apply_share(&mut self, name: &Arc<str>, new: Option<Arc<Share>>, now_ms: u64) {
         if let Some(new) = &new {
             self.memory
-                .charge(Part::Content, &new.principal, SHARE_BYTES);
+                .charge(Part::Content, &new.principal, new.charge_bytes());
         }
         let old = self.update(name, now_ms, |entry| {
             std::mem::replace(&mut entry.share, new)
         });
         if let Some(old) = old {
             self.memory
-                .release(Part::Content, &old.principal, SHARE_BYTES);
+                .release(Part::Content, &old.principal, old.charge_bytes());
         }
     }
 
