@@ -35,8 +35,8 @@ use crate::request::Request;
 use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 
-/// The most contributors of a group, which bounds its record. What further principals add is
-/// charged to the owner.
+/// The most named contributors of a group, which bounds its record. What further principals add is
+/// charged to [`Account::other_contributors`].
 const CONTRIBUTORS_MAX: usize = 16;
 
 /// The estimated memory for naming one principal in an account, excluding the name.
@@ -84,9 +84,17 @@ impl Account {
     fn has_room_for(&self, principal: &Arc<str>) -> bool {
         let contributors = &self.recorded.contributors;
         contributors.len() < CONTRIBUTORS_MAX
+            || *principal == self.recorded.owner
             || contributors
                 .iter()
                 .any(|contributor| contributor.principal == *principal)
+    }
+
+    /// Returns the name under which the contributors without an entry pay together, such as
+    /// `OthersInGroupsOf:User:alice`. Their growth is kept apart from the owner's share, and one
+    /// name for all groups of an owner keeps them from gaining a share with each group.
+    fn other_contributors(&self) -> Arc<str> {
+        format!("OthersInGroupsOf:{}", self.recorded.owner).into()
     }
 
     /// Returns the account after a step of `payer` has changed the group's size by `growth` bytes.
@@ -94,7 +102,7 @@ impl Account {
         let mut contributors = self.contributions();
         if let Some(payer) = payer
             && *payer != self.recorded.owner
-            && self.has_room_for(payer)
+            && (self.has_room_for(payer) || *payer == self.other_contributors())
         {
             let known = contributors
                 .iter_mut()
@@ -170,18 +178,20 @@ impl Ownership {
             return requester;
         };
 
-        let priority = match &requester {
-            Some(sender) if account.has_room_for(&sender.principal) => return requester,
-            Some(sender) => sender.priority,
+        match &requester {
+            Some(sender) if account.has_room_for(&sender.principal) => requester,
+            Some(sender) => Some(Owner {
+                principal: account.other_contributors(),
+                priority: sender.priority,
+            }),
             // A partition's leader writes the state, but the group's members decide how large the
             // state is. They must not reach the reserve in this way.
-            None if matches!(request, Request::ShareState(_)) => Priority::Normal,
-            None => return None,
-        };
-        Some(Owner {
-            principal: account.recorded.owner.clone(),
-            priority,
-        })
+            None if matches!(request, Request::ShareState(_)) => Some(Owner {
+                principal: account.recorded.owner.clone(),
+                priority: Priority::Normal,
+            }),
+            None => None,
+        }
     }
 
     /// Checks that `payer` may create another group, if `groups` of at most `groups_max` exist.

@@ -148,13 +148,19 @@ fn user_pays_for_what_it_adds_to_a_group_of_another() {
 }
 
 #[test]
-fn contributors_of_a_group_are_limited() {
+fn contributors_beyond_the_limit_pay_together_and_spare_the_owner() {
     let mut harness = Harness::without_initial_delay();
+    act_as(&mut harness, "alice");
+    assert!(commit(&mut harness, "g", 0, 0));
+    let owner_bytes = harness.charges.held_by("alice");
+
     for number in 1..2 * CONTRIBUTORS_MAX {
         act_as(&mut harness, &format!("user-{number}"));
         assert!(commit(&mut harness, "g", 0, 100 * number));
     }
-    assert_eq!(harness.charges.amounts().count(), 1 + CONTRIBUTORS_MAX);
+    assert_eq!(harness.charges.amounts().count(), 2 + CONTRIBUTORS_MAX);
+    assert_eq!(harness.charges.held_by("alice"), owner_bytes);
+    assert!(harness.charges.held_by("OthersInGroupsOf:alice") > 0);
 }
 
 #[test]
