@@ -35,8 +35,9 @@ use crate::completions;
 use crate::dry_run::report_change;
 use crate::output::Output;
 
-/// The prefix of the transactional ID and the consumer groups.
-const ID_PREFIX: &str = "tailwater-replay";
+/// The prefix of the transactional ID and the consumer groups. It is not a reserved name, because
+/// the command runs with its caller's ACLs, which are often wildcards.
+const ID_PREFIX: &str = "dlq-replay";
 /// Maximum combinations of job and origin in one run.
 const SOURCES_MAX: usize = 256;
 /// The Java producer's default `batch.size`, so that batches fit a topic with a low
