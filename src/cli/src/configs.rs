@@ -156,9 +156,11 @@ pub(crate) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
     BrokerSettings::is_known_key(key) || described.contains_key(key)
 }
 
-/// Warns if the broker will not write dead letters to `topic`. Whatever the user may not describe
-/// is not checked.
+/// Warns if the broker will not write dead letters to `topic`. If the user may not describe the
+/// broker, its defaults are assumed.
 fn warn_about_dead_letter_topic(client: &mut BlockingClient, topic: &str) {
+    const DEAD_LETTER_PREFIX_DEFAULT: &str = "dlq.";
+
     let value = |configs: &DescribedConfigs, key: &str| configs.get(key)?.value.clone();
     let broker = block_on(client.describe_brokers())
         .ok()
@@ -174,6 +176,14 @@ fn warn_about_dead_letter_topic(client: &mut BlockingClient, topic: &str) {
              `{prefix}`, or change the broker's {DEAD_LETTER_PREFIX_CONFIG}"
         );
         return;
+    }
+
+    if broker.is_empty() && !topic.starts_with(DEAD_LETTER_PREFIX_DEFAULT) {
+        notice!(
+            "warning: dead letters will wait until you choose a topic whose name starts with \
+             `{DEAD_LETTER_PREFIX_DEFAULT}`, unless the broker has another \
+             {DEAD_LETTER_PREFIX_CONFIG}"
+        );
     }
 
     let creates_topics = value(&broker, DEAD_LETTER_CREATE_CONFIG).as_deref() == Some("true");

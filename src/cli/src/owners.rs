@@ -116,7 +116,8 @@ pub(crate) fn owned_items(
     let mut items = Vec::new();
     let mut position = None;
     loop {
-        let page = block_on(client.owned_items(&serde_json::to_string(&position)?))?;
+        let page = block_on(client.owned_items(&serde_json::to_string(&position)?))
+            .context("listing what users hold, which only administrators may do")?;
         let page: OwnedItems =
             serde_json::from_str(&page).context("the broker's list of owners is malformed")?;
         items.extend(page.items.into_iter().filter(is_selected));

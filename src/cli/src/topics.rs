@@ -263,6 +263,7 @@ impl List {
     fn run(&self) -> anyhow::Result<()> {
         let rows = |client: &mut BlockingClient| {
             let mut cluster = block_on(client.describe(None))?;
+            let shows_internal = (self.internal || self.owner.is_some()) && !self.exclude_internal;
             if let Some(owner) = &self.owner {
                 let items = owners::owned_items(client, Some(owner))?.into_iter();
                 let topics = items.filter(|item| item.budget == Budget::Partitions);
@@ -273,8 +274,7 @@ impl List {
             }
 
             let shown = cluster.topics.values();
-            let shown = shown
-                .filter(|topic| (self.internal && !self.exclude_internal) || !topic.is_internal);
+            let shown = shown.filter(|topic| shows_internal || !topic.is_internal);
 
             // Add the column `mirrored_by` only if at least one topic is a mirror.
             let names = Vec::from_iter(shown.clone().map(|topic| &*topic.name));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_record::RecordError;
-use tailwater_security::Operation;
+use tailwater_security::{Operation, ReservedName, ResourceType};
 
 use crate::{Address, ErrorCode};
 
@@ -241,24 +241,22 @@ impl Error {
     /// it. Other errors are unchanged.
     #[must_use]
     pub fn on_topic(self, needed: Operation, topic: &str) -> Error {
-        self.explain_denial(ErrorCode::TopicAuthorizationFailed, needed, "topic", topic)
+        self.explain_denial(ResourceType::Topic, needed, topic)
     }
 
     /// Like [`Error::on_topic`], for `GROUP_AUTHORIZATION_FAILED`.
     #[must_use]
     pub fn on_group(self, needed: Operation, group: &str) -> Error {
-        self.explain_denial(ErrorCode::GroupAuthorizationFailed, needed, "group", group)
+        self.explain_denial(ResourceType::Group, needed, group)
     }
 
-    /// Names the missing permission if this error has `code` and the broker's message adds nothing
-    /// to the code.
-    fn explain_denial(
-        mut self,
-        code: ErrorCode,
-        needed: Operation,
-        kind: &str,
-        name: &str,
-    ) -> Error {
+    /// Names the missing permission if this error denies access to a topic or group, and the
+    /// broker's message adds nothing to the code.
+    fn explain_denial(mut self, resource: ResourceType, needed: Operation, name: &str) -> Error {
+        let (code, kind) = match resource {
+            ResourceType::Group => (ErrorCode::GroupAuthorizationFailed, "group"),
+            _ => (ErrorCode::TopicAuthorizationFailed, "topic"),
+        };
         let is_generic = |message: &str| {
             message.is_empty() || message.to_lowercase().contains("authorization failed")
         };
@@ -275,8 +273,12 @@ impl Error {
                 (Operation::Describe, _) => ", which Read includes",
                 _ => "",
             };
+            let reserved_hint = match ReservedName::parse(resource, name) {
+                Some(_) => "; the name is reserved, so a wildcard ACL may not cover it",
+                None => "",
+            };
             response.message = Some(format!(
-                "requires the {needed:?} permission on {kind} {name}{hint}"
+                "requires the {needed:?} permission on {kind} {name}{hint}{reserved_hint}"
             ));
         }
         self

@@ -124,7 +124,7 @@ impl fmt::Display for Rejection {
             ),
             Self::ShareExceeded(usage) => write!(
                 formatter,
-                "the request exceeds this user's share: it holds {}, and {} of {} are in use",
+                "the request exceeds this user's share: the user holds {}, and {} of {} are in use",
                 usage.owned, usage.total, usage.limit
             ),
         }

@@ -111,10 +111,11 @@ impl Budget {
     fn remedy(self) -> &'static str {
         match self {
             Self::Partitions => {
-                "Ask for fewer, or delete unused topics. `tailwater users usage` shows their owners."
+                "Ask for fewer, or delete unused topics. An administrator can list them with \
+                 `tailwater users usage`."
             }
             Self::TopicConfigs | Self::GroupConfigs | Self::Subscriptions | Self::Quotas => {
-                "Remove unused ones. `tailwater users usage` shows their owners."
+                "Remove unused ones. An administrator can list them with `tailwater users usage`."
             }
             Self::RemoteDeletions => {
                 "Check that the bucket is reachable and that no broker is fenced, and retry."
