@@ -92,9 +92,10 @@ class SaramaCluster(Cluster):
 
 
 def write_kafka_scripts(directory):
+    # Standard error goes to a file, because a test fails if it is still reading that pipe when a tool exits.
     for name, main_class in KAFKA_SCRIPTS.items():
         command = shlex.join([*CHILD, *JAVA, "-cp", JARS, main_class])
-        (directory / name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        (directory / name).write_text(f'#!/bin/sh\nexec {command} "$@" 2>>kafka-tools.log\n')
         (directory / name).chmod(0o755)
 
 
