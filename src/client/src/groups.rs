@@ -322,9 +322,9 @@ impl<R: Runtime> Client<R> {
 
     /// Returns a consumer group's committed offsets, or a share group's start offsets.
     async fn progress(&mut self, group: &str) -> Result<Vec<Progress>, Error> {
-        let commits = self.commits(group).await;
-        if !is_other_kind(&commits) {
-            let progress = commits?.into_iter().map(|(partition, commit)| Progress {
+        let commits = self.commits(group).await?;
+        if !commits.is_empty() {
+            let progress = commits.into_iter().map(|(partition, commit)| Progress {
                 partition,
                 committed: commit.offset,
                 finished: 0,
@@ -332,9 +332,15 @@ impl<R: Runtime> Client<R> {
             return Ok(progress.collect());
         }
 
-        // The group may be a share group. Skip the partitions in which it has no start offset.
+        // OffsetFetch reports no offsets for a share group, so the group may be one.
+        let share_offsets = Box::pin(self.share_offsets(group)).await;
+        if is_other_kind(&share_offsets) {
+            return Ok(Vec::new());
+        }
+
+        // Skip the partitions in which the group has no start offset.
         let mut progress = Vec::new();
-        for (partition, offsets) in Box::pin(self.share_offsets(group)).await? {
+        for (partition, offsets) in share_offsets? {
             if offsets.start_offset >= 0 {
                 progress.push(Progress {
                     partition,

@@ -135,9 +135,7 @@ impl Group {
             Group::Consumer(group) => {
                 group.check_fetch(fetch.member.as_deref(), fetch.member_epoch)
             }
-            Group::Modern(group) => {
-                group.check_offset_access(fetch.member.as_deref(), fetch.member_epoch)
-            }
+            Group::Modern(group) => group.check_fetch(fetch.member.as_deref(), fetch.member_epoch),
         }
     }
 
@@ -146,8 +144,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.validate_offset_delete(),
             Group::Consumer(_) => Ok(()),
-            // OffsetDelete comes from an admin client, which has no member ID and no epoch.
-            Group::Modern(group) => group.check_offset_access(None, -1),
+            Group::Modern(group) => group.check_offset_change(),
         }
     }
 

@@ -173,7 +173,7 @@ impl<'a> AclSync<'a> {
         // A known group is also missing from the list while it has no coordinator. Drop it only if
         // it has no offsets either.
         for group in known.difference(&listed) {
-            if client.fetch_commits(group, None).await?.is_empty() {
+            if client.committed(group).await?.is_empty() {
                 self.scope.groups.remove(group);
             }
         }

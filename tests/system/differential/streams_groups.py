@@ -141,7 +141,12 @@ HEARTBEAT = [
     bad("a departed member", after_static_join(departs=True, member_epoch=2)),
     bad("departs without an instance ID", heartbeat(member_epoch=-2)),
     bad("an empty instance ID", join(instance_id="")),
-    good("task offsets", join(task_offsets=OFFSETS, task_end_offsets=OFFSETS[:1]), after=last_group),
+    good("joins with task offsets", join(task_offsets=OFFSETS)),
+    good(
+        "task offsets",
+        after_static_join(member_epoch=2, task_offsets=OFFSETS, task_end_offsets=OFFSETS[:1]),
+        after=last_group,
+    ),
     bad("duplicate task offsets", join(task_offsets=OFFSETS * 2)),
     good("configured intervals", join(INTERVALS)),
     good("a missing client tag", join(TAGS, client_tags=[{"key": "zone", "value": "a"}])),

@@ -108,9 +108,15 @@ pub(crate) trait ModernGroup: Any + Debug + Send {
         partition: i32,
     ) -> Result<(), GroupError>;
 
-    /// Checks that committed offsets may be fetched or deleted. Without a member, the epoch is
-    /// negative.
-    fn check_offset_access(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError>;
+    /// Checks that committed offsets may be fetched. Without a member, the epoch is negative.
+    fn check_fetch(&self, _member: Option<&str>, _epoch: i32) -> Result<(), GroupError> {
+        Ok(())
+    }
+
+    /// Checks that this kind of group has committed offsets to write or delete.
+    fn check_offset_change(&self) -> Result<(), GroupError> {
+        Ok(())
+    }
 
     /// Panics if an invariant is violated.
     fn check_invariants(&self) {}

@@ -384,10 +384,10 @@ impl ModernGroup for ShareGroup {
     }
 
     fn check_commit(&self, _: &CommitOffsets, _: Uuid, _: i32) -> Result<(), GroupError> {
-        self.check_offset_access(None, -1)
+        self.check_offset_change()
     }
 
-    fn check_offset_access(&self, _: Option<&str>, _: i32) -> Result<(), GroupError> {
+    fn check_offset_change(&self) -> Result<(), GroupError> {
         // A share group has no committed offsets.
         Err(wrong_kind(&self.base.store.group, "consumer"))
     }

@@ -309,7 +309,7 @@ impl ModernGroup for StreamsGroup {
         }
     }
 
-    fn check_offset_access(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError> {
+    fn check_fetch(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError> {
         match self.members.get(member.unwrap_or_default()) {
             None if member.is_some() || epoch >= 0 => Err(GroupError::UnknownMemberId),
             Some(member) if member.epoch != epoch => Err(GroupError::StaleMemberEpoch),

@@ -156,9 +156,10 @@ const GROUP_KEYS: &[Key] = &[
         at_least(0),
         IMMEDIATE,
     ),
-    Key::works_null(
+    Key::works(
         "streams.assignor.name",
         STRING,
+        tailwater_group::STREAMS_ASSIGNOR,
         Check::OneOf(&[tailwater_group::STREAMS_ASSIGNOR]),
         "The assignor of a streams group's tasks.",
     ),

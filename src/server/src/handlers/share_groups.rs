@@ -24,7 +24,7 @@ use super::groups::{
     identity, unexpected_response,
 };
 use crate::request::RequestContext;
-use crate::security::Authorizer;
+use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
 
 /// The longest wait of one request for the partitions' leaders.
@@ -109,7 +109,9 @@ pub(crate) async fn describe(
         } = error_fields(&result);
         m::DescribedShareGroup {
             group_id: outcome.group,
-            authorized_operations: outcome.operations,
+            authorized_operations: result
+                .as_ref()
+                .map_or(AUTHORIZED_OPERATIONS_OMITTED, |_| outcome.operations),
             error_code,
             error_message,
             ..result.unwrap_or_default()

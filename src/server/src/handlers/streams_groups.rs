@@ -28,7 +28,7 @@ use super::groups::{
     unexpected_response,
 };
 use crate::request::RequestContext;
-use crate::security::{Authorizer, Change};
+use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
 
 /// The longest wait for the creation of internal topics. The next heartbeat tries again.
@@ -216,7 +216,9 @@ pub(crate) async fn describe(
         } = error_fields(&result);
         m::DescribedStreamsGroup {
             group_id: outcome.group,
-            authorized_operations: outcome.operations,
+            authorized_operations: result
+                .as_ref()
+                .map_or(AUTHORIZED_OPERATIONS_OMITTED, |_| outcome.operations),
             error_code,
             error_message,
             ..result.unwrap_or_default()
