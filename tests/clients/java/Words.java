@@ -46,6 +46,8 @@ public final class Words {
         config.put("auto.offset.reset", "earliest");
         if (args.length > 5) {
             config.put("group.instance.id", args[5]);
+            // A transaction has to outlast the failover of its coordinator on a busy machine.
+            config.put("transaction.timeout.ms", 240_000);
         }
         if (args.length > 4) {
             config.put("group.protocol", args[4]);
