@@ -97,6 +97,7 @@ def set_up(ctx):
 
 
 TASKS = [{"subtopology_id": "0", "partitions": [0]}]
+OWNED_TASKS = [{"subtopology_id": "0", "partitions": [0, 1]}]
 OFFSETS = [{"subtopology_id": subtopology, "partition": 1, "offset": 7} for subtopology in ("0", "obsolete")]
 TAGS = {"streams.rack.aware.assignment.tags": "zone,floor"}
 INTERVALS = {"streams.task.offset.interval.ms": "20000", "streams.acceptable.recovery.lag": "5000000000"}
@@ -144,7 +145,7 @@ HEARTBEAT = [
     good("joins with task offsets", join(task_offsets=OFFSETS)),
     good(
         "task offsets",
-        after_static_join(member_epoch=2, task_offsets=OFFSETS, task_end_offsets=OFFSETS[:1]),
+        after_static_join(member_epoch=2, active_tasks=OWNED_TASKS, task_offsets=OFFSETS, task_end_offsets=OFFSETS[:1]),
         after=last_group,
     ),
     bad("duplicate task offsets", join(task_offsets=OFFSETS * 2)),

@@ -165,6 +165,7 @@ fn departed_member_loses_its_tasks_when_its_session_expires() {
     let mut clients = [Client::new("x1", "x"), Client::new("y1", "y")];
     settle(&mut harness, &mut clients);
     clients[0].depart(&mut harness);
+    clients[1].beat(&mut harness).unwrap();
 
     harness.advance(44_000);
     clients[1].beat(&mut harness).unwrap();
