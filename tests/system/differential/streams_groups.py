@@ -1,5 +1,7 @@
 """Differential test cases for streams groups (KIP-1071) and for group and telemetry configurations."""
 
+import itertools
+
 from system.differential.case import Case as bad
 from system.differential.case import good
 from system.differential.groups import STABLE_GROUP, TOPIC
@@ -8,6 +10,7 @@ from system.harness.waiting import wait_until
 
 APPLICATION = "d-application"  # a streams group with one member
 CLIENT_METRICS, GROUP = 16, 32
+BARRIER_VALUES = itertools.count()
 NO_DELAY = {"streams.initial.rebalance.delay.ms": "0", "streams.assignment.interval.ms": "0"}
 CHANGELOG = {"name": f"{APPLICATION}-store-changelog", "topic_configs": [{"key": "cleanup.policy", "value": "compact"}]}
 
@@ -24,6 +27,14 @@ def describe_config(kind, name, *keys):
 
 
 def configure(ctx, kind, name, values):
+    """Sets configurations, and waits until they are in effect."""
+    set_and_wait(ctx, kind, name, values)
+
+    # Kafka describes a change before its coordinator has it, but applies it before it describes the next change.
+    set_and_wait(ctx, GROUP, "d-barrier", {"streams.acceptable.recovery.lag": str(next(BARRIER_VALUES))})
+
+
+def set_and_wait(ctx, kind, name, values):
     configs = [{"name": key, "value": value} for key, value in values.items()]
     ctx.call(44, 1, {"resources": [{"resource_type": kind, "resource_name": name, "configs": configs}]})
 
