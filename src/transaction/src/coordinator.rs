@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{Charges, Owner, ReplyTo, StepContext, TimerId, Timers};
+use tailwater_fair_share::Priority;
 use tailwater_record::TxnMarker;
 
 use crate::error::TransactionError;
@@ -139,7 +140,7 @@ impl MemoryUsage {
         let bytes = estimated_bytes(id, metadata);
         self.bytes += bytes;
         if let Some(owner) = &metadata.owner {
-            self.charges.resize(&owner.principal, 0, bytes);
+            self.charges.resize(owner, 0, bytes);
         }
     }
 
@@ -147,7 +148,7 @@ impl MemoryUsage {
         let bytes = estimated_bytes(id, metadata);
         self.bytes -= bytes;
         if let Some(owner) = &metadata.owner {
-            self.charges.resize(&owner.principal, bytes, 0);
+            self.charges.resize(owner, bytes, 0);
         }
     }
 }
@@ -162,7 +163,7 @@ pub(crate) fn estimated_bytes(id: &str, metadata: &TransactionMetadata) -> u64 {
     let topic_bytes =
         topics.map(|(topic, indexes)| TOPIC_BYTES + topic.len() + PARTITION_BYTES * indexes.len());
     let owner = metadata.owner.as_ref();
-    let owner_bytes = owner.map_or(0, |owner| owner.principal.len());
+    let owner_bytes = owner.map_or(0, |owner| owner.len());
     (ID_BYTES + 2 * id.len() + owner_bytes + topic_bytes.sum::<usize>()) as u64
 }
 
@@ -182,9 +183,14 @@ pub(crate) fn check_producer(
 }
 
 impl TransactionCoordinatorShard {
-    /// Returns the owner to which a transactional ID is charged.
-    pub fn owner(&self, id: &str) -> Option<&Owner> {
-        self.ids.get(id)?.metadata.owner.as_ref()
+    /// Returns the payer for a step on a transactional ID whose requester is unknown. That is the
+    /// ID's owner, but without access to the reserve, because any user who may write to the ID can
+    /// have caused the step.
+    pub fn owner(&self, id: &str) -> Option<Owner> {
+        Some(Owner {
+            principal: self.ids.get(id)?.metadata.owner.clone()?,
+            priority: Priority::Normal,
+        })
     }
 
     /// Modifies a transactional ID's metadata, updates the memory accounting and emits a record.
@@ -300,8 +306,9 @@ impl TransactionCoordinatorShard {
 
         // A deferred request resumes at the expense of the ID's owner, so the request of a principal
         // that takes the ID over cannot wait here.
+        let payer = inputs.payer.as_ref().map(|payer| &payer.principal);
         let is_takeover =
-            matches!(request, Request::Init(_)) && inputs.payer != entry.metadata.owner;
+            matches!(request, Request::Init(_)) && payer != entry.metadata.owner.as_ref();
         if is_takeover || entry.deferred.len() >= DEFERRED_REQUESTS_MAX {
             outcome.replies.push((to, concurrent_txn_reply(&request)));
             return;
@@ -500,7 +507,7 @@ impl TransactionCoordinatorShard {
                 id: id.clone(),
                 producer_id: entry.metadata.producer_id,
                 state: entry.metadata.state,
-                owner: entry.metadata.owner.clone().map(|owner| owner.principal),
+                owner: entry.metadata.owner.clone(),
                 bytes: estimated_bytes(id, &entry.metadata),
             })
             .collect()

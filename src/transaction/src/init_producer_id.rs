@@ -42,7 +42,7 @@ impl TransactionCoordinatorShard {
 
         // A principal that takes the ID over needs room for it. Otherwise two users could fill the
         // budget, with one of them creating IDs and the other relieving the first of them.
-        let previous = metadata.owner.as_ref().map(|owner| &owner.principal);
+        let previous = metadata.owner.as_ref();
         if let Some(payer) = &inputs.payer
             && previous != Some(&payer.principal)
         {
@@ -81,7 +81,7 @@ impl TransactionCoordinatorShard {
         };
         self.change(outcome, &init.id, |metadata| {
             metadata.begin(next, init.timeout_ms, inputs.wall_ms);
-            metadata.owner.clone_from(&inputs.payer);
+            metadata.owner = inputs.payer.clone().map(|payer| payer.principal);
         });
         Some(Ok(ProducerIdAndEpoch::new(next.producer_id, next.epoch)))
     }
@@ -94,7 +94,7 @@ impl TransactionCoordinatorShard {
         init: &Init,
     ) -> Result<ProducerIdAndEpoch, TransactionError> {
         let metadata = TransactionMetadata {
-            owner: inputs.payer.clone(),
+            owner: inputs.payer.clone().map(|payer| payer.principal),
             ..TransactionMetadata::new(init.new_producer_id, init.timeout_ms)
         };
         let mut memory_budget = inputs.memory_budget;

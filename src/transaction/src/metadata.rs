@@ -5,7 +5,9 @@
 //! InitProducerId, `add` for new partitions, `decide` for a commit or abort, and `complete` once
 //! the markers are written. After each, it writes the whole metadata to its log.
 
-use tailwater_coordinator::{Owner, ProducerIdAndEpoch};
+use std::sync::Arc;
+
+use tailwater_coordinator::ProducerIdAndEpoch;
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
 use crate::request::{AddPartitions, Partitions};
@@ -105,7 +107,7 @@ pub(crate) struct TransactionMetadata {
     /// The `transaction.version` of the client that caused the last transition.
     pub(crate) version: i16,
     /// The principal of the current producer, to which the transactional ID is charged.
-    pub(crate) owner: Option<Owner>,
+    pub(crate) owner: Option<Arc<str>>,
 }
 
 impl TransactionMetadata {

@@ -12,8 +12,7 @@ use bytes::{BufMut, Bytes};
 use tailwater_codec::kafka::LengthEncoding::{self, Compact, Fixed};
 use tailwater_codec::kafka::{Reader, Write};
 use tailwater_codec::{DecodeError, MalformedReason};
-use tailwater_coordinator::{Owner, Record, RecordError, record_buffer};
-use tailwater_fair_share::Priority;
+use tailwater_coordinator::{Record, RecordError, record_buffer};
 use tailwater_record::NO_PRODUCER_ID;
 
 use crate::metadata::{State, TransactionMetadata};
@@ -26,8 +25,7 @@ const VALUE_VERSION: i16 = 1;
 const PREVIOUS_ID: u32 = 0;
 const NEXT_ID: u32 = 1;
 const CLIENT_VERSION: u32 = 2;
-/// A tag of Tailwater's own, which Kafka skips: the owner's principal, and then whether the owner
-/// is an administrator.
+/// A tag of Tailwater's own, which Kafka skips: the owner's principal.
 const OWNER: u32 = 10_000;
 
 fn key(id: &str) -> Bytes {
@@ -70,7 +68,7 @@ pub(crate) fn record(id: &str, metadata: &TransactionMetadata) -> Record {
     let previous = metadata.previous_id.to_be_bytes();
     let next = metadata.next_id.to_be_bytes();
     let version = metadata.version.to_be_bytes();
-    let owner = metadata.owner.as_ref().map(encode_owner);
+    let owner = metadata.owner.as_deref().map(encode_owner);
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
     if metadata.previous_id != NO_PRODUCER_ID {
         tags.push((PREVIOUS_ID, &previous));
@@ -131,7 +129,7 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
                 PREVIOUS_ID => metadata.previous_id = reader.i64()?,
                 NEXT_ID => metadata.next_id = reader.i64()?,
                 CLIENT_VERSION => metadata.version = reader.i16()?,
-                OWNER => metadata.owner = Some(read_owner(reader)?),
+                OWNER => metadata.owner = Some(reader.str(Compact)?.into()),
                 _ => return Ok(false),
             }
             Ok(true)
@@ -140,23 +138,10 @@ pub(crate) fn decode(value: &[u8]) -> Result<TransactionMetadata, RecordError> {
     Ok(metadata)
 }
 
-fn encode_owner(owner: &Owner) -> Vec<u8> {
+fn encode_owner(principal: &str) -> Vec<u8> {
     let mut buffer = Vec::new();
-    buffer.put_str(Compact, &owner.principal);
-    buffer.put_i8(i8::from(owner.priority == Priority::Reserved));
+    buffer.put_str(Compact, principal);
     buffer
-}
-
-fn read_owner(reader: &mut Reader<'_>) -> Result<Owner, DecodeError> {
-    let principal = reader.str(Compact)?.into();
-    let priority = match reader.i8()? {
-        0 => Priority::Normal,
-        _ => Priority::Reserved,
-    };
-    Ok(Owner {
-        principal,
-        priority,
-    })
 }
 
 fn read_partitions(

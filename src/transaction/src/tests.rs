@@ -235,7 +235,7 @@ impl Harness {
     /// Simulates writing the markers of the latest decision.
     fn write_markers(&mut self) -> TxnMarkerRequest {
         let work = self.work.pop().expect("expected markers to write");
-        let inputs = self.inputs_paid_by(self.coordinator.owner(&work.id).cloned());
+        let inputs = self.inputs_paid_by(self.coordinator.owner(&work.id));
         let outcome = self.coordinator.ended(&inputs, &work.id);
         self.take(outcome);
         work

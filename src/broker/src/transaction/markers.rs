@@ -128,7 +128,7 @@ pub(super) fn write_markers(
             sleep(backoff.next_delay()).await;
         }
         if !is_obsolete() {
-            let owner = runtime.inspect(|machine| machine.owner(&request.id).cloned());
+            let owner = runtime.inspect(|machine| machine.owner(&request.id));
             let step_ok = runtime.step_paid_by(owner.flatten(), |machine, context| {
                 machine.ended(context, &request.id)
             });

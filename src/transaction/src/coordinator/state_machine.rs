@@ -62,11 +62,17 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         std::mem::take(&mut self.memory.charges)
     }
 
-    /// Charges added partitions to the ID's owner. The request may come from a partition's leader,
-    /// which does not say for whom it acts.
+    /// Charges added partitions to the ID's owner. Only a request that is known to come from an
+    /// administrator may use the reserve, and a partition's leader does not say for whom it acts.
     fn payer(&self, request: &Request, requester: Option<Owner>) -> Option<Owner> {
         match request {
-            Request::Add(add) => self.owner(&add.id).cloned(),
+            Request::Add(add) => {
+                let mut payer = self.owner(&add.id)?;
+                if let Some(requester) = requester {
+                    payer.priority = requester.priority;
+                }
+                Some(payer)
+            }
             _ => requester,
         }
     }

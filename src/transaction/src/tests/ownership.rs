@@ -78,3 +78,21 @@ fn partitions_are_charged_to_the_principal_that_last_initialized_the_id() {
         Err(TransactionError::LimitReached)
     );
 }
+
+#[test]
+fn user_cannot_reach_the_reserve_through_an_id_of_an_administrator() {
+    let mut harness = Harness::new();
+    harness.budget = 10_000;
+    act_as(&mut harness, "admin", Priority::Reserved);
+    let producer = harness.init(None).unwrap();
+    let many: Vec<i32> = (0..150).collect();
+    let rejected = Err(TransactionError::LimitReached);
+
+    act_as(&mut harness, "eve", Priority::Normal);
+    assert_eq!(harness.add(producer, &many), rejected);
+    harness.requester = None;
+    assert_eq!(harness.add(producer, &many), rejected);
+
+    act_as(&mut harness, "admin", Priority::Reserved);
+    harness.add(producer, &many).unwrap();
+}
