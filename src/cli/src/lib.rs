@@ -400,6 +400,7 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
     const GROUP_UNKNOWN: i16 = 69;
     const OFFSET_NOT_AVAILABLE: i16 = 78;
+    const GROUP_MAX_SIZE_REACHED: i16 = 81;
     const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
 
     let step = match error.code() {
@@ -436,6 +437,10 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
         }
         Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
         Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
+        Some(GROUP_MAX_SIZE_REACHED) => {
+            "the group is full, or this user's share of the coordinator's memory is; an \
+                 administrator can see which with `tailwater users usage`"
+        }
         Some(TRANSACTIONAL_ID_UNKNOWN) => "list the known IDs with `tailwater transactions list`",
         Some(INVALID_CONFIG | INVALID_REQUEST) => config_hint(&error.to_string())?,
         Some(SECURITY_DISABLED) => {
