@@ -12,7 +12,8 @@
 //!
 //! So a user can neither spend another user's share nor an administrator's reserve by growing
 //! their groups. Entries have no owners of their own, which is why memory that anyone but a
-//! contributor frees is taken from the owner's part first.
+//! contributor frees is taken from the owner's part first. For the same reason, a contributor that
+//! removes the owner's members is credited for them.
 //!
 //! The handlers know nothing of this. They report changes of size to a
 //! [`MemoryUsage`](crate::memory::MemoryUsage), and [`Groups::charge_step`] settles those changes
