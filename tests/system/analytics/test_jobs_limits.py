@@ -45,3 +45,31 @@ def test_users_with_many_indexes_block_nobody_and_can_be_cleaned_up(broker, serv
     assert len(left_behind) == 8
     for name in left_behind:
         assert service.request("DELETE", f"/v1/indexes/{name}", user=service.root).status < 300
+
+
+@pytest.mark.slow
+def test_change_that_makes_a_job_larger_needs_room(broker, start_service, cleanup, jobs):
+    def create(user, fields):
+        spec = jobs.index_spec(topic, index={"fields": fields})
+        cleanup.callback(small.request, "DELETE", f"/v1/indexes/{spec['name']}", user=small.root)
+        return small.request("POST", "/v1/indexes", spec, user)
+
+    def alter(fields):
+        spec = jobs.index_spec(topic, name=name, index={"fields": fields})
+        return small.request("PUT", f"/v1/indexes/{name}", spec, owner)
+
+    small, topic = start_service("--services-memory=128MiB"), broker.topic()
+    grant = f"topic:{topic}=read,describe-configs"
+    owner, newcomer, *others = [broker.user(unique("user"), grant) for _ in range(10)]
+    large = [f"field{number}".ljust(500, "x") for number in range(62)]
+    name = create(owner, ["first", "second"]).ok(201)["spec"]["name"]
+    for user in [owner, *others]:
+        for _ in range(7):
+            create(user, large)
+
+    rejection = alter(large)
+    assert rejection.status == 409 and b"bytes for jobs" in rejection.body
+    alter(["first"]).ok()
+    small.request("POST", f"/v1/indexes/{name}/pause", user=owner).ok()
+    create(newcomer, []).ok(201)
+    create(small.root, large).ok(201)

@@ -1,7 +1,8 @@
 //! The budgets that the owners of jobs share: the number of jobs, and the memory of their records
 //! in the jobs topic, which every instance keeps.
 //!
-//! Only a new job needs room. Pausing, changing and deleting a job always work.
+//! A new job needs room, and so does a change that makes a job's spec larger. Other changes,
+//! pausing and deleting always work. Statuses are counted, but never rejected.
 
 use tailwater_fair_share::{FairBudget, Priority, Rejection};
 use tailwater_service::StateKind;
@@ -13,6 +14,9 @@ const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster, however few others have. A job also
 /// uses CPU time, and topics that the service creates in its own name.
 const JOBS_PER_OWNER_MAX: usize = 8;
+/// An administrator can always have one part in this many of the bytes, which is the size of the
+/// reserve. Other owners' statuses may have grown into the reserve itself.
+const ADMINISTRATOR_DIVISOR: usize = 16;
 
 /// What each owner's jobs use.
 pub(crate) struct JobBudget {
@@ -37,7 +41,7 @@ impl JobBudget {
         self.bytes.charge(owner, bytes);
     }
 
-    /// Fails unless `owner` may have a further job, whose definition has `bytes`.
+    /// Fails unless `owner` may have a further job, whose records have `bytes`.
     pub(crate) fn check(
         &self,
         owner: &str,
@@ -52,8 +56,23 @@ impl JobBudget {
 
         let by_count = self.count.usage(owner).check(1, priority);
         by_count.map_err(|rejection| no_room("the cluster's number of jobs", rejection))?;
+        self.check_growth(owner, bytes, priority)
+    }
 
-        let by_size = self.bytes.usage(owner).check(bytes, priority);
+    /// Fails unless the records of `owner`'s jobs may grow by `bytes`.
+    pub(crate) fn check_growth(
+        &self,
+        owner: &str,
+        bytes: usize,
+        priority: Priority,
+    ) -> Result<(), JobError> {
+        let usage = self.bytes.usage(owner);
+        let holds_little = usage.owned + bytes <= usage.limit / ADMINISTRATOR_DIVISOR;
+        if priority == Priority::Reserved && holds_little {
+            return Ok(());
+        }
+
+        let by_size = usage.check(bytes, priority);
         by_size.map_err(|rejection| {
             no_room("the bytes for jobs, 1/32 of --services-memory", rejection)
         })
@@ -69,6 +88,17 @@ fn no_room(budget: &str, rejection: Rejection) -> JobError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn administrator_has_room_after_statuses_have_filled_the_budget() {
+        let mut budget = JobBudget::of(&ClusterState::default());
+        budget.bytes.set_limit(1600);
+        budget.charge("user", 2000);
+        assert!(budget.check_growth("user", 0, Priority::Normal).is_ok());
+        assert!(budget.check_growth("user", 1, Priority::Normal).is_err());
+        assert!(budget.check("root", 100, Priority::Reserved).is_ok());
+        assert!(budget.check("root", 101, Priority::Reserved).is_err());
+    }
 
     #[test]
     fn greedy_owners_leave_room_for_a_newcomer_and_an_administrator() {

@@ -139,6 +139,19 @@ fn check_start_size(start: &impl Serialize) -> Result<()> {
     }
 }
 
+fn priority_of(is_administrator: bool) -> Priority {
+    if is_administrator {
+        Priority::Reserved
+    } else {
+        Priority::Normal
+    }
+}
+
+/// Returns the size of a spec as JSON.
+fn spec_bytes(spec: &JobSpec) -> usize {
+    json!(spec).to_string().len()
+}
+
 /// Parses a JSON request body of limited size.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     if body.len() > BODY_BYTES_MAX {
@@ -213,15 +226,10 @@ impl JobRequest {
         let name = spec.name.clone();
         spec.state_owner = login::user_of(runtime, &owner, &spec)?;
         let by_administrator = access::is_administrator(caller).await?;
-        let priority = if by_administrator {
-            Priority::Reserved
-        } else {
-            Priority::Normal
-        };
         if self.visible(&name).await.is_ok() {
             return Err(self.already_exists(&name));
         }
-        self.check_limits(&owner, 0, priority)?;
+        self.check_limits(&owner, 0, priority_of(by_administrator))?;
 
         // Fail now if this instance cannot use its directory.
         runtime.instance_id().await?;
@@ -317,14 +325,27 @@ impl JobRequest {
         let authorizing = validation::authorize(&self.runtime, &self.caller, job.id, owner, &spec);
         let (topics, client) = Box::pin(authorizing).await?;
         lineage::check_flows(&self.runtime.state().jobs(), &spec)?;
+
+        // Check for room before anything is written, and again under the lock of `change`.
+        let priority = priority_of(access::is_administrator(&self.caller).await?);
+        let new_bytes = spec_bytes(&spec);
+        let check_growth = |old: &Settings| {
+            let growth = new_bytes.saturating_sub(spec_bytes(&old.spec));
+            JobBudget::of(&self.runtime.state()).check_growth(owner, growth, priority)
+        };
+        check_growth(&job.settings)?;
+
         Box::pin(validation::create_topics(&self.caller, &spec, &topics)).await?;
         if !prepared.records.is_empty() {
             let state_topic = spec.state_topic(job.id);
             Box::pin(provision::store(client, state_topic, &prepared.records)).await?;
         }
 
-        self.change("alter", job, |settings| settings.set_spec(spec, based_on))
-            .await
+        let edit = |settings: &mut Settings| {
+            check_growth(settings)?;
+            settings.set_spec(spec, based_on)
+        };
+        self.change("alter", job, edit).await
     }
 
     /// Restarts a job, in another state if there is a `target`.
@@ -351,13 +372,12 @@ impl JobRequest {
         let _changing = self.runtime.changing.lock().await;
         let spec = &definition.initial.spec;
         self.check_name(id, spec).await?;
-        let record = definition.record(id);
-        let bytes = record.value.as_deref().map_or(0, <[u8]>::len);
+        let bytes = definition.bytes() + definition.initial.bytes();
         self.check_limits(&definition.owner, bytes, definition.priority())?;
         let check_connector = || self.runtime.state().check_connector(id, spec);
         check_connector()?;
 
-        self.write("create", spec, record).await?;
+        self.write("create", spec, definition.record(id)).await?;
 
         // Another instance may have created the same name first.
         self.check_name(id, spec).await?;
@@ -456,7 +476,7 @@ impl JobRequest {
         if self.kind.is_processor() {
             let processor_type = self.runtime.processor_type(self.kind);
             prepared = processor_type.prepare(spec, old, &self.caller).await?;
-            if json!(spec).to_string().len() > BODY_BYTES_MAX {
+            if spec_bytes(spec) > BODY_BYTES_MAX {
                 return Err(JobError::Invalid(format!(
                     "the settings of a job are limited to {BODY_BYTES_MAX} bytes"
                 )));
@@ -510,7 +530,7 @@ impl JobRequest {
         }
     }
 
-    /// Fails if the owner has no room for a job whose definition has `bytes`.
+    /// Fails if the owner has no room for a job whose records have `bytes`.
     fn check_limits(&self, owner: &str, bytes: usize, priority: Priority) -> Result<()> {
         let state = self.runtime.state();
         JobBudget::of(&state).check(owner, bytes, priority)

@@ -49,6 +49,12 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
         }
     }
 
+    /// Returns the size of the record's value.
+    fn bytes(&self) -> usize {
+        let value = serde_json::to_vec(self).expect("entries are valid JSON");
+        value.len()
+    }
+
     fn tombstone(id: Uuid) -> Record {
         Record {
             timestamp: now_ms(),
@@ -443,10 +449,18 @@ impl ClusterState {
 
     /// Returns the size of a job's definition, settings and status.
     pub(crate) fn bytes_of(&self, id: Uuid) -> usize {
-        let definition = self.definitions.get(&id).map_or(0, |entry| entry.bytes);
-        let settings = self.settings.get(&id).map_or(0, |entry| entry.bytes);
+        let Some(definition) = self.definitions.get(&id) else {
+            return 0;
+        };
+
+        // The first change copies the initial settings into a record of their own. Count that
+        // record in advance, because pausing a job must not need room.
+        let settings = match self.settings.get(&id) {
+            Some(entry) => entry.bytes,
+            None => definition.value.initial.bytes(),
+        };
         let report = self.reports.get(&id).map_or(0, |entry| entry.bytes);
-        definition + settings + report
+        definition.bytes + settings + report
     }
 
     pub(crate) fn find(&self, kind: JobKind, name: &str) -> Option<StoredJob> {
