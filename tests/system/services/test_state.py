@@ -61,22 +61,50 @@ def test_users_that_fill_the_registry_block_nobody_and_can_be_cleaned_up(broker,
     assert "b" not in [owner["user"] for owner in admin("GET", "/owners").ok()]
 
 
+def keyed_user(broker, name, topic):
+    """Creates a user who may write to `topic` with idempotency keys."""
+    markers = f"_tailwater_idempotency..by.{name}"
+    return broker.user(name, f"topic:{topic}=write", f"topic:{markers}=all", f"transactional-id:{markers}.*=write")
+
+
 @pytest.mark.slow
 def test_users_with_many_idempotency_keys_block_nobody(broker, services):
     def produce(user, key, count):
         url = f"{services.urls['http']}/v1/topics/{topic}/records/batch"
         return request("POST", url, [{"value": 0}] * count, {"Idempotency-Key": str(key)}, user)
 
-    def new_user(name):
-        markers = f"_tailwater_idempotency..by.{name}"
-        return broker.user(name, f"topic:{topic}=write", f"topic:{markers}=all", f"transactional-id:{markers}.*=write")
-
     topic = broker.topic()
-    hoarders = [new_user(f"hoarder{number}") for number in range(3)]
+    hoarders = [keyed_user(broker, f"hoarder{number}", topic) for number in range(3)]
     for user in hoarders:
         responses = (produce(user, key, 1000) for key in range(1000))
         next(response for response in responses if response.status != 200).rejected(42901, "idempotency keys")
 
     assert produce(hoarders[0], 0, 1000).headers["Idempotency-Replayed"] == "true"
-    produce(new_user("modest"), 0, 10).ok()
+    produce(keyed_user(broker, "modest", topic), 0, 10).ok()
     produce(broker.root, 0, 1000).ok()
+
+
+def test_instance_without_room_for_stored_keys_replays_them(broker, services, cleanup):
+    def produce(instance, key, value=0):
+        url = f"{instance.urls['http']}/v1/topics/{topic}/records/batch"
+        return request("POST", url, [{"value": value}], {"Idempotency-Key": key}, user)
+
+    topic = broker.topic()
+    user = keyed_user(broker, "repeater", topic)
+    roomy = ServicesProcess(broker, ["http"])
+    cleanup.callback(roomy.kill)
+    roomy.start()
+
+    # In each partition, the key's marker follows more markers than `services` has room for.
+    markers = broker.topic(name="_tailwater_idempotency..by.repeater", partitions=8)
+    large = [(bytes([number]) * 16, b"\1" + bytes(16 + 12 * 70_000)) for number in range(3)]
+    for partition in range(8):
+        broker.produce(markers, large, partition=partition)
+    original = produce(roomy, "acknowledged").ok()
+
+    for _ in range(2):
+        replay = produce(services, "acknowledged")
+        assert replay.ok() == original
+        assert replay.headers["Idempotency-Replayed"] == "true"
+    assert produce(services, "acknowledged", value=1).status == 422
+    produce(services, "new").rejected(42901, "idempotency keys")

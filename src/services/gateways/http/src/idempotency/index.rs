@@ -93,6 +93,17 @@ pub(super) enum Decision<'a> {
     KeyReused,
 }
 
+impl<'a> Decision<'a> {
+    /// Decides what to do with a request, given the `marker` of its key if there is one.
+    pub(super) fn new(marker: Option<&'a Marker>, fingerprint: &Digest) -> Self {
+        match marker {
+            None => Self::Write,
+            Some(marker) if marker.fingerprint == *fingerprint => Self::Replay(&marker.written),
+            Some(_) => Self::KeyReused,
+        }
+    }
+}
+
 /// One insertion into the index, which holds the marker's memory until it expires.
 struct Insertion {
     key: Digest,
@@ -131,11 +142,7 @@ impl MarkerIndex {
     /// Decides what to do with a request. [`Decision::Write`] is only right if the index is
     /// complete.
     pub(super) fn decide(&self, key: &Digest, fingerprint: &Digest) -> Decision<'_> {
-        match self.get(key) {
-            None => Decision::Write,
-            Some(marker) if marker.fingerprint == *fingerprint => Decision::Replay(&marker.written),
-            Some(_) => Decision::KeyReused,
-        }
+        Decision::new(self.get(key), fingerprint)
     }
 
     /// Reserves the memory for the marker of a request with this many records.

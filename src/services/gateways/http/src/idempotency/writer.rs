@@ -10,6 +10,9 @@
 //! if the writer has no producer, looks the key up in the index, and commits the records if the key
 //! is new. A failed attempt drops the producer, so the next one takes over again and learns whether
 //! the failed commit has taken effect after all.
+//!
+//! If the index has no room for the stored markers, each request takes the ID over and scans
+//! them for its key. A repeated request is then still answered, and only a new key is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +30,7 @@ use tailwater_feed::api::metadata::{describe, describe_new};
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::index::{Decision, Marker, MarkerIndex, RETENTION_MS};
+use super::index::{Decision, Digest, Marker, MarkerIndex, RETENTION_MS};
 use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out, unprotected_marker_topic};
 use crate::metrics::Metrics;
 use crate::produce::Written;
@@ -41,6 +44,18 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(40);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// A pass over the stored markers for one request.
+struct Scan {
+    /// The request's key.
+    key: Digest,
+    /// The next offset to read.
+    offset: i64,
+    /// The error for the first marker that did not fit in the index. Later ones are not indexed.
+    no_room: Option<ApiError>,
+    /// The latest marker of `key` that has been read.
+    found: Option<Marker>,
+}
 
 /// The writer of all requests whose keys belong to one marker partition.
 pub(super) struct Writer {
@@ -133,12 +148,26 @@ impl Writer {
         // A known marker is final, so it needs no takeover. A missing marker proves nothing until
         // this writer owns the ID and has read all earlier markers.
         let can_replay = self.is_authorized && self.index.get(&request.key).is_some();
+        let mut found = None;
         if self.producer.is_none() && !can_replay {
-            Box::pin(self.take_over()).await?;
+            let scan = Box::pin(self.take_over(request.key)).await?;
             self.is_authorized = true;
+            found = scan.found;
+
+            if let Some(error) = scan.no_room {
+                // The index is incomplete, so it cannot show that a later request's key is new.
+                self.producer = None;
+                if found.is_none() && self.index.get(&request.key).is_none() {
+                    return Ok(Err(error));
+                }
+            }
         }
 
-        match self.index.decide(&request.key, &request.fingerprint) {
+        let decision = match &found {
+            Some(marker) => Decision::new(Some(marker), &request.fingerprint),
+            None => self.index.decide(&request.key, &request.fingerprint),
+        };
+        match decision {
             Decision::Write => {}
             Decision::Replay(written) => {
                 self.metrics.idempotent_replays.inc();
@@ -200,8 +229,8 @@ impl Writer {
     }
 
     /// Fences the previous owner of the transactional ID, and reads the markers that it has
-    /// committed.
-    async fn take_over(&mut self) -> Result<(), ApiError> {
+    /// committed, looking for that of `key`.
+    async fn take_over(&mut self, key: Digest) -> Result<Scan, ApiError> {
         let mut client = self.caller.connect().await?;
         let topic = Box::pin(self.ensure_topic(&mut client)).await?;
         if self.indexed_topic_id != topic.id.as_u128() {
@@ -226,7 +255,13 @@ impl Writer {
         let end = consumer.client().offsets_or_end(&latest).await?[0];
         let start = consumer.client().offsets(&oldest).await?[0].unwrap_or(end);
         self.indexed_offset = self.indexed_offset.max(start.min(end));
-        Box::pin(self.read_until(&mut consumer, end)).await?;
+        let mut scan = Scan {
+            key,
+            offset: self.indexed_offset,
+            no_room: None,
+            found: None,
+        };
+        Box::pin(self.read_until(&mut consumer, &mut scan, end)).await?;
 
         // Fence the previous owner, and read what it has committed in the meantime, up to the
         // barrier record that `fence` writes. If the broker has not reported the barrier's offset,
@@ -238,7 +273,8 @@ impl Writer {
             return Err(timed_out());
         }
         self.metrics.idempotency_takeovers.inc();
-        Box::pin(self.read_until(&mut consumer, barrier)).await
+        Box::pin(self.read_until(&mut consumer, &mut scan, barrier)).await?;
+        Ok(scan)
     }
 
     /// Starts a producer epoch and commits a *barrier* record, which follows all markers of earlier
@@ -261,19 +297,29 @@ impl Writer {
         Ok(written.offset)
     }
 
-    /// Adds the markers up to the offset `end` to the index.
+    /// Continues `scan` up to the offset `end`, and adds the markers to the index while they fit.
     async fn read_until(
         &mut self,
         consumer: &mut Consumer<Tokio>,
+        scan: &mut Scan,
         end: i64,
     ) -> Result<(), ApiError> {
-        consumer.assign(&self.topic, self.partition, self.indexed_offset);
-        while self.indexed_offset < end {
+        consumer.assign(&self.topic, self.partition, scan.offset);
+        while scan.offset < end {
             for fetched in consumer.poll(Duration::from_millis(100)).await? {
                 for (key, marker) in fetched.records.iter().filter_map(Marker::from_record) {
-                    self.index.insert_fetched(key, marker, now_ms())?;
+                    if key == scan.key {
+                        scan.found = Some(marker.clone());
+                    }
+                    if scan.no_room.is_none() {
+                        scan.no_room = self.index.insert_fetched(key, marker, now_ms()).err();
+                    }
                 }
-                self.indexed_offset = fetched.next_offset;
+
+                scan.offset = fetched.next_offset;
+                if scan.no_room.is_none() {
+                    self.indexed_offset = scan.offset;
+                }
             }
         }
         Ok(())
