@@ -1,5 +1,6 @@
 """Strangers and greedy users together cannot exclude a modest user or the administrator from any service."""
 
+import base64
 import contextlib
 import re
 import resource
@@ -143,6 +144,20 @@ def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment
                 greedy = cleanup.enter_context(services.redis.raw(user))
                 greedy.socket.sendall(b"*2\r\n$4\r\nECHO\r\n$%d\r\n%s" % (size, bytes(size - 1)))
 
+    services.check_all_serve(device)
+
+
+def test_unfinished_bodies_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):
+    size, before = 4 << 20, services.used_bytes()
+    head = b"POST /v1/topics/messages/records HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %s\r\n"
+    for user in create_users(deployment, 8):
+        start = head % base64.b64encode(user.encode()) + b"Content-Length: %d\r\n\r\n" % size
+        for _ in range(10):
+            with contextlib.suppress(ConnectionError):
+                greedy = cleanup.enter_context(socket.create_connection(("127.0.0.1", services.port("http"))))
+                greedy.sendall(start + bytes(size - 1))
+
+    assert services.used_bytes() - before < MEMORY_BYTES * 5 // 8, "buffers may take half of the memory"
     services.check_all_serve(device)
 
 

@@ -1,33 +1,28 @@
 //! Reads request bodies within limits on size and memory.
 //!
 //! The request pipeline calls [`read`] for each authenticated request, so that handlers get the
-//! whole body at once. The buffer is charged to the user's share of [`BUDGET`] as it grows. If a
+//! whole body at once. The buffer is [reserved](crate::reserve_memory) as it grows, so a request
+//! beyond its user's share gets status 503, and a smaller holder can evict its connection. If a
 //! request is rejected before its body was read, the pipeline calls [`discard`].
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::{Quota, QuotaPermit, ServiceError};
+use crate::{MemoryReservation, ServiceError, resize_memory};
 
-/// The memory for request bodies in this process. A request beyond its user's share gets status
-/// 503.
-pub(crate) static BUDGET: LazyLock<Quota> = LazyLock::new(|| Quota::new(256 << 20));
-const FULL: ServiceError = ServiceError::Busy("memory for request bodies");
 /// Time for which the body of a rejected request is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads a whole body. The permit is its share of `budget`, which grows as bytes arrive, so that a
-/// declared length alone reserves nothing.
+/// Reads a whole body. Its reservation grows as bytes arrive, so that a declared length alone
+/// reserves nothing.
 pub(crate) async fn read(
     body: &mut Body,
     bytes_max: usize,
-    budget: &Quota,
-    user: String,
-) -> Result<(Bytes, QuotaPermit), ServiceError> {
+    user: &str,
+) -> Result<(Bytes, Option<MemoryReservation>), ServiceError> {
     // Reject a declared length above the limit before reading anything. A body without a declared
     // length may grow up to the limit.
     let declared = body.size_hint().exact().map(usize::try_from);
@@ -37,26 +32,24 @@ pub(crate) async fn read(
     }
 
     let mut bytes = Vec::new();
-    let mut permit = budget.empty_permit(user);
+    let mut memory = None;
     while let Some(chunk) = next_chunk(body).await {
         let chunk = chunk.map_err(|_| ServiceError::BodyMalformed)?;
         let needed = bytes.len() + chunk.len();
-        let reserved = permit.units();
+        let reserved = memory.as_ref().map_or(0, MemoryReservation::units);
         if needed > capacity_max {
             return Err(ServiceError::BodyTooLarge(bytes_max));
         }
 
-        // Double the buffer, and charge the budget before allocating.
+        // Double the buffer, and reserve the memory before allocating.
         if needed > reserved {
             let capacity = (reserved * 2).clamp(needed, capacity_max);
-            if !budget.try_grow(&mut permit, capacity - reserved) {
-                return Err(FULL);
-            }
+            resize_memory(user, &mut memory, capacity)?;
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&chunk);
     }
-    Ok((bytes.into(), permit))
+    Ok((bytes.into(), memory))
 }
 
 /// Briefly reads the rest of a rejected request. Closing a socket with unread bytes resets the
@@ -71,29 +64,4 @@ pub(crate) async fn discard(mut body: Body) {
 async fn next_chunk(body: &mut Body) -> Option<Result<Bytes, axum::Error>> {
     let frame = std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx)).await?;
     Some(frame.map(|frame| frame.into_data().unwrap_or_default()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn rejects_bodies_until_earlier_ones_are_released() {
-        let budget = Quota::new(200);
-        let read = async |user: &str, bytes| {
-            read(
-                &mut Body::from(vec![0; bytes]),
-                100,
-                &budget,
-                user.to_owned(),
-            )
-            .await
-        };
-        let first = read("a", 60).await.unwrap();
-        assert!(matches!(read("a", 60).await, Err(ServiceError::Busy(_))));
-        assert_eq!(read("a", 40).await.unwrap().0.len(), 40);
-        assert_eq!(read("b", 60).await.unwrap().0.len(), 60);
-        drop(first);
-        assert_eq!(read("a", 100).await.unwrap().0.len(), 100);
-    }
 }

@@ -197,13 +197,13 @@ impl Pipeline {
         let _in_progress = memory::admit_request(&self.requests, &user)?;
         parts.extensions.insert(caller);
 
-        // Read the whole body. Its permit is held until the router has responded.
+        // Read the whole body. Its memory is reserved until the router has responded.
         if body.is_end_stream() {
             return self.route(parts, Body::empty()).await;
         }
-        let read = body::read(body, self.options.body_bytes_max, &body::BUDGET, user);
+        let read = body::read(body, self.options.body_bytes_max, &user);
         let read = timeout(self.timeouts.body, read).await;
-        let (bytes, _permit) = read.map_err(|_| ServiceError::BodyTimedOut)??;
+        let (bytes, _memory) = read.map_err(|_| ServiceError::BodyTimedOut)??;
 
         // Tell `handle` that there is nothing left to drain.
         *body = Body::empty();

@@ -60,7 +60,10 @@ impl Quota {
     /// that exceeds the owner's share.
     pub fn try_acquire_many(&self, owner: String, units: usize) -> Option<QuotaPermit> {
         let mut permit = self.empty_permit(owner);
-        self.try_grow(&mut permit, units).then_some(permit)
+        let has_grown = permit.grow_if(units, |usage, owner| {
+            units <= self.owner_max - usage.owned && check_share(usage, owner, units).is_ok()
+        });
+        has_grown.then_some(permit)
     }
 
     /// Returns a permit for `units` of [durable state](crate::StateKind). The caller states the
@@ -95,13 +98,6 @@ impl Quota {
             owner,
             units: 0,
         }
-    }
-
-    /// Adds `units` to a permit of this quota. Returns `false` if that exceeds the owner's share.
-    pub(crate) fn try_grow(&self, permit: &mut QuotaPermit, units: usize) -> bool {
-        permit.grow_if(units, |usage, owner| {
-            units <= self.owner_max - usage.owned && check_share(usage, owner, units).is_ok()
-        })
     }
 
     /// Returns the number of permits that `owner` holds.

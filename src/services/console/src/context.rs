@@ -29,7 +29,6 @@ use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
 use crate::session::{Session, Sessions};
-use crate::unsent::UNSENT_BYTES_MAX;
 use crate::{ConsoleConfig, kafka};
 
 /// Maximum requests that query the cluster at once. Others wait for up to [`QUEUE_TIMEOUT`].
@@ -74,8 +73,6 @@ pub(crate) struct Console {
     /// The last hour's time series, for the charts.
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
-    /// The memory of large responses that have not been sent yet.
-    pub(crate) unsent_bytes: Quota,
     /// Counts live tails by user.
     pub(crate) tails: Quota,
     /// Enforces [`TAIL_POLLS_MAX`].
@@ -117,7 +114,6 @@ impl Console {
             admin_apis: AdminApis::new(&config.admin),
             history: History::new(),
             host_check,
-            unsent_bytes: Quota::new(UNSENT_BYTES_MAX),
             tails: Quota::new(TAILS_MAX),
             tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
             scans: Quota::new(SCANS_MAX),

@@ -18,7 +18,7 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router, middleware};
 use bytes::Bytes;
 use tailwater_security::same_secret;
-use tailwater_service::{ConnectionPermit, Peer, limit_key};
+use tailwater_service::{ConnectionPermit, Peer, limit_key, reserve_memory};
 use tokio::time::Instant;
 
 use crate::context::{Console, Context};
@@ -115,7 +115,8 @@ async fn charge_user(
         let message = ConsoleError::Busy("connections for one user").to_string();
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     }
-    unsent::charge(&console.unsent_bytes, owner, next.run(request).await).await
+    let response = next.run(request).await;
+    unsent::charge(response, |bytes| reserve_memory(&owner, bytes).ok()).await
 }
 
 /// Redirects to the sign-in page, which continues to `next` afterwards.

@@ -12,8 +12,6 @@ use crate::apply::ApplyWorkers;
 use crate::idempotency::Idempotency;
 use crate::metrics::Metrics;
 
-const WEBSOCKET_BYTES_MAX: usize = 512 << 20;
-
 /// The state of one instance of the service.
 pub(crate) struct HttpState {
     pub(crate) metrics: Metrics,
@@ -23,8 +21,6 @@ pub(crate) struct HttpState {
     pub(crate) idempotency: Idempotency,
     pub(crate) apply: ApplyWorkers,
     pub(crate) streams: Arc<Streams>,
-    /// The memory for the write buffers of WebSockets, in bytes.
-    pub(crate) websocket_memory: Quota,
     registry: Option<RegistryClient>,
 }
 
@@ -40,7 +36,6 @@ impl HttpState {
             idempotency: Idempotency::new(metrics.clone()),
             apply: ApplyWorkers::new(peers),
             streams: Streams::new(context),
-            websocket_memory: Quota::new(WEBSOCKET_BYTES_MAX),
             metrics,
             registry,
         }

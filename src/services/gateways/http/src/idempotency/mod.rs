@@ -25,7 +25,9 @@ use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
 use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
 use tailwater_security::{escape_user, owned_name};
-use tailwater_service::{Caller, Quota, QuotaPermit, StateKind, lock, token_subject};
+use tailwater_service::{
+    Caller, MemoryReservation, Quota, StateKind, lock, reserve_memory, token_subject,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -38,7 +40,6 @@ use crate::produce::Written;
 const PARTITIONS: u8 = 8;
 const WRITERS_MAX: usize = 1024;
 const QUEUED_REQUESTS_MAX: usize = 128;
-const QUEUED_BYTES_MAX: usize = 256 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time after which an unused writer closes its connections and drops its index.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,7 +82,7 @@ struct Job {
     request: KeyedRequest,
     deadline: Instant,
     reply: oneshot::Sender<Result<Outcome, ApiError>>,
-    _memory: QuotaPermit,
+    _memory: MemoryReservation,
 }
 
 /// The identity of a writer. A user may have several sets of credentials, which all share the
@@ -99,7 +100,6 @@ type Queues = Arc<Mutex<HashMap<WriterKey, mpsc::Sender<Job>>>>;
 /// transaction open.
 pub(crate) struct Idempotency {
     queues: Queues,
-    queue_memory: Quota,
     writers: Quota,
     index_memory: Quota,
     metrics: Metrics,
@@ -109,7 +109,6 @@ impl Idempotency {
     pub(crate) fn new(metrics: Metrics) -> Self {
         Self {
             queues: Queues::default(),
-            queue_memory: Quota::new(QUEUED_BYTES_MAX),
             writers: Quota::new(WRITERS_MAX),
             index_memory: Quota::new(StateKind::IdempotencyKeys.bytes_max()),
             metrics,
@@ -131,8 +130,7 @@ impl Idempotency {
             return Err(ApiError::bad_request(message));
         }
 
-        let user = caller.principal();
-        let memory = self.queue_memory.try_acquire_many(user, request.bytes());
+        let memory = reserve_memory(&caller.principal(), request.bytes())?;
         let (reply, outcome) = oneshot::channel();
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let job = Job {
@@ -140,7 +138,7 @@ impl Idempotency {
             request,
             deadline,
             reply,
-            _memory: memory.ok_or_else(queue_full)?,
+            _memory: memory,
         };
         self.enqueue(caller, job)?;
 

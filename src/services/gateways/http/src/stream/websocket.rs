@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tailwater_feed::Event;
 use tailwater_feed::api::error::ApiError;
-use tailwater_service::{Caller, ConnectionPermit, QuotaPermit};
+use tailwater_service::{Caller, ConnectionPermit, MemoryReservation, resize_memory};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use super::{Events, KEEP_ALIVE_INTERVAL, StreamParams, open};
@@ -64,27 +64,27 @@ pub(crate) async fn stream_websocket(
     Ok(upgrade.on_upgrade(|socket| async move {
         let mut session = Session {
             socket,
-            state,
             user,
             reserved: None,
         };
-        if let Some(code) = session.run(events).await {
-            _ = timeout(CLOSE_TIMEOUT, session.close(code)).await;
-        }
+        let work = async move {
+            if let Some(code) = session.run(events).await {
+                _ = timeout(CLOSE_TIMEOUT, session.close(code)).await;
+            }
+        };
 
-        // The socket counts against the server's connection limit until here.
-        drop(permit);
+        // The socket counts against the server's connection limit until this ends.
+        permit.serve(Box::pin(work)).await;
     }))
 }
 
 /// One WebSocket connection.
 struct Session {
     socket: WebSocket,
-    state: Arc<HttpState>,
     user: String,
     /// The reservation for the largest message so far. The socket's write buffer copies each
     /// message, and never shrinks.
-    reserved: Option<QuotaPermit>,
+    reserved: Option<MemoryReservation>,
 }
 
 impl Session {
@@ -142,14 +142,9 @@ impl Session {
     /// Grows the reservation if the event is the largest so far.
     fn reserve(&mut self, event: &Event) -> Result<(), ApiError> {
         let bytes = event.record.as_ref().map_or(0, Bytes::len);
-        let reserved = self.reserved.as_ref().map_or(0, QuotaPermit::units);
+        let reserved = self.reserved.as_ref().map_or(0, MemoryReservation::units);
         if bytes > reserved.max(UNRESERVED_BYTES) {
-            // Release the old reservation first, so that it does not count against the new one.
-            self.reserved = None;
-            let memory = &self.state.websocket_memory;
-            let permit = memory.try_acquire_many(self.user.clone(), bytes);
-            self.reserved =
-                Some(permit.ok_or_else(|| ApiError::limit("large WebSocket messages"))?);
+            resize_memory(&self.user, &mut self.reserved, bytes)?;
         }
         Ok(())
     }
