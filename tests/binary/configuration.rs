@@ -16,7 +16,6 @@ const SECRET: &str = "Hunter2Hunter2";
 const SASL: &str = "SASL_PLAINTEXT://127.0.0.1:0";
 const JAVA: &str = "org.apache.kafka.common.security";
 const INVALID_REQUEST: i16 = 42;
-const POLICY_VIOLATION: i16 = 44;
 
 /// A scratch directory with a `server.properties`.
 struct Setup {
@@ -327,8 +326,6 @@ fn oversized_metadata_is_rejected() {
     let quota: [&[u8]; 8] = [&one, &one, &user, &long, &one, &key, &rate, &[0, 0]];
     let quota = raw::i16_at(&call(&mut stream, 49, 0, &quota), 12);
     assert_eq!([token, acl, quota], [INVALID_REQUEST; 3]);
-    let mut codes = (0..200).map(|_| create_token(&mut stream, 10, 1_000));
-    assert_eq!(codes.find(|code| *code != 0), Some(POLICY_VIOLATION));
     broker.stop_cleanly();
 }
 

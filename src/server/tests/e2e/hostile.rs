@@ -101,12 +101,12 @@ fn every_truncation_of_a_produce_ends_the_connection_or_gets_an_error() {
 #[test]
 fn unknown_api_versions_version_gets_v0_response() {
     let mut cluster = Cluster::start(3, config(1));
-    for version in [-1, 5, 99] {
+    for version in [-1, 6, 99] {
         let body: &[u8] = if version < 0 { &[] } else { &[0, 1, 1, 0] };
         let response = response_to(&mut cluster, frame(18, version, body)).expect("a response");
         assert_eq!(
             response[..],
-            [0, 0, 0, 7, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 4],
+            [0, 0, 0, 7, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 5],
             "{version}"
         );
     }

@@ -158,9 +158,12 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
                 assert!(!measure(cluster, schema.frame(&request(1))).has_response);
                 continue;
             };
-            // Later elements have longer names and cost more, so fill only 95% of the limit.
+            // Later elements have longer names and cost more, so the first guess can be too high.
             let per_element = (cost(101) - cost(1)) / 100;
-            let count = room / per_element * 95 / 100;
+            let mut count = room / per_element * 95 / 100;
+            while cost(count) > WORKING_BYTES_MAX {
+                count = count * 95 / 100;
+            }
             let usage = measure(cluster, schema.frame(&request(count)));
             let case = format!("{api:?} v{version} {array} x {count}, {fill:?}: {usage:?}");
             if !usage.is_within_limits() || !usage.has_response {
