@@ -182,11 +182,12 @@ def test_unread_responses_count_as_reads(stack):
         assert {unread.enter_context(open_request("GET", f"{url}?value_encoding=text")).status for _ in range(4)} == {
             200
         }
-        with ThreadPoolExecutor(61) as pool:
-            waiting = [pool.submit(request, "GET", f"{url}?offset=1&wait_ms=20000") for _ in range(61)]
+        # One user gets 139 of the 256 reads.
+        with ThreadPoolExecutor(136) as pool:
+            waiting = [pool.submit(request, "GET", f"{url}?offset=1&wait_ms=20000") for _ in range(136)]
             wait_until("a read is rejected", lambda: any(each.done() for each in waiting))
             request("POST", url, b"next").ok()
-        assert sorted(each.result().status for each in waiting) == [200] * 60 + [429]
+        assert sorted(each.result().status for each in waiting) == [200] * 135 + [429]
     assert request("GET", f"{url}?offset=1").status == 200
 
 
