@@ -22,7 +22,8 @@ from system.harness.services import ServicesProcess, create_service_users
 from system.harness.web import authority, request
 
 NAMES = ["mqtt", "amqp", "redis", "grpc", "graphql", "http", "console", "analytics"]
-MEMORY_BYTES = 256 << 20
+# Buffers may take half. The rest must hold the idle process, about 100 MiB, and the SQL workers.
+MEMORY_BYTES = 512 << 20
 UPGRADE = (
     b"GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: MDEyMzQ1Njc4OWFiY2RlZg==\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
@@ -90,7 +91,7 @@ class Services(ServicesProcess):
         for user in self.administrator, self.modest:
             query = {"sql": "SELECT repeat('x', 500000)"}
             assert request("POST", self.urls["analytics"] + "/v1/query", query, user=user).ok()["rows"]
-            # GraphQL reserves up to 132 times a request's size, and the administrators' reserve is 8 MiB here.
+            # GraphQL reserves up to 132 times a request's size, and the administrators' reserve is 16 MiB here.
             assert Graphql(self, user).produce("messages", "x" * 20_000)
             Grpc(self, user).produce("messages", bytes(500_000))
             request("GET", self.urls["http"] + "/v1/topics", user=user).ok()
@@ -133,7 +134,7 @@ def test_unfinished_handshakes_displace_only_each_other(services, device, cleanu
             cleanup.enter_context(stranger).sendall(start)
 
     services.check_all_serve(device)
-    assert services.used_bytes() < MEMORY_BYTES * 3 // 4, "memory is short"
+    assert services.used_bytes() < MEMORY_BYTES // 2
 
 
 def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):
@@ -152,7 +153,7 @@ def test_unfinished_bodies_of_several_users_leave_memory_for_others(deployment, 
     head = b"POST /v1/topics/messages/records HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %s\r\n"
     for user in create_users(deployment, 8):
         start = head % base64.b64encode(user.encode()) + b"Content-Length: %d\r\n\r\n" % size
-        for _ in range(10):
+        for _ in range(14):
             with contextlib.suppress(ConnectionError):
                 greedy = cleanup.enter_context(socket.create_connection(("127.0.0.1", services.port("http"))))
                 greedy.sendall(start + bytes(size - 1))

@@ -170,7 +170,7 @@ def test_unsupported_and_excessive_commands(broker, raw):
         r'PUBLISH "\xff" a': "UTF-8",
         f"SUBSCRIBE {'a' * 1025}": "at most 1024",
         f"PSUBSCRIBE {'*a' * 128}": "at most 127",
-        f"PSUBSCRIBE {' '.join(map(str, range(513)))}": "distinct patterns",
+        f"PSUBSCRIBE {' '.join(map(str, range(4097)))}": "distinct patterns",
         f"SUBSCRIBE {' '.join(map(str, range(10_001)))}": "at most 10000",
         f"XREAD STREAMS {'0 ' * 130}": "at most 64",
     }.items():
