@@ -9,7 +9,7 @@
 //! A session that grows too large is closed, and its client starts over. A session lives on shard
 //! `id % shards`.
 
-use super::partitions::FetchPartitions;
+use super::partitions::{FetchPartitions, PARTITION_BYTES};
 use crate::BrokerError;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,9 +21,6 @@ use tailwater_shards::{Instant, ShardId};
 
 /// The idle time or age after which a session may be evicted.
 const EVICTION_AGE: Duration = Duration::from_secs(120);
-/// The estimated memory per session partition: its request, its index entry and its subscription to
-/// new records.
-const PARTITION_BYTES: u64 = 256;
 /// The fetch session epoch of a request that closes its session.
 pub(crate) const FINAL_EPOCH: i32 = -1;
 /// The fetch session epoch of a request that asks for a new session.
@@ -82,7 +79,7 @@ impl Drop for SessionGuard {
 pub(crate) struct SessionCache {
     sessions: BTreeMap<i32, Rc<Session>>,
     sessions_max: usize,
-    /// The limit on partitions over all sessions.
+    /// The limit on the sum of all sessions' [sizes](FetchPartitions::size).
     partitions_max: usize,
     shard: ShardId,
     shards: u16,
@@ -111,7 +108,7 @@ impl SessionCache {
         let sizes = self
             .sessions
             .values()
-            .map(|session| session.partitions.borrow().len());
+            .map(|session| session.partitions.borrow().size());
         sizes.sum::<usize>() + partitions <= self.partitions_max
     }
 
@@ -170,7 +167,7 @@ impl SessionCache {
         now: Instant,
         mut random: impl FnMut() -> u64,
     ) -> Result<Rc<Session>, Box<FetchPartitions>> {
-        if !self.make_room(partitions.len(), owner, now) {
+        if !self.make_room(partitions.size(), owner, now) {
             return Err(Box::new(partitions));
         }
 
@@ -252,7 +249,7 @@ impl SessionCache {
         let mut holdings = FairBudget::new(usize::MAX);
         for session in self.sessions.values() {
             if let Some(holder) = &session.owner {
-                holdings.charge(holder, units(session.partitions.borrow().len()));
+                holdings.charge(holder, units(session.partitions.borrow().size()));
             }
         }
         let largest = holdings.largest_owner()?;
@@ -276,7 +273,7 @@ impl SessionCache {
         owner: Option<&Arc<str>>,
         now: Instant,
     ) -> Option<i32> {
-        let size = |session: &Session| session.partitions.borrow().len();
+        let size = |session: &Session| session.partitions.borrow().size();
         let session = self
             .sessions
             .values()

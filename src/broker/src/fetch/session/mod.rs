@@ -62,9 +62,9 @@ impl FetchScope {
             let session = sessions
                 .borrow_mut()
                 .resume(id, epoch, request.uses_topic_ids, now())?;
-            let before = session.partitions.borrow().len();
+            let before = session.partitions.borrow().size();
             update(broker, &session, request).await;
-            let after = session.partitions.borrow().len();
+            let after = session.partitions.borrow().size();
 
             // End a session that has grown beyond the cache's memory limit.
             if after > before && !sessions.borrow().has_capacity_for(0) {
@@ -73,7 +73,7 @@ impl FetchScope {
             }
 
             // A session without partitions is closed below.
-            if after > 0 {
+            if session.partitions.borrow().len() > 0 {
                 return Ok(Self::Incremental(session));
             }
         }

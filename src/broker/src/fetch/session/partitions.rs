@@ -77,10 +77,16 @@ pub(crate) struct FetchPartitions {
     slot_indexes: BTreeMap<(TopicKey, i32), usize>,
     /// The slots to read, in serving order. May include slots that are no longer ready.
     ready: SlotIndexes,
+    /// What repeated partitions and overlong topic names have added to [`Self::size`].
+    excess_size: usize,
 }
 
 /// An ordered list of slot indexes.
 pub(crate) type SlotIndexes = SmallVec<[usize; 4]>;
+
+/// The estimated memory per session partition: its request, its index entry and its subscription to
+/// new records.
+pub(super) const PARTITION_BYTES: u64 = 256;
 
 /// Up to this many slots, partitions are looked up by linear search.
 const LINEAR_SEARCH_MAX: usize = 8;
@@ -97,15 +103,25 @@ impl FetchPartitions {
             free: Vec::new(),
             slot_indexes: BTreeMap::new(),
             ready: SlotIndexes::with_capacity(partitions.len()),
+            excess_size: 0,
         };
+        let allocated = partitions.len();
         for partition in partitions {
             all.put(partition);
         }
+        all.excess_size += allocated - all.slots.len();
         all
     }
 
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
+    }
+
+    /// Returns the memory that a session keeps, in units of [`PARTITION_BYTES`]. That is the number
+    /// of partitions, plus the slots that remain for forgotten or repeated partitions, plus the
+    /// topic names that are too long to be valid.
+    pub(super) fn size(&self) -> usize {
+        self.slots.len() + self.excess_size
     }
 
     /// Returns the ready set through which owning shards signal new data.
@@ -202,6 +218,9 @@ impl FetchPartitions {
             self.slots.push(None);
             self.slots.len() - 1
         });
+        if let TopicKey::Name(name) = &request.topic {
+            self.excess_size += name.len() / PARTITION_BYTES as usize;
+        }
 
         let key = |slot: &Slot| (slot.request.topic.clone(), slot.request.partition);
         let slot = Slot {
