@@ -154,8 +154,11 @@ impl RequestMemory {
     /// Queues for `bytes` of a pool that does not have them now.
     async fn wait_for(&self, pool: Pool, bytes: u64, usage: &Rc<ConnectionUsage>) -> Charge {
         count(Counter::BackpressureRequestMemory);
-        let waiting = self.waiting_principals(pool);
-        let _entry = usage.principal().map(|principal| waiting.enter(principal));
+
+        // A newcomer needs small frames to authenticate, so the evictor must know of that wait too.
+        let principal = usage.principal();
+        let may_evict = principal.is_some() || pool == Pool::Small;
+        let _entry = may_evict.then(|| self.waiting_principals(pool).enter(principal));
         let permit = self.budget.take(pool as usize, bytes).await;
         Charge::new(pool, permit, usage)
     }

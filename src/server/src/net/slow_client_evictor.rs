@@ -11,15 +11,17 @@
 //! 2. The connections that transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall
 //!    timeout are closed, longest stall first, until enough memory is free.
 //! 3. If a user has waited for [`FAIR_WAIT_MAX`] and another holds more than twice as much, the
-//!    largest holder's connections that wait for their peers are closed. Otherwise a user could
-//!    keep a pool for minutes, by transferring just enough not to count as stalled. Peers that have
-//!    not authenticated count as one user, and an administrator's connections are exempt.
+//!    largest holder's connections are closed if their peers decide how long they keep the memory.
+//!    Otherwise a user could keep a pool for minutes, by transferring just enough not to count as
+//!    stalled, or by queuing a frame behind a long poll. Peers that have not authenticated count as
+//!    one user, and an administrator's connections are exempt.
 //!
 //! Even without memory pressure, [`close_unfinished`] closes a connection whose incomplete frame
 //! makes no progress ([`FRAME_STALL_MAX`]).
 //!
-//! A connection is never closed because the broker itself is slow or busy: it polls its socket once
-//! more before it is judged.
+//! A connection does not count as stalled because the broker itself is slow or busy: it polls its
+//! socket once more before it is judged. Waiting for a produce to be stored is never a reason to
+//! close it.
 //!
 //! [`SLOW_PROGRESS_BYTES`]: crate::constants::SLOW_PROGRESS_BYTES
 
@@ -92,10 +94,13 @@ impl Memory {
         }
     }
 
-    /// Returns whether a connection must wait for its peer before it can free this pool's memory.
-    fn is_blocked(self, usage: &ConnectionUsage) -> bool {
+    /// Returns whether a connection's peer can decide how long it keeps this pool's memory.
+    fn is_kept_by_peer(self, control: &ConnectionControl) -> bool {
+        let usage = &control.usage;
         match self {
-            Self::Frames(_) => usage.reading.is_blocked() || usage.writing.is_blocked(),
+            Self::Frames(_) => {
+                usage.reading.is_blocked() || usage.writing.is_blocked() || control.is_delayed.get()
+            }
             Self::Replies { .. } => usage.writing.is_blocked(),
         }
     }
@@ -221,8 +226,8 @@ impl SlowClientEvictor {
         let Some(largest) = holdings.largest_owner() else {
             return;
         };
-        let is_much_smaller = |principal: Arc<str>| {
-            holdings.held_by(&Some(principal)) < holdings.held_by(largest) / 2
+        let is_much_smaller = |principal: Option<Arc<str>>| {
+            holdings.held_by(&principal) < holdings.held_by(largest) / 2
         };
         if !delayed.into_iter().any(is_much_smaller) {
             return;
@@ -237,7 +242,7 @@ impl SlowClientEvictor {
             let is_evictable = held_bytes > 0
                 && usage.principal() == largest.as_ref()
                 && !is_exempt
-                && memory.is_blocked(usage)
+                && memory.is_kept_by_peer(control)
                 && control.command() != ConnectionCommand::Close;
             if is_evictable && freed_bytes < needed_bytes {
                 freed_bytes += held_bytes;

@@ -62,6 +62,9 @@ pub(crate) struct ConnectionControl {
     pub(crate) auth_deadline: Cell<Option<Instant>>,
     /// No new request starts before this time, because the client exceeded a quota.
     pub(crate) muted_until: Cell<Option<Instant>>,
+    /// Whether the connection is throttled, or runs a request other than Produce. The client can
+    /// make either last long, and a frame that was read ahead keeps its memory meanwhile.
+    pub(crate) is_delayed: Cell<bool>,
     /// Whether CPU time is measured, because the client has a request quota.
     pub(crate) is_timed: Cell<bool>,
     /// The CPU time that has not been charged to the request quota yet.
@@ -91,6 +94,7 @@ impl ConnectionControl {
             frame_bytes_max: Cell::new(usize::MAX),
             auth_deadline: Cell::new(None),
             muted_until: Cell::new(None),
+            is_delayed: Cell::new(false),
             is_timed: Cell::new(false),
             spent: Cell::default(),
             user: RefCell::default(),

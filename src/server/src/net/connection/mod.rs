@@ -376,12 +376,14 @@ impl<S: Service> Connection<'_, S> {
         {
             self.ordered = Ordered::Muted(sleep_until(until));
             self.next_wait_stage = Some(Stage::Throttle);
+            self.control.is_delayed.set(true);
         }
         if let Ordered::Muted(timer) = &mut self.ordered {
             if self.close_reason.is_none() {
                 ready!(timer.poll_unpin(cx));
             }
             self.ordered = Ordered::Idle;
+            self.control.is_delayed.set(false);
         }
 
         // Take the next frame, or start the request that was waiting for earlier requests.
@@ -403,6 +405,7 @@ impl<S: Service> Connection<'_, S> {
             // the long poll has finished, let the reader try again.
             self.may_read |= self.control.is_parked();
             self.control.set_parked(false);
+            self.control.is_delayed.set(false);
         }
         Poll::Ready(())
     }
@@ -462,6 +465,7 @@ impl<S: Service> Connection<'_, S> {
 
         self.control
             .set_parked(pending.ordering == RequestOrdering::ExclusiveLongPoll);
+        self.control.is_delayed.set(!pending.overlaps());
         self.ordered = Ordered::Running(service.finish_ordering(pending), None);
     }
 
