@@ -525,7 +525,7 @@ def test_stalled_browsers_do_not_block_others(site):
     produce("first")
     assert len(site.open.get("/messages?topic=large")) > 4 << 20
     with contextlib.ExitStack() as connections:
-        # More than the limits on concurrent scans (12) and on tails that decode at once (2).
+        # More than the limits on a user's concurrent scans (6) and on tails that decode at once (2).
         for path in ["/messages?topic=large"] * 13 + ["/messages/tail?topic=large"] * 3:
             request_without_reading(path)
         tail = connections.enter_context(site.open.send("/messages/tail?topic=large"))

@@ -41,15 +41,16 @@ const SIGN_INS_MAX: usize = 64;
 const SIGN_INS_PER_ADDRESS_MAX: usize = 16;
 /// Maximum running record scans. Each holds one poll's records.
 const RUNNING_SCANS_MAX: usize = 8;
-/// Maximum running and waiting scans. Further ones are rejected, because each also counts towards
-/// [`REQUESTS_MAX`].
-const SCANS_MAX: usize = 12;
+/// Maximum running and waiting scans of one user. Further ones are rejected, because each also
+/// counts towards [`REQUESTS_MAX`], which limits their total.
+const SCANS_PER_USER_MAX: usize = 6;
 /// Maximum live tails. Further ones are rejected.
 const TAILS_MAX: usize = 16;
 /// Maximum live tails that hold a poll's records at once. The others wait.
 const TAIL_POLLS_MAX: usize = 2;
-/// Maximum requests to the analytics service. Further ones are rejected.
-const ANALYTICS_REQUESTS_MAX: usize = 8;
+/// Maximum requests of one user to the analytics service. Further ones are rejected. The threads of
+/// [`WorkerPool::Calls`] limit their total.
+const ANALYTICS_REQUESTS_PER_USER_MAX: usize = 4;
 /// Time allowed for one request to the analytics service. It is below [`REQUEST_TIMEOUT`], so that
 /// the error names the service.
 const ANALYTICS_TIMEOUT: Duration = Duration::from_secs(19);
@@ -116,9 +117,9 @@ impl Console {
             host_check,
             tails: Quota::new(TAILS_MAX),
             tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
-            scans: Quota::new(SCANS_MAX),
+            scans: Quota::unlimited().with_owner_max(SCANS_PER_USER_MAX),
             running_scans: Budget::new(RUNNING_SCANS_MAX),
-            analytics_requests: Quota::new(ANALYTICS_REQUESTS_MAX),
+            analytics_requests: Quota::unlimited().with_owner_max(ANALYTICS_REQUESTS_PER_USER_MAX),
             requests: Budget::new(REQUESTS_MAX),
             config,
         })
@@ -223,7 +224,7 @@ impl Console {
         Ok(consumer)
     }
 
-    /// Waits until a scan may run, or fails at once if too many are waiting. The caller holds both
+    /// Waits until a scan may run, or fails at once if the user has too many. The caller holds both
     /// permits during the scan.
     pub(crate) async fn admit_scan(
         &self,
@@ -342,7 +343,7 @@ pub(crate) mod tests {
         let session = Session::new(None);
         console.config.analytics = AnalyticsClient::new("http://127.0.0.1:1", None).ok();
         let mut senders = Vec::new();
-        for _ in 0..ANALYTICS_REQUESTS_MAX / 2 {
+        for _ in 0..ANALYTICS_REQUESTS_PER_USER_MAX {
             let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
             senders.push(sender);
             let request = console.analytics(&session, |_| Ok(receiver.blocking_recv()));
@@ -360,7 +361,7 @@ pub(crate) mod tests {
             user.clone_into(&mut session.principal);
             session
         });
-        let mut scans: Vec<_> = (0..SCANS_MAX / 2)
+        let mut scans: Vec<_> = (0..SCANS_PER_USER_MAX)
             .map(|_| Box::pin(console.admit_scan(&first)))
             .collect();
         let running: Vec<_> = scans
@@ -374,5 +375,20 @@ pub(crate) mod tests {
             matches!(console.admit_scan(&other).now_or_never(), Some(Ok(_))),
             "another user does not wait"
         );
+    }
+
+    #[test]
+    fn scan_of_a_newcomer_waits_behind_those_of_many_users() {
+        let console = console("PLAIN").unwrap();
+        let sessions: [_; 20] = std::array::from_fn(|user| {
+            let mut session = Session::new(None);
+            session.principal = user.to_string();
+            session
+        });
+        let mut scans = sessions
+            .each_ref()
+            .map(|session| Box::pin(console.admit_scan(session)));
+        let outcomes = scans.each_mut().map(|scan| scan.now_or_never());
+        assert!(outcomes.iter().flatten().all(Result::is_ok));
     }
 }
