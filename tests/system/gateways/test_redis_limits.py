@@ -82,6 +82,12 @@ def test_reply_counts_in_its_users_memory(connect, large):
     assert connection.call(f"XRANGE {large} - + COUNT 2").startswith("*2 ")
 
 
+@pytest.mark.parametrize("gateway", [["--services-memory=128MiB"]], indirect=True)
+def test_reply_that_blocks_counts_once(connect, large):
+    # The reply is larger than the socket's buffers, and more than half of the user's share.
+    assert connect(1).call(f"XRANGE {large} - +").count(LARGE) == 30
+
+
 @pytest.mark.slow
 def test_client_that_stops_reading_a_reply_is_disconnected(broker, gateway, connect, large):
     (stalled := connect(1)).send(f"XRANGE {large} - +")

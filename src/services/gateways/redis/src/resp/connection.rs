@@ -180,8 +180,8 @@ impl Connection {
     /// Sends the buffered replies. Keeps reading in the meantime, because many clients send a whole
     /// pipeline before they read, and both sides would otherwise block.
     pub(crate) async fn flush(&mut self) -> Result<()> {
+        let unreserved_bytes = self.output.unreserved_bytes();
         let chunks = self.output.take();
-        let bytes = chunks.iter().map(Bytes::len).sum();
         let mut written = pin!(write_all(&mut self.socket, chunks));
 
         // This future is polled only if the write blocks, so only a slow client is charged for its
@@ -189,8 +189,10 @@ impl Connection {
         let input = &mut self.input;
         let mut memory = PeakReservation::default();
         let read_ahead = async {
+            // Release the request's memory first. The reply may be the same buffer, as for `ECHO`.
+            input.make_room()?;
             if let Some(caller) = &input.caller {
-                memory.cover(caller, bytes)?;
+                memory.cover(caller, unreserved_bytes)?;
             }
             loop {
                 input.read().await?;

@@ -38,7 +38,8 @@ pub(crate) enum Reply {
     Map(Vec<[Reply; 2]>),
     /// A map that is an array of pairs in RESP2.
     Pairs(Vec<[Reply; 2]>),
-    /// A value that is encoded already, in the same way for both protocols.
+    /// A value that is encoded already, in the same way for both protocols. Its buffer holds a
+    /// reservation of its own in the user's memory.
     Encoded(Bytes),
 }
 
@@ -74,6 +75,8 @@ pub(super) struct Output {
     chunks: Vec<Bytes>,
     /// The small data after the last chunk.
     tail: Vec<u8>,
+    /// The size of the chunks that hold a memory reservation of their own.
+    reserved_bytes: usize,
 }
 
 impl Output {
@@ -82,8 +85,15 @@ impl Output {
         !self.chunks.is_empty() || self.tail.len() >= SHARED_BYTES_MIN
     }
 
+    /// Returns the size of the output that no memory reservation covers.
+    pub(super) fn unreserved_bytes(&self) -> usize {
+        let chunk_bytes: usize = self.chunks.iter().map(Bytes::len).sum();
+        chunk_bytes + self.tail.len() - self.reserved_bytes
+    }
+
     pub(super) fn take(&mut self) -> Vec<Bytes> {
         self.end_chunk();
+        self.reserved_bytes = 0;
         std::mem::take(&mut self.chunks)
     }
 
@@ -107,7 +117,13 @@ impl Output {
                 self.put_bytes(bytes);
                 self.tail.extend_from_slice(b"\r\n");
             }
-            Reply::Encoded(bytes) => self.put_bytes(bytes),
+            Reply::Encoded(bytes) => {
+                // A small value is copied, which ends its reservation.
+                if bytes.len() >= SHARED_BYTES_MIN {
+                    self.reserved_bytes += bytes.len();
+                }
+                self.put_bytes(bytes);
+            }
             Reply::Push(items) if is_resp3 => self.put_all('>', items.len(), items, protocol),
             Reply::Push(items) | Reply::Array(items) => {
                 self.put_all('*', items.len(), items, protocol)
