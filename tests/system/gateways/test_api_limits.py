@@ -187,6 +187,27 @@ def test_graphql_subscriptions_of_one_user(broker, cleanup):
         assert socket.error_code() == "LIMIT_REACHED" and other.event()["position"]
 
 
+@pytest.mark.parametrize("memory, keeps_all", [("4GiB", True), ("128MiB", False)])
+def test_records_that_a_shared_fetch_keeps_depend_on_the_memory(broker, cleanup, memory, keeps_all):
+    def receive(stream, count):
+        records = (message for message in stream if message.HasField("record"))
+        return list(itertools.islice(records, count))[-1].position
+
+    services = ServicesProcess(broker, ["grpc"], f"--services-memory={memory}").start()
+    cleanup.callback(services.kill)
+    topic, call = broker.topic(), Grpc(services)
+    live = call("Subscribe", topic=topic)
+    next(live)
+    broker.produce(topic, ["the shared fetch has started"])
+    position = receive(live, 1)
+    broker.produce(topic, ["x" * 500_000] * 6)
+    receive(live, 6)
+
+    before = metric(services, "grpc", "fallback_fetches_total")
+    receive(call("Subscribe", topic=topic, position=position), 6)
+    assert (metric(services, "grpc", "fallback_fetches_total") == before) == keeps_all
+
+
 def test_graphql_memory_of_one_user(broker, cleanup):
     services = ServicesProcess(broker, ["grpc", "graphql"], "--services-memory=224MiB").start()
     cleanup.callback(services.kill)

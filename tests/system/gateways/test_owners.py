@@ -22,8 +22,7 @@ from system.harness.services import ServicesProcess, create_service_users
 from system.harness.web import authority, request
 
 NAMES = ["mqtt", "amqp", "redis", "grpc", "graphql", "http", "console", "analytics"]
-# Buffers may take half. The rest must hold the idle process, about 100 MiB, and the SQL workers.
-MEMORY_BYTES = 512 << 20
+MEMORY_BYTES = 256 << 20
 UPGRADE = (
     b"GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: MDEyMzQ1Njc4OWFiY2RlZg==\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
@@ -64,9 +63,9 @@ def deployment(request, deploy):
 class Services(ServicesProcess):
     """All listeners in one process with little memory, and a modest user whose device is connected."""
 
-    def __init__(self, broker):
+    def __init__(self, broker, memory_bytes=MEMORY_BYTES):
         self.postgres_port = free_port()
-        super().__init__(broker, NAMES, *create_service_users(broker, NAMES), f"--services-memory={MEMORY_BYTES}")
+        super().__init__(broker, NAMES, *create_service_users(broker, NAMES), f"--services-memory={memory_bytes}")
         self.flags += ["--analytics-postgres", f"127.0.0.1:{self.postgres_port}"]
         self.flags += ["--analytics-dir", self.log.with_suffix("")]
         self.redis = RedisEndpoint(self.port("redis"))
@@ -91,7 +90,7 @@ class Services(ServicesProcess):
         for user in self.administrator, self.modest:
             query = {"sql": "SELECT repeat('x', 500000)"}
             assert request("POST", self.urls["analytics"] + "/v1/query", query, user=user).ok()["rows"]
-            # GraphQL reserves up to 132 times a request's size, and the administrators' reserve is 16 MiB here.
+            # GraphQL reserves up to 132 times a request's size, and the administrators' reserve is 8 MiB here.
             assert Graphql(self, user).produce("messages", "x" * 20_000)
             Grpc(self, user).produce("messages", bytes(500_000))
             request("GET", self.urls["http"] + "/v1/topics", user=user).ok()
@@ -134,10 +133,11 @@ def test_unfinished_handshakes_displace_only_each_other(services, device, cleanu
             cleanup.enter_context(stranger).sendall(start)
 
     services.check_all_serve(device)
-    assert services.used_bytes() < MEMORY_BYTES // 2
+    assert services.used_bytes() < MEMORY_BYTES * 3 // 4, "memory is short"
 
 
-def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):
+def fill_buffers(deployment, services, cleanup):
+    """Lets several users send Redis commands that they never finish."""
     for user in create_users(deployment, 8):
         # The smaller commands take what the larger ones leave.
         for size in [4 << 20] * 12 + [256 << 10] * 24 + [32 << 10] * 24:
@@ -145,7 +145,24 @@ def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment
                 greedy = cleanup.enter_context(services.redis.raw(user))
                 greedy.socket.sendall(b"*2\r\n$4\r\nECHO\r\n$%d\r\n%s" % (size, bytes(size - 1)))
 
+
+def test_unfinished_commands_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):
+    fill_buffers(deployment, services, cleanup)
     services.check_all_serve(device)
+
+
+def test_administrators_query_runs_while_others_fill_the_least_memory(deployment, cleanup):
+    def query(sql, user):
+        return request("POST", small.urls["analytics"] + "/v1/query", {"sql": sql}, user=user)
+
+    small = Services(deployment, 128 << 20).start()
+    cleanup.callback(small.kill)
+    fill_buffers(deployment, small, cleanup)
+    for user in create_users(deployment, 3):
+        query("SELECT 1", user).ok()
+
+    # This query is larger than the others' idle workers, and runs for long enough to be measured.
+    assert query("SELECT count(DISTINCT value) FROM range(100000)", small.administrator).ok()["rows"] == [[100000]]
 
 
 def test_unfinished_bodies_of_several_users_leave_memory_for_others(deployment, services, device, cleanup):

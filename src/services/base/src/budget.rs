@@ -116,6 +116,13 @@ impl Budget {
         self
     }
 
+    /// Returns whether a request is waiting, so that a holder that can pause should release its
+    /// units.
+    #[must_use]
+    pub fn has_waiters(&self) -> bool {
+        !lock(&self.0).queues.is_empty()
+    }
+
     /// Waits for `units`. A request counts as at most a quarter of the budget, so that even the
     /// largest fits beside what others keep for long.
     pub async fn acquire(&self, owner: &str, units: usize) -> BudgetPermit {

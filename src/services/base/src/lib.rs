@@ -92,7 +92,7 @@ pub use error::{ServiceError, error_response};
 pub use login::LoginId;
 pub use logins::ConnectionAuth;
 pub use memory::{
-    MemoryReservation, admit_request, is_memory_short, reserve_memory, resize_memory,
+    MemoryReservation, admit_request, is_memory_short, memory_limit, reserve_memory, resize_memory,
     set_memory_limit,
 };
 pub use metrics::{GaugeGuard, MetricsFilter};
@@ -106,7 +106,7 @@ pub use process::{
 pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
-pub use share::{Administrator, check_share};
+pub use share::{Administrator, check_share, fits_outside_reserve};
 pub use socket::{ClientStream, Socket};
 pub use state_budget::StateKind;
 pub use state_topic::{create_state_topic, missing_topic_permission};

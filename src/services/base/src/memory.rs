@@ -5,6 +5,9 @@
 //! waits for a worker calls [`WorkerMemory::measure`] periodically. Above the limit, one worker is
 //! stopped: the largest worker of the principal whose workers use the most.
 //!
+//! Other users' buffers must not stop a small query, so workers have a *reserve* that they can use
+//! even above the limit. Administrators get it first, and then the principals that use the least.
+//!
 //! The services process's own memory cannot be reclaimed in that way. Memory that it keeps for a
 //! client is therefore [reserved](reserve_memory). If the process still nears the limit, each
 //! principal gets one request at a time ([`admit_request`]), and background jobs commit early to
@@ -23,10 +26,16 @@ use tokio::time::Instant;
 
 use crate::connections::Eviction;
 use crate::holdings::Holdings;
+use crate::share::is_administrator;
 use crate::{Quota, QuotaPermit, ServiceError, check_share, lock};
 
 /// The time for which a measurement is used.
 pub(crate) const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The workers' reserve is one part in this many of the limit.
+const WORKER_RESERVE_DIVISOR: usize = 16;
+/// The smallest reserve for workers, which is enough for a few small queries.
+const WORKER_RESERVE_BYTES_MIN: usize = 64 << 20;
 
 /// The smallest reservation for which a connection can be evicted. Smaller ones are frequent and
 /// mostly brief.
@@ -82,14 +91,34 @@ impl MemoryUsage {
             return None;
         }
 
+        let by_principal = self.principals_outside_reserve();
+        let candidates = self.workers.iter().filter_map(|(id, (principal, bytes))| {
+            let principal_bytes = by_principal.get(principal.as_str())?;
+            Some((principal_bytes, bytes, *id))
+        });
+        candidates.max().map(|(_, _, id)| id)
+    }
+
+    /// Returns the size of each principal's workers, without the principals whose workers all fit
+    /// in the reserve.
+    fn principals_outside_reserve(&self) -> BTreeMap<&str, usize> {
         let mut by_principal = BTreeMap::<&str, usize>::new();
         for (principal, bytes) in self.workers.values() {
             *by_principal.entry(principal).or_default() += bytes;
         }
-        let workers = self.workers.iter();
-        let largest =
-            workers.max_by_key(|(_, (principal, bytes))| (by_principal[&**principal], *bytes));
-        largest.map(|(id, _)| *id)
+
+        let mut in_order = Vec::from_iter(by_principal.clone());
+        in_order.sort_by_cached_key(|(principal, bytes)| (!is_administrator(principal), *bytes));
+
+        let mut reserve_bytes =
+            (self.limit_bytes / WORKER_RESERVE_DIVISOR).max(WORKER_RESERVE_BYTES_MIN);
+        for (principal, bytes) in in_order {
+            if bytes <= reserve_bytes {
+                reserve_bytes -= bytes;
+                by_principal.remove(principal);
+            }
+        }
+        by_principal
     }
 }
 
@@ -99,7 +128,9 @@ pub fn set_memory_limit(bytes: usize) {
     lock(&USAGE).limit_bytes = bytes;
 }
 
-pub(crate) fn memory_limit() -> usize {
+/// Returns the limit that [`set_memory_limit`] has set, in bytes.
+#[must_use]
+pub fn memory_limit() -> usize {
     lock(&USAGE).limit_bytes
 }
 
@@ -109,6 +140,13 @@ pub(crate) fn memory_limit() -> usize {
 pub fn is_memory_short() -> bool {
     let mut usage = lock(&USAGE);
     usage.measure().own_bytes >= usage.limit_bytes / 4 * 3
+}
+
+/// Returns whether less than the smallest reserve for workers is free. Idle workers should then
+/// end, so that they do not occupy the reserve.
+pub(crate) fn is_worker_memory_short() -> bool {
+    let mut usage = lock(&USAGE);
+    usage.measure().total_bytes() + WORKER_RESERVE_BYTES_MIN > usage.limit_bytes
 }
 
 /// The memory that principals can reserve.
@@ -365,10 +403,12 @@ impl Drop for WorkerMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Administrator;
+
+    const MIB: usize = 1 << 20;
 
     #[test]
     fn small_principal_takes_memory_from_the_largest_ones_connections() {
-        const MIB: usize = 1 << 20;
         let memory = ReservedMemory::new(64 * MIB);
         let mut connections = Vec::new();
         let mut reservations = Vec::new();
@@ -429,14 +469,34 @@ mod tests {
 
     #[test]
     fn ends_the_largest_worker_of_the_largest_principal() {
-        let mut usage = MemoryUsage::new(100);
-        let workers = [(1, "greedy", 30), (2, "other", 40), (3, "greedy", 20)];
+        let mut usage = MemoryUsage::new(1000 * MIB);
+        let workers = [(1, "greedy", 300), (2, "other", 400), (3, "greedy", 200)];
         usage.workers = workers
-            .map(|(id, principal, bytes)| (id, (principal.to_owned(), bytes)))
+            .map(|(id, principal, size)| (id, (principal.to_owned(), size * MIB)))
             .into();
-        usage.own_bytes = 10;
+        usage.own_bytes = 100 * MIB;
         assert_eq!(usage.victim(), None);
-        usage.own_bytes = 11;
+        usage.own_bytes += 1;
+        assert_eq!(usage.victim(), Some(1));
+    }
+
+    #[test]
+    fn administrator_and_then_the_smallest_principals_get_the_reserve() {
+        let _administrator = Administrator::new("has the reserve");
+        let mut usage = MemoryUsage::new(128 * MIB);
+        usage.own_bytes = usage.limit_bytes;
+        let workers = [(1, "has the reserve", 40), (2, "a", 20), (3, "b", 10)];
+        usage.workers = workers
+            .map(|(id, principal, size)| (id, (principal.to_owned(), size * MIB)))
+            .into();
+        assert_eq!(usage.victim(), Some(2));
+        usage.workers.remove(&2);
+        assert_eq!(usage.victim(), None);
+
+        // An administrator whose workers exceed the reserve is a user like any other.
+        usage
+            .workers
+            .insert(4, ("has the reserve".to_owned(), 30 * MIB));
         assert_eq!(usage.victim(), Some(1));
     }
 }

@@ -57,10 +57,14 @@ impl Drop for Administrator {
     }
 }
 
+pub(crate) fn is_administrator(principal: &str) -> bool {
+    lock(&ADMINISTRATORS).held_by(principal) > 0
+}
+
 /// Returns the priority of the next request of `principal`, whose view of the budget is `usage`.
 pub(crate) fn priority(usage: Usage, principal: &str) -> Priority {
     let holds_little = usage.owned < usage.limit.div_ceil(PRIORITY_DIVISOR);
-    if holds_little && lock(&ADMINISTRATORS).held_by(principal) > 0 {
+    if holds_little && is_administrator(principal) {
         Priority::Reserved
     } else {
         Priority::Normal
@@ -81,7 +85,8 @@ pub fn check_share(usage: Usage, principal: &str, units: usize) -> Result<(), Re
 
 /// Returns whether `units` more fit outside the reserve, whatever their owner holds. That is the
 /// limit where room can be made by evicting a larger holder.
-pub(crate) fn fits_outside_reserve(usage: Usage, units: usize) -> bool {
+#[must_use]
+pub fn fits_outside_reserve(usage: Usage, units: usize) -> bool {
     !matches!(
         usage.check(units, Priority::Normal),
         Err(Rejection::Full(_))

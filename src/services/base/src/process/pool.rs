@@ -25,7 +25,8 @@ use tokio::time::sleep;
 use super::{buffer, decode, encode};
 use crate::lock;
 use crate::memory::{
-    MEASUREMENT_INTERVAL, MemoryReservation, WorkerMeasurement, WorkerMemory, reserve_memory,
+    MEASUREMENT_INTERVAL, MemoryReservation, WorkerMeasurement, WorkerMemory,
+    is_worker_memory_short, reserve_memory,
 };
 
 /// How much of a worker's standard error is kept.
@@ -65,7 +66,7 @@ impl ProcessPool {
     }
 
     /// Returns an idle worker of `principal`, or starts one. With `is_background` it has the lowest
-    /// priority from the start.
+    /// priority from the start. Ends the other idle workers if memory is short.
     ///
     /// # Errors
     /// Fails if no process can be started.
@@ -75,10 +76,15 @@ impl ProcessPool {
         let found = idle.iter().rposition(|IdleWorker { worker, .. }| {
             worker.principal == principal && worker.is_background() == is_background
         });
-        if let Some(index) = found {
-            return Ok(idle.remove(index).worker);
+        let reused = found.map(|index| idle.remove(index).worker);
+
+        if is_worker_memory_short() {
+            idle.clear();
         }
         drop(idle);
+        if let Some(worker) = reused {
+            return Ok(worker);
+        }
 
         let worker = WorkerProcess::spawn(self.service, principal)?;
         if is_background {

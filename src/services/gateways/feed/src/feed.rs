@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::feeds::{FALLBACK_MEMORY, SHARED_MEMORY, ring_bytes_max};
 use crate::ring::{Chunk, Ring};
 use crate::topic::{check_topic, describe};
 use crate::{FeedError, Feeds, RETRY_PAUSE, Render, Subscription, decode_queue, log_undecodable};
@@ -99,7 +100,7 @@ impl Feed {
 
             // The ring's share of the memory shrinks when other feeds start. Also close one idle
             // consumer in each interval.
-            lock(&self.ring).trim(self.feeds.ring_bytes_max());
+            lock(&self.ring).trim(ring_bytes_max());
             lock(&self.idle_consumers).pop();
         }
     }
@@ -197,13 +198,13 @@ impl Feed {
         loop {
             for fetched in self.poll(&mut consumer, FETCH_WAIT).await? {
                 let partition = fetched.partition;
-                let chunk = self.render(fetched, &self.feeds.shared_memory).await?;
+                let chunk = self.render(fetched, &SHARED_MEMORY).await?;
 
                 // Continue after the chunk, which may end before the fetched records do.
                 consumer.assign(topic, partition, chunk.next_offset);
 
                 // Keep the new chunk even if it exceeds the ring's size alone.
-                let bytes_max = self.feeds.ring_bytes_max().max(chunk.bytes);
+                let bytes_max = ring_bytes_max().max(chunk.bytes);
                 let mut ring = lock(&self.ring);
                 ring.push(chunk);
                 ring.trim(bytes_max);
@@ -249,10 +250,7 @@ impl Feed {
             consumer.assign(&self.key.topic, partition as i32, offset);
 
             let chunk = match self.poll(&mut consumer, Duration::ZERO).await?.pop() {
-                Some(fetched) => self
-                    .render(fetched, &self.feeds.fallback_memory)
-                    .await
-                    .map(Some),
+                Some(fetched) => self.render(fetched, &FALLBACK_MEMORY).await.map(Some),
                 None => Ok(None),
             };
 

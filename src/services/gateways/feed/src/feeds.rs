@@ -10,11 +10,11 @@
 //! last.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use tailwater_service::{Budget, GaugeGuard, Quota, lock};
+use tailwater_service::{Budget, GaugeGuard, Quota, lock, memory_limit};
 use tokio::sync::watch;
 
 use crate::feed::{Feed, FeedKey};
@@ -23,10 +23,24 @@ use crate::{FeedError, Subscription};
 const FEEDS_MAX: usize = 256;
 const FALLBACKS_MAX: usize = 64;
 const RING_BYTES_MAX: usize = 4 << 20;
-/// The memory for the chunks of feeds. The chunks of fallback fetches have the same amount again.
-/// Fetches wait while it is used up. Rings take at most a quarter, and the rest is for evicted
-/// chunks that are still being sent.
-const CHUNKS_BYTES_MAX: usize = 256 << 20;
+
+/// The size of each of the two budgets for chunks: a sixteenth of `--services-memory`.
+static CHUNKS_BYTES_MAX: LazyLock<usize> = LazyLock::new(|| memory_limit() / 16);
+/// The memory for the chunks of all gateways' feeds. Fetches wait while it is used up. Rings take at
+/// most a quarter, and the rest is for evicted chunks that are still being sent.
+pub(crate) static SHARED_MEMORY: LazyLock<Budget> =
+    LazyLock::new(|| Budget::new(*CHUNKS_BYTES_MAX));
+/// The memory for the chunks of all gateways' fallback fetches, which wait while it is used up.
+pub(crate) static FALLBACK_MEMORY: LazyLock<Budget> =
+    LazyLock::new(|| Budget::new(*CHUNKS_BYTES_MAX));
+/// The number of rings in all gateways.
+static RINGS: LazyLock<Gauge> = LazyLock::new(Gauge::default);
+
+/// Returns the current size limit of each ring, which falls as more feeds run.
+pub(crate) fn ring_bytes_max() -> usize {
+    let rings = usize::try_from(RINGS.get()).unwrap_or(0).max(1);
+    RING_BYTES_MAX.min(*CHUNKS_BYTES_MAX / 4 / rings)
+}
 
 /// The feeds of one instance of a gateway, and the limits that they share.
 pub struct Feeds {
@@ -37,8 +51,6 @@ pub struct Feeds {
     pub(crate) fallback_fetches: Counter,
     /// The limit on concurrent fallback fetches.
     pub(crate) fallbacks: Budget,
-    pub(crate) shared_memory: Budget,
-    pub(crate) fallback_memory: Budget,
 }
 
 impl Feeds {
@@ -52,8 +64,6 @@ impl Feeds {
             shared_fetches,
             fallback_fetches,
             fallbacks: Budget::new(FALLBACKS_MAX),
-            shared_memory: Budget::new(CHUNKS_BYTES_MAX),
-            fallback_memory: Budget::new(CHUNKS_BYTES_MAX),
         })
     }
 
@@ -76,24 +86,19 @@ impl Feeds {
             return Ok((Arc::clone(feed), feed.changes.subscribe()));
         }
 
-        // Start a feed. Its task keeps the permit and the gauge until it ends.
+        // Start a feed. Its task keeps the permit and the gauges until it ends.
         let permit = self.quota.try_acquire(caller.principal());
         let permit = permit.ok_or(FeedError::TooManyFeeds)?;
-        let gauge = GaugeGuard::new(&self.shared_fetches);
+        let gauges = [&self.shared_fetches, &*RINGS].map(GaugeGuard::new);
         let feed = Arc::new(Feed::new(key.clone(), subscription));
         let changes = feed.changes.subscribe();
         feeds.insert(key, Arc::clone(&feed));
         let running = Arc::clone(&feed).run();
         tokio::spawn(async move {
             running.await;
-            drop((permit, gauge));
+            drop((permit, gauges));
         });
         Ok((feed, changes))
-    }
-
-    /// Returns the current size limit of each ring, which falls as more feeds run.
-    pub(crate) fn ring_bytes_max(&self) -> usize {
-        RING_BYTES_MAX.min(CHUNKS_BYTES_MAX / 4 / lock(&self.running).len().max(1))
     }
 
     pub(crate) fn remove(&self, key: &FeedKey) {
