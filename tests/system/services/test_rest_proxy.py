@@ -28,7 +28,7 @@ from system.services.rest_proxy import (
 pytestmark = pytest.mark.brokers("standalone", "cluster", "kafka")
 
 # What a single user gets of 512 instances.
-INSTANCES_SHARE = 279
+INSTANCES_SHARE = 480
 
 AVRO = json.dumps(
     {

@@ -102,6 +102,27 @@ def test_choosing_an_id_needs_a_cluster_permission(stack):
     assert importer("POST", "/subjects/imported/versions", {**record("a"), "id": 1000}).ok()["id"] == 1000
 
 
+@pytest.mark.slow
+def test_consumer_instance_of_a_newcomer_evicts_one_of_the_largest_holder(stack, monkeypatch, cleanup):
+    def create(user):
+        instance = call("POST", f"{stack.api}/consumers/evictions", {}, login=user)["base_uri"]
+        cleanup.callback(lambda: send("DELETE", instance, login=user).getresponse().close())
+        return instance
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(stack.broker.ca))
+    modest, greedy, newcomer = (stack.broker.user(unique("user")) for _ in range(3))
+    oldest = create(modest)
+    in_use, unused, *_ = [create(greedy) for _ in range(479)]
+    fails(429, "POST", f"{stack.api}/consumers/evictions", {}, login=greedy)
+    call("GET", f"{in_use}/subscription", login=greedy)
+
+    for _ in range(3):
+        create(newcomer)
+    fails(40403, "GET", f"{unused}/subscription", login=greedy)
+    call("GET", f"{in_use}/subscription", login=greedy)
+    call("GET", f"{oldest}/subscription", login=modest)
+
+
 @pytest.mark.slow  # Waits until a cached login is verified again.
 def test_consumer_instances_end_with_their_login(stack, monkeypatch):
     owner, stranger = stack.broker.user("proxy-owner", "topic:rest*=all", "group:*=all"), stack.broker.user("stranger")

@@ -3,15 +3,20 @@
 //! HTTP requests.
 //!
 //! [`InstanceTable::insert`] starts a task for each instance. The task waits until the instance is
-//! deleted, expires or loses its credentials, and then closes it. An instance is therefore closed
-//! exactly once, and a client that disconnects cannot interrupt that.
+//! deleted, is evicted, expires or loses its credentials, and then closes it. An instance is
+//! therefore closed exactly once, and a client that disconnects cannot interrupt that.
+//!
+//! Principals share the instances as they share connections: when the table is full, a new instance
+//! evicts one of the principal that has the most.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_service::{Caller, LoginId, Quota, lock};
+use tailwater_service::{
+    Caller, LoginId, Quota, QuotaPermit, check_share, fits_outside_reserve, lock,
+};
 use tokio::sync::{MutexGuard, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -82,12 +87,34 @@ type DeleteReply = oneshot::Sender<Result<(), ProxyError>>;
 
 struct TableEntry {
     instance: Arc<SharedInstance>,
+    principal: String,
+    /// Dropping this sender also closes the instance.
     delete: oneshot::Sender<DeleteReply>,
+}
+
+/// Returns the least recently used instance of the principal that has the most, if that principal
+/// has more than `count_min`.
+fn victim(entries: &HashMap<InstanceKey, TableEntry>, count_min: usize) -> Option<InstanceKey> {
+    let mut counts = HashMap::<&str, usize>::new();
+    for entry in entries.values() {
+        *counts.entry(&entry.principal).or_default() += 1;
+    }
+    let (largest, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    if count <= count_min {
+        return None;
+    }
+
+    let owned = entries
+        .iter()
+        .filter(|(_, entry)| entry.principal == largest);
+    let (key, _) = owned.min_by_key(|(_, entry)| *lock(&entry.instance.last_used))?;
+    Some(key.clone())
 }
 
 /// All instances. Each counts against the limits until its task has closed it.
 pub(super) struct InstanceTable {
     entries: Arc<Mutex<HashMap<InstanceKey, TableEntry>>>,
+    /// The number of each principal's instances, which [`Self::admit`] limits.
     quota: Quota,
 }
 
@@ -95,8 +122,26 @@ impl InstanceTable {
     pub(super) fn new() -> Self {
         Self {
             entries: Arc::default(),
-            quota: Quota::new(INSTANCES_MAX),
+            quota: Quota::unlimited(),
         }
+    }
+
+    /// Counts a further instance of `principal`, and evicts another principal's if necessary.
+    /// Returns `None` if there is no room.
+    fn admit(
+        &self,
+        entries: &mut HashMap<InstanceKey, TableEntry>,
+        principal: &str,
+    ) -> Option<QuotaPermit> {
+        let mut usage = self.quota.counts().usage(principal);
+        usage.limit = INSTANCES_MAX;
+        if !fits_outside_reserve(usage, 1) {
+            match victim(entries, usage.owned + 1) {
+                Some(key) => drop(entries.remove(&key)),
+                None => check_share(usage, principal, 1).ok()?,
+            }
+        }
+        self.quota.try_acquire(principal.to_owned())
     }
 
     /// Adds an instance, and starts the task that will close it.
@@ -107,10 +152,11 @@ impl InstanceTable {
         caller: Caller,
     ) -> Result<(), ProxyError> {
         let mut entries = lock(&self.entries);
-        let Entry::Vacant(vacant) = entries.entry(key.clone()) else {
+        if entries.contains_key(&key) {
             return Err(ProxyError::InstanceExists(key.name));
-        };
-        let permit = self.quota.try_acquire(caller.principal());
+        }
+        let principal = caller.principal();
+        let permit = self.admit(&mut entries, &principal);
         let permit = permit.ok_or(ProxyError::TooManyInstances)?;
 
         let instance = Arc::new(SharedInstance {
@@ -119,10 +165,12 @@ impl InstanceTable {
             is_closed: watch::Sender::new(false),
         });
         let (delete, deleted) = oneshot::channel();
-        vacant.insert(TableEntry {
+        let entry = TableEntry {
             instance: Arc::clone(&instance),
+            principal,
             delete,
-        });
+        };
+        entries.insert(key.clone(), entry);
 
         // The task holds the table weakly. When the service stops, the table is dropped, which
         // closes every instance.
