@@ -1,21 +1,23 @@
 //! The budgets that the owners of jobs share: the number of jobs, and the memory of their records
 //! in the jobs topic, which every instance keeps.
 //!
-//! A new job needs room, and so does a change that makes a job's spec larger. Other changes,
-//! pausing and deleting always work. Statuses are counted, but never rejected.
+//! A new job needs room, and so does a change that makes a job's settings larger. Other changes,
+//! pausing and deleting always work. A status is always stored, but it lists further partitions
+//! only if there is room for them.
 
 use tailwater_fair_share::{FairBudget, Priority, Rejection};
 use tailwater_service::StateKind;
 
 use crate::JobError;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, Definition};
 
 const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster, however few others have. A job also
 /// uses CPU time, and topics that the service creates in its own name.
 const JOBS_PER_OWNER_MAX: usize = 8;
 /// An administrator can always have one part in this many of the bytes, which is the size of the
-/// reserve. Other owners' statuses may have grown into the reserve itself.
+/// reserve. The parts of other owners' statuses that need no room may have grown into the
+/// reserve itself.
 const ADMINISTRATOR_DIVISOR: usize = 16;
 
 /// What each owner's jobs use.
@@ -76,6 +78,15 @@ impl JobBudget {
         by_size.map_err(|rejection| {
             no_room("the bytes for jobs, 1/32 of --services-memory", rejection)
         })
+    }
+
+    /// Charges `bytes` more to the owner of a job if there is room, and returns whether it did.
+    pub(crate) fn try_grow(&mut self, job: &Definition, bytes: usize) -> bool {
+        let has_room = self.check_growth(&job.owner, bytes, job.priority()).is_ok();
+        if has_room {
+            self.bytes.charge(&job.owner, bytes);
+        }
+        has_room
     }
 }
 

@@ -139,7 +139,7 @@ fn check_start_size(start: &impl Serialize) -> Result<()> {
     }
 }
 
-fn priority_of(is_administrator: bool) -> Priority {
+pub(crate) fn priority_of(is_administrator: bool) -> Priority {
     if is_administrator {
         Priority::Reserved
     } else {

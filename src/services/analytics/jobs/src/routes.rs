@@ -17,11 +17,13 @@ use tailwater_analytics_api::{
     Job, JobKind, LineageEdge, ResumeRequest, StartPosition, TargetState,
 };
 use tailwater_client::now_ms;
+use tailwater_service::Priority;
 use tailwater_source::AcceptedLoss;
 use tokio::time::Instant;
 
-use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse};
-use crate::state::Settings;
+use crate::budget::JobBudget;
+use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse, priority_of};
+use crate::state::{Entry as _, Settings};
 use crate::{JobError, JobRuntime, access, lineage, validation};
 
 type Result<T> = std::result::Result<T, JobError>;
@@ -121,7 +123,9 @@ async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> R
     // have happened so far, and no later ones.
     let mut skip_to = None;
     let mut accepted_losses = BTreeMap::new();
+    let mut priority = Priority::Normal;
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
+        priority = priority_of(access::is_administrator(&request.caller).await?);
         let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
         skip_to = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
         for topic in &topics {
@@ -135,12 +139,18 @@ async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> R
 
     let edit = |settings: &mut Settings| {
         settings.set_target(TargetState::Running);
-        if let Some(skip_to) = skip_to {
-            settings.skip_to = skip_to.of_only_topic;
-            settings.skip_to_by_topic = skip_to.by_topic;
-            settings.accepted_losses = accepted_losses;
-        }
-        Ok(())
+        let Some(skip_to) = skip_to else {
+            return Ok(());
+        };
+
+        let old_bytes = settings.bytes();
+        settings.skip_to = skip_to.of_only_topic;
+        settings.skip_to_by_topic = skip_to.by_topic;
+        settings.accepted_losses = accepted_losses;
+
+        let growth = settings.bytes().saturating_sub(old_bytes);
+        let budget = JobBudget::of(&request.runtime.state());
+        budget.check_growth(&job.definition.owner, growth, priority)
     };
     request.change("resume", &job, edit).await?;
     request.respond(&name).await

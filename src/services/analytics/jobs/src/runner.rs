@@ -145,7 +145,7 @@ impl RunningJob {
     pub(crate) fn report(&self) -> Report {
         let pending = lock(&self.runner.pending);
         let mut status = lock(&self.runner.status).clone();
-        limit_partitions(&mut status);
+        limit_partitions(&mut status, REPORTED_BYTES_MAX);
         Report {
             revision: self.job().revision,
             claim_offset: self.job().claim_offset,
@@ -171,12 +171,21 @@ impl RunningJob {
     }
 }
 
-/// Omits the partitions that lag least, if not all fit.
-fn limit_partitions(status: &mut JobStatus) {
-    // Assume that each partition is as large as the largest, including the comma after it.
+/// Returns the size as JSON of a status's largest partition, including the comma after it.
+fn largest_partition_bytes(status: &JobStatus) -> usize {
     let json_bytes = |progress| Some(serde_json::to_vec(progress).ok()?.len() + 1);
     let sizes = status.partitions.iter().filter_map(json_bytes);
-    let count_max = REPORTED_BYTES_MAX / sizes.max().unwrap_or(1);
+    sizes.max().unwrap_or(1)
+}
+
+/// Returns the size of a status's partitions, assuming that each is as large as the largest.
+pub(crate) fn partitions_bytes(status: &JobStatus) -> usize {
+    status.partitions.len() * largest_partition_bytes(status)
+}
+
+/// Omits the partitions that lag least, until [`partitions_bytes`] is at most `bytes_max`.
+pub(crate) fn limit_partitions(status: &mut JobStatus, bytes_max: usize) {
+    let count_max = bytes_max / largest_partition_bytes(status);
     if status.partitions.len() > count_max {
         status
             .partitions
@@ -588,7 +597,7 @@ mod tests {
             partitions: (0..5000).map(progress).collect(),
             ..JobStatus::default()
         };
-        limit_partitions(&mut status);
+        limit_partitions(&mut status, REPORTED_BYTES_MAX);
         assert!(serde_json::to_vec(&status).unwrap().len() < 1_000_000);
         assert_eq!(
             (

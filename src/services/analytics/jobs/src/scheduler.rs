@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_analytics_api::JobStatus;
 use tailwater_client::Record;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use crate::runner::RunningJob;
+use crate::budget::JobBudget;
+use crate::runner::{RunningJob, limit_partitions, partitions_bytes};
 use crate::state::{Claim, Entry as _, Heartbeat, StoredJob};
 use crate::{JobError, JobRuntime};
 
@@ -24,6 +26,8 @@ const TICK_MIN: Duration = Duration::from_millis(50);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time without a heartbeat after which an instance's jobs move.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of the partitions that a status may list even if its job's owner has no room.
+const PARTITIONS_BYTES_MIN: usize = 1 << 10;
 
 pub(crate) struct Scheduler {
     runtime: Arc<JobRuntime>,
@@ -105,8 +109,9 @@ impl Scheduler {
             records = state.garbage();
         }
         self.cancel_all_but(&assigned).await;
+        let mut budget = None;
         for job in &assigned {
-            records.extend(self.supervise(job));
+            records.extend(self.supervise(job, &mut budget));
         }
 
         self.delete_unused_data().await;
@@ -164,8 +169,8 @@ impl Scheduler {
     }
 
     /// Starts a job, or restarts it if its settings have changed. Returns the record of its status
-    /// if that is not stored yet.
-    fn supervise(&mut self, job: &StoredJob) -> Option<Record> {
+    /// if that is not stored yet. `budget` is computed when the first status of a round needs room.
+    fn supervise(&mut self, job: &StoredJob, budget: &mut Option<JobBudget>) -> Option<Record> {
         let start =
             |status, pending| RunningJob::start(&self.runtime, job.clone(), status, pending);
         let running = self.running.entry(job.id).or_insert_with(|| {
@@ -180,17 +185,43 @@ impl Scheduler {
             *running = start(last.status, last.pending);
         }
 
-        let report = running.report();
+        let mut report = running.report();
         self.runtime.metrics.update(
             &job.settings.spec,
             &report.status,
             running.source().as_ref(),
         );
+        self.fit_in_budget(job, &mut report.status, budget);
 
         // Write the status even if it is unchanged when the job's former instance has written a
         // stale status after it. Compaction would otherwise keep the stale one.
         let is_stored = !job.has_fenced_report && job.report.as_deref() == Some(&report);
         (!is_stored).then(|| report.record(job.id))
+    }
+
+    /// Omits partitions from a job's next status if they take more than those of the stored status,
+    /// and the job's owner has no room for the difference.
+    fn fit_in_budget(
+        &self,
+        job: &StoredJob,
+        status: &mut JobStatus,
+        budget: &mut Option<JobBudget>,
+    ) {
+        let stored = job.report.as_ref().map(|report| &report.status);
+        if stored.is_some_and(|stored| stored.partitions == status.partitions) {
+            return;
+        }
+
+        let held_bytes = stored.map_or(0, partitions_bytes).max(PARTITIONS_BYTES_MIN);
+        let growth = partitions_bytes(status).saturating_sub(held_bytes);
+        if growth == 0 {
+            return;
+        }
+
+        let budget = budget.get_or_insert_with(|| JobBudget::of(&self.runtime.state()));
+        if !budget.try_grow(&job.definition, growth) {
+            limit_partitions(status, held_bytes);
+        }
     }
 
     /// Deletes the local data of jobs that have left this instance or whose topic was deleted.

@@ -3,6 +3,9 @@
 //! The job calls [`Indexer::write_batch`] until a chunk of records is done. Each call takes one
 //! bounded batch through three steps: convert the records to documents, embed their texts, and add
 //! them to Tantivy's writer. Nothing is durable or searchable before [`Indexer::commit`].
+//!
+//! Tantivy's writer has threads and large buffers. It can be [closed](Indexer::close_writer) after a
+//! commit, and the next change opens it again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,7 +49,9 @@ pub(crate) struct ChunkProgress {
 /// The writer of an index. Its methods and its drop block.
 pub(crate) struct Indexer {
     index: Arc<TopicIndex>,
-    writer: IndexWriter,
+    /// `None` while the writer is closed.
+    writer: Option<IndexWriter>,
+    has_uncommitted: bool,
     decoder: RecordDecoder,
     embedder: Option<Arc<Embedder>>,
     stops_at_rejection: bool,
@@ -64,7 +69,8 @@ impl Indexer {
     ) -> Result<Self> {
         index.reload()?;
         Ok(Self {
-            writer: index.writer()?,
+            writer: Some(index.writer()?),
+            has_uncommitted: false,
             decoder,
             embedder: index.embedder.get().cloned().flatten(),
             stops_at_rejection,
@@ -75,21 +81,45 @@ impl Indexer {
         })
     }
 
-    /// Writes the next records of a chunk.
+    /// Returns Tantivy's writer, and opens it if it is closed.
+    fn writer(&mut self) -> Result<&mut IndexWriter> {
+        let writer = match self.writer.take() {
+            Some(writer) => writer,
+            None => self.index.writer()?,
+        };
+        Ok(self.writer.insert(writer))
+    }
+
+    /// Returns whether records have been written since the last commit.
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        self.has_uncommitted
+    }
+
+    /// Waits for the writer's merges, and frees its threads and buffers.
+    pub(crate) fn close_writer(&mut self) -> Result<()> {
+        assert!(!self.has_uncommitted, "closing would discard records");
+        if let Some(writer) = self.writer.take() {
+            writer.wait_merging_threads()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the next records of a chunk, or commits the earlier ones if that is due.
     pub(crate) fn write_batch(
         &mut self,
         chunk: &RecordChunk,
         progress: &mut ChunkProgress,
     ) -> Result<()> {
-        if progress.next_record == 0 {
+        if progress.next_record == 0 || !self.has_uncommitted {
             self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
         } else if progress.rejections.is_empty() && Instant::now() >= self.checkpoint_due {
             // Commit the progress within a slow chunk. The offsets so far are already in `payload`.
             // Do not commit after a rejection, because the rejected record reaches the dead-letter
             // topic only when the chunk is done.
-            self.commit(&Offsets::new())?;
+            return self.commit(&Offsets::new());
         }
 
+        self.has_uncommitted = true;
         let records = &chunk.records[progress.next_record..];
         let mut batch = self.convert(chunk.partition, records)?;
         self.embed(&mut batch)?;
@@ -118,7 +148,7 @@ impl Indexer {
 
         if self.queued_bytes >= QUEUED_BYTES_MAX {
             // Flush a segment, which stays invisible until the next commit.
-            self.writer.prepare_commit()?;
+            self.writer()?.prepare_commit()?;
             self.queued_bytes = 0;
         }
         progress.is_done = progress.next_record == chunk.records.len();
@@ -230,7 +260,7 @@ impl Indexer {
             && let Some(key) = &record.key
         {
             let term = compaction_term(partition, key);
-            self.writer
+            self.writer()?
                 .delete_term(Term::from_field_bytes(FIELDS.compaction_key, &term));
             match &mut converted {
                 Some(converted) if record.value.is_some() => {
@@ -254,7 +284,7 @@ impl Indexer {
                 );
             }
             self.queued_bytes += size_bytes + size_of_val(&*vector);
-            self.writer.add_document(document)?;
+            self.writer()?.add_document(document)?;
         }
         Ok(())
     }
@@ -267,20 +297,31 @@ impl Indexer {
     /// transaction markers.
     pub(crate) fn commit(&mut self, offsets: &Offsets) -> Result<()> {
         self.payload.offsets.extend(offsets);
-        self.index.commit(&mut self.writer, &self.payload)?;
+        let index = Arc::clone(&self.index);
+        let payload = self.payload.clone();
+        index.commit(self.writer()?, &payload)?;
+        self.has_uncommitted = false;
         self.queued_bytes = 0;
-        self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
         Ok(())
     }
 
-    /// Checks the index's files, and deletes the documents below the log start offsets.
+    /// Checks the index's files.
+    pub(crate) fn verify(&self) -> Result<()> {
+        self.index.verify()
+    }
+
+    /// Returns whether [`Self::trim`] has anything to do.
+    pub(crate) fn needs_trim(&self, log_start: &Offsets) -> bool {
+        BelowLogStart::since(&self.payload.log_start, log_start).is_some()
+    }
+
+    /// Deletes the documents below the log start offsets.
     pub(crate) fn trim(&mut self, log_start: Offsets) -> Result<()> {
-        self.index.verify()?;
         let Some(deleted) = BelowLogStart::since(&self.payload.log_start, &log_start) else {
             return Ok(());
         };
         self.payload.log_start.extend(&deleted.log_start);
-        self.writer.delete_query(Box::new(deleted))?;
+        self.writer()?.delete_query(Box::new(deleted))?;
         self.commit(&Offsets::new())
     }
 }

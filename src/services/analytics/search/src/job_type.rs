@@ -4,6 +4,10 @@
 //! rebuilds the local index. The job runtime then feeds records to an [`IndexJob`], which runs each
 //! call of its [`Indexer`] on a blocking thread. An index is on the disk of one *instance*, or
 //! process of the analytics service.
+//!
+//! Only a few indexes can have a writer open at a time, so they take *turns*. A job keeps its turn
+//! until another job waits for one and everything that it has written is committed. Searches need
+//! no turn, and neither does a job whose topic has no new records.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -16,12 +20,13 @@ use tailwater_jobs::{
     CommitReport, JobContext, JobError, JobType, JobWriter, OpenedWriter, SessionPolicy,
     WriteReport,
 };
-use tailwater_service::{Caller, Quota, QuotaPermit};
+use tailwater_service::{Budget, BudgetPermit, Caller, Priority};
 use tailwater_source::{Fingerprints, Offsets, RecordChunk};
 use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 use crate::decoder::RecordDecoder;
+use crate::disk::DiskBudget;
 use crate::error::{Result, SearchError};
 use crate::index::{IndexIdentity, TopicIndex};
 use crate::indexer::{ChunkProgress, Indexer};
@@ -29,10 +34,10 @@ use crate::{SearchService, blocking};
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(750);
 const FIELDS_MAX: usize = 100;
-/// The maximum number of running indexes in this process, which their owners share. Further jobs
-/// retry.
+/// The maximum number of open writers in this process. Further jobs wait, and the owner that has
+/// the fewest writers gets the next turn.
 const WRITERS_MAX: usize = 32;
-static WRITERS: LazyLock<Quota> = LazyLock::new(|| Quota::new(WRITERS_MAX));
+static WRITERS: LazyLock<Budget> = LazyLock::new(|| Budget::new(WRITERS_MAX));
 
 pub(crate) fn index_spec(spec: &JobSpec) -> &IndexSpec {
     match &spec.output {
@@ -70,14 +75,6 @@ impl JobType for SearchService {
     }
 
     async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError> {
-        let reserved = WRITERS.reserve(&context.owner, 1, context.priority);
-        let permit = reserved.map_err(|rejection| {
-            JobError::Unavailable(format!(
-                "no room in this instance's number of running indexes: {rejection}; pause or \
-                 delete an index, or add an instance"
-            ))
-        })?;
-
         // Find everything that determines the index's content.
         let spec = index_spec(&context.spec);
         let topic = context.spec.topic.clone();
@@ -99,12 +96,14 @@ impl JobType for SearchService {
         // the log lacks.
         let store = Arc::clone(&self.store);
         let id = context.id;
+        let turn = WRITERS.acquire(&context.owner, 1).await;
         let log_end = shared_ends(self, &mut client, &context).await?;
         let index = blocking(move || store.get_or_create(id, identity, &log_end)).await?;
         index.embedder.get_or_init(|| async { embedder }).await;
 
         // Wait for the writer of a cancelled job to end, and then start a new one.
         let writer_lock = Arc::clone(&index.writer_lock).lock_owned().await;
+        let disk = Arc::clone(&self.disk);
         let job = blocking(move || {
             let decoder = RecordDecoder::new(&topic, context.registry.clone());
             let indexer = Indexer::new(Arc::clone(&index), decoder, context.stops_at_rejection())?;
@@ -113,8 +112,11 @@ impl JobType for SearchService {
                 writer: Some(Box::new(LockedIndexer {
                     indexer,
                     _writer_lock: writer_lock,
-                    _permit: permit,
+                    turn: Some(turn),
                 })),
+                disk,
+                owner: context.owner,
+                priority: context.priority,
                 client,
                 topic,
             })
@@ -195,7 +197,8 @@ async fn check_encryption(
 struct LockedIndexer {
     indexer: Indexer,
     _writer_lock: OwnedMutexGuard<()>,
-    _permit: QuotaPermit,
+    /// `None` while the indexer's writer is closed.
+    turn: Option<BudgetPermit>,
 }
 
 /// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so
@@ -204,12 +207,29 @@ struct IndexJob {
     index: Arc<TopicIndex>,
     /// `None` during a call, and after a call that failed or was cancelled.
     writer: Option<Box<LockedIndexer>>,
+    disk: Arc<DiskBudget>,
+    owner: String,
+    priority: Priority,
     client: Client<Tokio>,
     topic: String,
 }
 
 impl IndexJob {
-    /// Moves the indexer to a blocking thread for `work`, and takes it back if `work` succeeds.
+    /// Waits for a turn unless the job has one, and then runs `work`, which may change the index.
+    async fn change<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut Indexer) -> Result<T> + Send + 'static,
+    ) -> Result<T, JobError> {
+        if let Some(writer) = &mut self.writer
+            && writer.turn.is_none()
+        {
+            writer.turn = Some(WRITERS.acquire(&self.owner, 1).await);
+        }
+        self.run(work).await
+    }
+
+    /// Moves the indexer to a blocking thread for `work`, and takes it back if `work` succeeds. Ends
+    /// the job's turn afterwards if another job waits and nothing is uncommitted.
     async fn run<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Indexer) -> Result<T> + Send + 'static,
@@ -218,7 +238,15 @@ impl IndexJob {
             .writer
             .take()
             .ok_or_else(|| JobError::Unavailable("the index is closed".to_owned()))?;
-        let result = blocking(move || Ok((work(&mut writer.indexer)?, writer))).await;
+        let result = blocking(move || {
+            let output = work(&mut writer.indexer)?;
+            if WRITERS.has_waiters() && !writer.indexer.has_uncommitted() {
+                writer.indexer.close_writer()?;
+                writer.turn = None;
+            }
+            Ok((output, writer))
+        })
+        .await;
 
         if let Err(SearchError::Index(_) | SearchError::Panicked) = result {
             self.index.mark_suspect();
@@ -254,11 +282,16 @@ impl JobWriter for IndexJob {
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport, JobError> {
+        let disk = Arc::clone(&self.disk);
+        let owner = self.owner.clone();
+        let priority = self.priority;
+        blocking(move || disk.check_growth(&owner, priority)).await?;
+
         let mut progress = ChunkProgress::default();
         while !progress.is_done {
             let chunk = Arc::clone(&chunk);
             progress = self
-                .run(move |indexer| {
+                .change(move |indexer| {
                     indexer
                         .write_batch(&chunk, &mut progress)
                         .map(|()| progress)
@@ -273,7 +306,7 @@ impl JobWriter for IndexJob {
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport, JobError> {
         let offsets = offsets.clone();
-        self.run(move |indexer| indexer.commit(&offsets)).await?;
+        self.change(move |indexer| indexer.commit(&offsets)).await?;
         Ok(CommitReport::default())
     }
 
@@ -285,8 +318,14 @@ impl JobWriter for IndexJob {
                 "the topic's cleanup.policy has changed; rebuilding the index".to_owned(),
             ));
         }
-        let log_start = log_start.clone();
-        self.run(move |indexer| indexer.trim(log_start)).await
+
+        self.run(|indexer| indexer.verify()).await?;
+        let writer = self.writer.as_ref();
+        if writer.is_some_and(|writer| writer.indexer.needs_trim(log_start)) {
+            let log_start = log_start.clone();
+            self.change(move |indexer| indexer.trim(log_start)).await?;
+        }
+        Ok(())
     }
 }
 

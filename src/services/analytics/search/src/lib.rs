@@ -24,6 +24,7 @@
 //! ```
 
 mod decoder;
+mod disk;
 mod document;
 mod embedder;
 mod error;

@@ -25,6 +25,7 @@ use tailwater_security::Operation;
 use tailwater_service::{Caller, Quota, QuotaPermit, ServiceError};
 use tailwater_source::{RegistryClient, ScoredRecord, TopicSearch, TopicSnapshot, caller_registry};
 
+use crate::disk::DiskBudget;
 use crate::embedder::EmbedderLoader;
 use crate::error::{Result, SearchError, invalid};
 use crate::fetch::{fetch_records, render_hits};
@@ -67,6 +68,7 @@ pub struct SearchConfig {
 pub struct SearchService {
     pub(crate) config: SearchConfig,
     pub(crate) store: Arc<IndexStore>,
+    pub(crate) disk: Arc<DiskBudget>,
     pub(crate) embedders: EmbedderLoader,
     searches: Quota,
 }
@@ -75,8 +77,10 @@ impl SearchService {
     /// Creates the service, without any I/O.
     #[must_use]
     pub fn new(config: SearchConfig) -> Arc<Self> {
+        let store = Arc::new(IndexStore::new(config.directory.clone()));
         Arc::new(Self {
-            store: Arc::new(IndexStore::new(config.directory.clone())),
+            disk: Arc::new(DiskBudget::new(Arc::clone(&store), config.jobs.clone())),
+            store,
             embedders: EmbedderLoader::new(&config),
             searches: Quota::new(SEARCHES_MAX),
             config,

@@ -103,6 +103,24 @@ impl IndexStore {
         Ok(())
     }
 
+    /// Returns the size of a job's files, whether or not its index is open.
+    pub(crate) fn size_bytes(&self, job: Uuid) -> io::Result<u64> {
+        let mut bytes = 0;
+        for build in entries(&self.job_directory(job))? {
+            for file in entries(&build)? {
+                // A merge may have deleted the file meanwhile.
+                bytes += fs::metadata(file).map_or(0, |metadata| metadata.len());
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the free space of the indexes' file system.
+    pub(crate) fn free_bytes(&self) -> io::Result<u64> {
+        let file_system = rustix::fs::statvfs(&self.directory)?;
+        Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
+    }
+
     /// Returns the result of `read`. If that reports corruption or panics, deletes the job's index
     /// and returns `None`.
     fn delete_if_corrupt<T>(
