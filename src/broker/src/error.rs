@@ -22,7 +22,7 @@ impl PeerCallError {
 
 /// The reason why a request, or a part of one, was rejected or failed.
 ///
-/// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
+/// `Display` gives the response's `error_message`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
     /// A metadata lookup or change failed, for example because the topic or partition does not
@@ -30,7 +30,7 @@ pub enum BrokerError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// The topic with this ID was deleted, and another topic now has its name.
-    #[error("The log's topic ID did not match the topic ID in the request.")]
+    #[error("The topic was deleted and created again. Refresh the metadata to get its new ID.")]
     InconsistentTopicId,
     /// The request lists a partition more than once.
     #[error("A partition appears more than once in the request.")]
@@ -43,9 +43,8 @@ pub enum BrokerError {
     UnsupportedVersion(String),
     /// Another shard or broker leads the partition.
     #[error(
-        "For requests intended only for the leader, this error indicates that the broker is not \
-         the current leader. For requests intended for any replica, this error indicates that the \
-         broker is not a replica of the topic partition."
+        "This broker does not serve the partition. Refresh the metadata, and send the request to \
+         the leader."
     )]
     NotLeaderOrFollower,
     /// The ISR is smaller than `min.insync.replicas`, so the batch was not appended.
@@ -58,7 +57,10 @@ pub enum BrokerError {
     )]
     NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.
-    #[error("The leader epoch in the request is older than the epoch on the broker.")]
+    #[error(
+        "The partition has leader epoch {current}, which is newer than the request's {got}. \
+         Refresh the metadata, and retry."
+    )]
     FencedLeaderEpoch {
         /// The caller's epoch.
         got: i32,
@@ -66,7 +68,10 @@ pub enum BrokerError {
         current: i32,
     },
     /// The caller's leader epoch is above the partition's.
-    #[error("The leader epoch in the request is newer than the epoch on the broker.")]
+    #[error(
+        "This broker knows only leader epoch {current}, not yet the request's {got}. Retry the \
+         request."
+    )]
     UnknownLeaderEpoch {
         /// The caller's epoch.
         got: i32,
@@ -74,7 +79,7 @@ pub enum BrokerError {
         current: i32,
     },
     /// The offset is outside the partition's log.
-    #[error("The requested offset is not within the range of offsets maintained by the server.")]
+    #[error("Offset {offset} is outside the log, which ranges from {log_start} to {end}.")]
     OffsetOutOfRange {
         /// The requested offset.
         offset: i64,
@@ -127,7 +132,7 @@ pub enum BrokerError {
     #[error("{0}")]
     UnsupportedCompressionType(String),
     /// `acks` is not -1, 0 or 1.
-    #[error("Produce request specified an invalid value for required acks.")]
+    #[error("acks must be -1 (all), 0 or 1, not {acks}.")]
     InvalidRequiredAcks {
         /// The value given.
         acks: i16,
@@ -153,10 +158,12 @@ pub enum BrokerError {
     NotVerified(TransactionError),
     /// The principal is not authorized for the transactional ID, or a transactional batch came
     /// without one.
-    #[error("Transactional Id authorization failed.")]
+    #[error(
+        "Authorization failed: the transactional ID is missing, or the ACLs do not allow its use."
+    )]
     TransactionalIdDenied,
     /// The principal is not authorized for the topic, whether or not it exists.
-    #[error("Topic authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the topic.")]
     TopicDenied,
     /// The principal may not make this topic a group's dead-letter topic.
     #[error(
@@ -165,16 +172,18 @@ pub enum BrokerError {
     )]
     DeadLetterTopicDenied(String),
     /// The principal is not authorized for this cluster operation.
-    #[error("Cluster authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the cluster.")]
     ClusterDenied,
     /// The principal is not authorized for the group.
-    #[error("Group authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the group.")]
     GroupDenied,
     /// The request's timeout elapsed.
-    #[error("The request timed out.")]
+    #[error("The request did not complete within its timeout. It may still take effect.")]
     RequestTimedOut,
     /// The partition is offline, or a disk operation failed.
-    #[error("Disk error when trying to access log file on the disk.")]
+    #[error(
+        "The partition is offline, or its storage has failed. The broker's log has the reason."
+    )]
     Storage {
         /// The storage error, for logs.
         detail: String,
@@ -199,13 +208,13 @@ pub enum BrokerError {
     #[error("The server is shutting down.")]
     ShuttingDown,
     /// The fetch session ID is not in the cache.
-    #[error("The fetch session ID was not found.")]
+    #[error("Fetch session {id} does not exist, or was evicted. Start a new session.")]
     FetchSessionIdNotFound {
         /// The id given.
         id: i32,
     },
     /// The request's fetch session epoch is not the expected one.
-    #[error("The fetch session epoch is invalid.")]
+    #[error("The fetch session expects epoch {expected}, not {got}. Start a new session.")]
     InvalidFetchSessionEpoch {
         /// The epoch given.
         got: i32,
@@ -213,7 +222,7 @@ pub enum BrokerError {
         expected: i32,
     },
     /// The fetch session was created with topic names and used with topic IDs, or vice versa.
-    #[error("The fetch session encountered inconsistent topic ID usage.")]
+    #[error("A fetch session cannot mix topic names and topic IDs. Start a new session.")]
     FetchSessionTopicId,
     /// A topic that was expected to exist is not in the metadata.
     #[error("topic {0} is not in the metadata")]

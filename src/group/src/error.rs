@@ -12,64 +12,63 @@ use crate::request::CommitOffsets;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum GroupError {
     /// The coordinator is still loading its log.
-    #[error("The coordinator is loading and hence can't process requests.")]
+    #[error("The coordinator is still loading its state. Retry the request.")]
     CoordinatorLoadInProgress,
     /// The coordinator's log cannot be written now.
-    #[error("The coordinator is not available.")]
+    #[error("The coordinator cannot write its log at present. Retry the request.")]
     CoordinatorNotAvailable,
     /// The request's records exceed the maximum batch size of the log.
-    #[error("The server experienced an unexpected error when processing the request.")]
+    #[error(
+        "The request's changes exceed the largest batch of the coordinator's log. Send fewer at a \
+         time."
+    )]
     RecordsTooLarge,
     /// The group belongs to another coordinator.
-    #[error("This is not the correct coordinator.")]
+    #[error("Another broker is the coordinator. Find the coordinator again, and retry there.")]
     NotCoordinator,
     /// The generation ID does not match the group's.
-    #[error("Specified group generation id is not valid.")]
+    #[error("The group has another generation than the request. Rejoin the group.")]
     IllegalGeneration,
     /// The member's protocols or protocol type are incompatible with the group's.
     #[error(
-        "The group member's supported protocols are incompatible with those of existing members \
-         or first group member tried to join with empty protocol type or empty protocol list."
+        "The member names no protocol, or none that the group's members share. Give all members \
+         the same protocol type and a common assignor."
     )]
     InconsistentGroupProtocol,
     /// The group ID is empty or too long.
-    #[error("The group id is invalid.")]
+    #[error("The group ID is empty or too long.")]
     InvalidGroupId,
     /// The member is not in the group.
-    #[error("The coordinator is not aware of this member.")]
+    #[error("The group has no member with this ID. Its session may have expired.")]
     UnknownMemberId,
     /// The session timeout is outside the range that the broker allows.
     #[error(
-        "The session timeout is not within the range allowed by the broker (as configured by \
-         group.min.session.timeout.ms and group.max.session.timeout.ms)."
+        "The session timeout must be between the broker's group.min.session.timeout.ms and \
+         group.max.session.timeout.ms."
     )]
     InvalidSessionTimeout,
     /// The group is rebalancing, and the member must rejoin.
-    #[error("The group is rebalancing, so a rejoin is needed.")]
+    #[error("A rebalance has started. Rejoin the group.")]
     RebalanceInProgress,
     /// An offset's metadata is longer than `offset.metadata.max.bytes`.
-    #[error("The committing offset data size is not valid.")]
+    #[error("The offset's metadata is longer than the broker's offset.metadata.max.bytes.")]
     OffsetMetadataTooLarge,
     /// The operation requires an empty group.
-    #[error("The group is not empty.")]
+    #[error("The group has members. Stop them first.")]
     NonEmptyGroup,
     /// The group does not exist, or does not use the protocol that the request needs.
     #[error("{0}")]
     GroupIdNotFound(String),
     /// A new dynamic member must rejoin with the member ID in this response.
-    #[error(
-        "The group member needs to have a valid member id before actually entering a consumer \
-         group."
-    )]
+    #[error("Join again with the member ID in this response.")]
     MemberIdRequired,
     /// The group has reached its maximum size.
-    #[error("The group has reached its maximum size.")]
+    #[error(
+        "The group has as many members as the broker allows. Stop a member, or raise the limit."
+    )]
     GroupMaxSizeReached,
     /// Another member has taken over this instance ID.
-    #[error(
-        "The broker rejected this static consumer since another consumer with the same \
-         group.instance.id has registered with a different member.id."
-    )]
+    #[error("Another member has taken over this group.instance.id. Give each instance its own.")]
     FencedInstanceId,
     /// Another member holds this instance ID and has not left.
     #[error("{0}")]
@@ -78,10 +77,7 @@ pub enum GroupError {
     #[error("{0}")]
     FencedMemberEpoch(String),
     /// An offset commit or fetch used an outdated member epoch.
-    #[error(
-        "The member epoch is stale. The member must retry after receiving its updated member \
-         epoch via the ConsumerGroupHeartbeat API."
-    )]
+    #[error("The member has a newer epoch than the request. Retry after the next heartbeat.")]
     StaleMemberEpoch,
     /// The requested assignor is not configured on the broker.
     #[error("{0}")]
@@ -102,16 +98,13 @@ pub enum GroupError {
     #[error("{0}")]
     InvalidRequest(String),
     /// The topic or partition does not exist.
-    #[error("This server does not host this topic-partition.")]
+    #[error("The topic or partition does not exist. Check its name and number.")]
     UnknownTopicOrPartition,
     /// No topic has this id.
-    #[error("This server does not host this topic ID.")]
+    #[error("No topic has this ID. Refresh the metadata, because the topic may have been deleted.")]
     UnknownTopicId,
     /// The group is subscribed to the topic.
-    #[error(
-        "Deleting offsets of a topic is forbidden while the consumer group is actively subscribed \
-         to it."
-    )]
+    #[error("The group's members subscribe to this topic. Stop them before deleting its offsets.")]
     GroupSubscribedToTopic,
     /// The coordinator's memory or group limit has been reached, so the group or member cannot be
     /// added.
@@ -126,19 +119,19 @@ pub enum GroupError {
     )]
     ResponseTooLarge,
     /// An open transaction has a pending offset for the partition.
-    #[error("There are unstable offsets that need to be cleared.")]
+    #[error("An open transaction has an offset for this partition. Retry when it has ended.")]
     UnstableOffsetCommit,
     /// The transaction ended before its offset commit was applied.
     #[error("The transaction of these offsets has ended.")]
     TransactionEnded,
     /// The principal is not authorized for the group.
-    #[error("Group authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the group.")]
     Denied,
     /// The principal is not authorized for a topic, whether or not the topic exists.
-    #[error("Topic authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the topic.")]
     TopicDenied,
     /// The principal is not authorized for the cluster.
-    #[error("Cluster authorization failed.")]
+    #[error("Authorization failed: the ACLs do not allow this operation on the cluster.")]
     ClusterDenied,
     /// The group's type does not match the request.
     #[error("{0}")]

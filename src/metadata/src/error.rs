@@ -10,14 +10,14 @@ use crate::error_code as code;
 
 /// The reason why a metadata lookup or change failed.
 ///
-/// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
+/// `Display` gives the response's `error_message`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MetadataError {
     /// The topic name or partition does not exist.
-    #[error("This server does not host this topic-partition.")]
+    #[error("The topic or partition does not exist. Check its name and number.")]
     UnknownTopicOrPartition,
     /// The topic ID does not exist.
-    #[error("This server does not host this topic ID.")]
+    #[error("No topic has this ID. Refresh the metadata, because the topic may have been deleted.")]
     UnknownTopicId,
     /// The topic does not exist. Used where Kafka's message includes the name.
     #[error("The topic '{0}' does not exist.")]
@@ -76,33 +76,33 @@ pub enum MetadataError {
     )]
     ReadOnlyBroker(Arc<str>),
     /// `delete.topic.enable` is false.
-    #[error("Topic deletion is disabled.")]
+    #[error("Topics cannot be deleted, because the broker has delete.topic.enable=false.")]
     TopicDeletionDisabled,
     /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
     #[error(transparent)]
     Security(#[from] SecurityError),
     /// The node is not the active controller, or its metadata is older than the requester's.
-    #[error("This is not the correct controller for this cluster.")]
+    #[error("This node is not the active controller. Refresh the metadata, and retry.")]
     NotController,
     /// Another live process has registered this node ID; the message says where it is.
     #[error("{0}")]
     DuplicateBrokerRegistration(String),
     /// The broker epoch is not that of the current registration, or there is none.
-    #[error("Broker epoch has changed.")]
+    #[error("The broker's epoch is not that of its current registration. It must register again.")]
     StaleBrokerEpoch,
     /// The broker does not support a finalized feature level, or its registration is malformed; the
     /// message says how.
     #[error("{0}")]
     InvalidRegistration(String),
     /// The leader epoch in an ISR change is older than the partition's.
-    #[error("The leader epoch in the request is older than the epoch on the broker.")]
+    #[error("The partition has a newer leader epoch. Refresh the metadata, and retry.")]
     FencedLeaderEpoch,
     /// The partition epoch in an ISR change is older than the partition's.
-    #[error("The given update version was invalid.")]
+    #[error("The partition has changed since the ISR was proposed. Propose it again.")]
     InvalidUpdateVersion,
     /// The proposed ISR adds a broker that is not active, or names an old broker epoch (KIP-841,
     /// KIP-903).
-    #[error("The new ISR contains at least one ineligible replica.")]
+    #[error("The proposed ISR adds a broker that is not active, or that has restarted.")]
     IneligibleReplica,
     /// The request names another cluster than the one with this ID.
     #[error("The request's cluster ID does not match this cluster's, {0}.")]
@@ -111,16 +111,19 @@ pub enum MetadataError {
     #[error("Broker ID {0} is not currently registered.")]
     BrokerIdNotRegistered(i32),
     /// The partition already has the leader that the election would choose.
-    #[error("Leader election not needed for topic partition.")]
+    #[error("The partition already has the leader that the election would choose.")]
     ElectionNotNeeded,
     /// The preferred replica is not in the ISR, is degraded or is in maintenance.
-    #[error("The preferred leader was not available.")]
+    #[error(
+        "The preferred replica cannot lead, because it is out of sync, degraded or in \
+         maintenance. See `tailwater cluster status`."
+    )]
     PreferredLeaderNotAvailable,
     /// No replica is on an active broker.
-    #[error("Eligible topic partition leaders are not available.")]
+    #[error("No replica of the partition is on an active broker. Start one of its brokers.")]
     EligibleLeadersNotAvailable,
     /// There is no reassignment to cancel.
-    #[error("No partition reassignment is in progress.")]
+    #[error("The partition has no reassignment to cancel.")]
     NoReassignmentInProgress,
     /// A feature level is unsupported, or is a downgrade that was not requested; the message says
     /// which.
@@ -136,7 +139,7 @@ pub enum MetadataError {
     #[error("{0}")]
     VoterChangeTimedOut(String),
     /// All producer IDs have been allocated.
-    #[error("The server experienced an unexpected error when processing the request.")]
+    #[error("The cluster has allocated all producer IDs.")]
     ProducerIdsExhausted,
     /// Stored metadata cannot be decoded. This aborts startup.
     #[error("the stored metadata cannot be read: {0}")]

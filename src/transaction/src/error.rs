@@ -7,54 +7,51 @@ use thiserror::Error;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TransactionError {
     /// The coordinator is still loading its log.
-    #[error("The coordinator is loading and hence can't process requests.")]
+    #[error("The coordinator is still loading its state. Retry the request.")]
     CoordinatorLoadInProgress,
     /// The coordinator's log cannot be written now.
-    #[error("The coordinator is not available.")]
+    #[error("The coordinator cannot write its log at present. Retry the request.")]
     CoordinatorNotAvailable,
     /// The transactional ID belongs to another coordinator.
-    #[error("This is not the correct coordinator.")]
+    #[error("Another broker is the coordinator. Find the coordinator again, and retry there.")]
     NotCoordinator,
     /// The request has an empty transactional ID.
     #[error("The transactional id is empty.")]
     InvalidRequest,
     /// The transactional ID is unknown or assigned to another producer ID.
     #[error(
-        "The producer attempted to use a producer id which is not currently assigned to its \
-         transactional id."
+        "The transactional ID has expired, or belongs to another producer ID. Create a new \
+         producer."
     )]
     InvalidProducerIdMapping,
     /// A newer producer has registered with the same transactional ID.
-    #[error(
-        "There is a newer producer with the same transactionalId which fences the current one."
-    )]
+    #[error("Another producer has taken over this transactional ID. Close this one.")]
     ProducerFenced,
     /// The markers of the previous transaction are still being written.
-    #[error(
-        "The producer attempted to update a transaction while another concurrent operation on the \
-         same transaction was ongoing."
-    )]
+    #[error("The previous transaction is still being completed. Retry the request.")]
     ConcurrentTransactions,
     /// The operation is not allowed in the transaction's current state.
-    #[error("The producer attempted a transactional operation in an invalid state.")]
+    #[error("The transaction's current state does not allow this operation.")]
     InvalidTxnState,
     /// The timeout is not positive, or exceeds `transaction.max.timeout.ms`.
     #[error(
-        "The transaction timeout is larger than the maximum value allowed by the broker (as \
-         configured by transaction.max.timeout.ms)."
+        "The transaction timeout must be positive, and at most the broker's \
+         transaction.max.timeout.ms."
     )]
     InvalidTransactionTimeout,
     /// The transactional ID was never used, or has expired.
-    #[error("The transactionalId could not be found.")]
+    #[error("The transactional ID was never used, or has expired.")]
     TransactionalIdNotFound,
     /// The partition is not part of the transaction, so the transaction must be aborted.
     #[error(
-        "The server encountered an error with the transaction. The client can abort the \
-         transaction to continue using this transactional ID."
+        "The partition is not part of the transaction. Abort the transaction, and begin a new one."
     )]
     TransactionAbortable,
     /// A memory or size limit of the coordinator has been reached.
-    #[error("The transaction coordinator has reached its memory limit.")]
+    #[error(
+        "The transaction coordinator has no memory left for this user. Use fewer transactional \
+         IDs; an administrator can list them with `tailwater users usage`."
+    )]
     LimitReached,
 }
 

@@ -578,9 +578,8 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     let request_epoch = request.member_epoch;
     let fenced = |than: &str| {
         GroupError::FencedMemberEpoch(format!(
-            "The consumer group member has a {than} member epoch ({request_epoch}) than the one \
-             known by the group coordinator ({}). The member must abandon all its partitions and \
-             rejoin.",
+            "The request has a {than} member epoch ({request_epoch}) than the coordinator ({}). \
+             Give up all partitions, and rejoin the group.",
             member.epoch
         ))
     };
@@ -612,8 +611,8 @@ fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), Group
     let owns_nothing = owned.is_some_and(<[_]>::is_empty);
     if member.state == MemberState::Unknown && !owns_nothing {
         return Err(GroupError::FencedMemberEpoch(
-            "The consumer group member is in a unknown state. The member must abandon all its \
-             partitions and rejoin."
+            "A later version has stored this member's state. Give up all partitions, and rejoin \
+             the group."
                 .to_owned(),
         ));
     }

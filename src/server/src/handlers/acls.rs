@@ -30,7 +30,7 @@ use tailwater_wire::messages::{
     DescribeAclsRequest, DescribeAclsResponse,
 };
 
-use super::common::text;
+use super::common::{CLUSTER_DENIED, text};
 use super::groups::owned_option;
 use crate::request::RequestContext;
 use crate::shard::Shard;
@@ -44,7 +44,7 @@ struct Rejection {
 
 const DENIED: Rejection = Rejection {
     code: CLUSTER_AUTHORIZATION_FAILED,
-    message: "Cluster authorization failed.",
+    message: CLUSTER_DENIED,
 };
 const DISABLED: Rejection = Rejection {
     code: SECURITY_DISABLED,

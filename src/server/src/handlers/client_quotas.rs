@@ -27,7 +27,7 @@ use tailwater_wire::messages::{
 };
 use tailwater_wire::{Response, StrBytes};
 
-use super::common::text;
+use super::common::{CLUSTER_DENIED, text};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -51,7 +51,7 @@ impl Rejection {
     fn denied() -> Self {
         Self {
             code: CLUSTER_AUTHORIZATION_FAILED,
-            message: "Cluster authorization failed.".to_owned(),
+            message: CLUSTER_DENIED.to_owned(),
         }
     }
 

@@ -21,7 +21,12 @@ use crate::security::Authorizer;
 use crate::shard::Shard;
 
 /// The error message for topic mutations that exceed the quota (KIP-599).
-pub(super) const QUOTA_EXCEEDED: &str = "The throttling quota has been exceeded.";
+pub(super) const QUOTA_EXCEEDED: &str =
+    "The request exceeds the controller_mutation_rate quota. Retry after the throttle time.";
+
+/// The error message for a request that lacks a permission on the cluster.
+pub(super) const CLUSTER_DENIED: &str =
+    "Authorization failed: the ACLs do not allow this operation on the cluster.";
 
 /// How long a request without a timeout of its own waits for the controller.
 pub(super) const CONTROLLER_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -28,7 +28,7 @@ const CLASSIC: i8 = 0;
 const CONSUMER: i8 = 1;
 
 const TOPICS_DENIED: &str =
-    "The group has described topic(s) that the client is not authorized to describe.";
+    "The group uses a topic that the ACLs do not allow this user to describe.";
 
 pub(crate) async fn handle(
     shard: &Shard,

@@ -29,6 +29,9 @@ use crate::shard::Shard;
 /// The first version whose response includes the topic's partition count and configs.
 const DESCRIBED_FROM: i16 = 5;
 
+/// The error message for a topic that the principal may not create.
+const CREATE_DENIED: &str = "Authorization failed: the ACLs do not allow creating this topic.";
+
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -86,7 +89,7 @@ pub(crate) async fn handle(
                 .with_error_message(Some(text(error_message)))
         })
     };
-    let denied = rejected(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
+    let denied = rejected(denied, TOPIC_AUTHORIZATION_FAILED, CREATE_DENIED);
     let throttled = rejected(throttled, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
     let budget = shard.large_responses.budget(context);
     let topics = outcomes

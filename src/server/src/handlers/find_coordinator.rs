@@ -15,7 +15,7 @@ use tailwater_wire::messages::find_coordinator_response::Coordinator;
 use tailwater_wire::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 use tailwater_wire::{Response, StrBytes};
 
-use super::common::{broker_id, text};
+use super::common::{CLUSTER_DENIED, broker_id, text};
 use crate::config::advertised_brokers::Node;
 use crate::request::RequestContext;
 use crate::shard::Shard;
@@ -132,16 +132,18 @@ async fn ensure_internal_topic(shard: &Shard, key_type: i8) -> i16 {
     }
 }
 
-/// Returns Kafka's message for an error code.
+/// Returns the message for an error code.
 fn error_message(error_code: i16) -> &'static str {
     match error_code {
         NONE => "NONE",
-        COORDINATOR_NOT_AVAILABLE => "The coordinator is not available.",
-        GROUP_AUTHORIZATION_FAILED => "Group authorization failed.",
-        TRANSACTIONAL_ID_AUTHORIZATION_FAILED => "Transactional Id authorization failed.",
-        _ => {
-            "This most likely occurs because of a request being malformed by the client library or \
-             the message was sent to an incompatible broker. See the broker logs for more details."
+        COORDINATOR_NOT_AVAILABLE => "There is no coordinator at present. Retry the request.",
+        GROUP_AUTHORIZATION_FAILED => {
+            "Authorization failed: the ACLs do not allow describing the group."
         }
+        CLUSTER_AUTHORIZATION_FAILED => CLUSTER_DENIED,
+        TRANSACTIONAL_ID_AUTHORIZATION_FAILED => {
+            "Authorization failed: the ACLs do not allow describing the transactional ID."
+        }
+        _ => "The key or its type is invalid.",
     }
 }

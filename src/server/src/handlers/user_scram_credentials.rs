@@ -23,7 +23,7 @@ use tailwater_wire::messages::{
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
 };
 
-use super::common::{message, text};
+use super::common::{CLUSTER_DENIED, message, text};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -41,7 +41,7 @@ pub(crate) async fn describe(
     {
         let denied = response
             .with_error_code(CLUSTER_AUTHORIZATION_FAILED)
-            .with_error_message(Some(text("Cluster authorization failed.")));
+            .with_error_message(Some(text(CLUSTER_DENIED)));
         return Response::DescribeUserScramCredentials(denied);
     }
 
