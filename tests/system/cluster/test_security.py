@@ -87,14 +87,7 @@ def check_outsiders(cluster):
 
 def test_secure(cluster):
     cluster.configure({"delegation.token.secret.key": os.urandom(16).hex()})
-    first, second, third = cluster.add_voters("--secure")
-    first.start()
-    cluster.wait("node 1 has printed its banner", lambda: "recovered" in first.log.read_text())
-    for node in (second, third):
-        shutil.copytree(first.data / "secure", node.data / "secure")
-        node.start()
-    cluster.secure = first.data / "secure"
-    cluster.wait_until_replicated()
+    first, second, third = cluster.start_secure().nodes.values()
     for topic in ("orders", "payroll"):
         cluster.create_topic(topic, 6)
     cluster.command("users", "add", ALICE.name, at=first, stdin=f"{ALICE.password}\n")

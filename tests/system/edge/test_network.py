@@ -1,7 +1,6 @@
 """A site behind a bad link to a secured cluster of three nodes."""
 
 import os
-import shutil
 import subprocess
 
 import pytest
@@ -25,15 +24,7 @@ class RemoteSite(Site):
 
 @pytest.fixture
 def hub(namespace_cluster):
-    first, *others = namespace_cluster.add_voters("--secure")
-    first.start()
-    first.wait_for_log("recovered")
-    namespace_cluster.secure = first.data / "secure"
-    for node in others:
-        shutil.copytree(namespace_cluster.secure, node.data / "secure")
-        node.start()
-    namespace_cluster.wait_until_replicated()
-    return namespace_cluster
+    return namespace_cluster.start_secure()
 
 
 def test_forwards_each_record_once_through_outages_and_failovers(hub, new_site):

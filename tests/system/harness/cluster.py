@@ -1,6 +1,7 @@
 """Deployments of Tailwater, and the commands and tools that inspect them."""
 
 import os
+import shutil
 
 from system.harness.cli import BINARY
 from system.harness.deployment import AUTHORIZER_CLASS, Deployment
@@ -52,6 +53,19 @@ class Cluster(Deployment):
             node.start()
         self.wait_until_replicated()
         self.say("the cluster has formed")
+        return self
+
+    def start_secure(self):
+        """Starts three voters with --secure. The first creates the credentials, and the others copy them."""
+        first, *others = self.add_voters("--secure")
+        first.start()
+        first.wait_for_log("recovered")
+        self.secure = first.data / "secure"
+
+        for node in others:
+            shutil.copytree(self.secure, node.data / "secure")
+            node.start()
+        self.wait_until_replicated()
         return self
 
     def secret_file(self):
@@ -183,6 +197,10 @@ class Standalone(Cluster):
         self.node.flags += flags
         self.node.start_and_wait()
         return self
+
+    def start_secure(self):
+        """Starts the broker with --secure."""
+        return self.enable_secure_mode().start()
 
     def restart(self):
         """Kills the broker and starts it again."""

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import shutil
 
 import pytest
 
@@ -17,23 +16,6 @@ NEWCOMER = Login("newcomer", "secret")
 ADMINISTRATOR = None
 TOPIC = "wide"
 SETTINGS = {"offsets.topic.num.partitions": 1, "transaction.state.log.num.partitions": 1}
-
-
-def start_standalone(broker):
-    broker.memory = "32MiB"
-    broker.configure(SETTINGS).enable_secure_mode().start()
-
-
-def start_cluster(cluster):
-    cluster.memory = "32MiB"
-    first, *others = cluster.configure(SETTINGS).add_voters("--secure")
-    first.start()
-    cluster.wait("node 1 has printed its banner", lambda: "recovered" in first.log.read_text())
-    for node in others:
-        shutil.copytree(first.data / "secure", node.data / "secure")
-        node.start()
-    cluster.secure = first.data / "secure"
-    cluster.wait_until_replicated()
 
 
 def coordinator(cluster, kind):
@@ -113,13 +95,14 @@ def check_others_work(cluster, suffix):
 
 
 @pytest.mark.parametrize(
-    ("kind", "start"),
-    [(Standalone, start_standalone), pytest.param(StableCluster, start_cluster, marks=pytest.mark.slow)],
+    "kind",
+    [Standalone, pytest.param(StableCluster, marks=pytest.mark.slow)],
     ids=["one node", "three nodes"],
 )
-def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind, start):
+def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind):
     with deploy("coordinator-memory", kind) as cluster:
-        start(cluster)
+        cluster.memory = "32MiB"
+        cluster.configure(SETTINGS).start_secure()
         cluster.create_topic(TOPIC, 150, factor=1)
         for login in (*ATTACKERS, NEWCOMER):
             cluster.command("users", "add", login.name, stdin=f"{login.password}\n")

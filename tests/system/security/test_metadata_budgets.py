@@ -1,7 +1,6 @@
 """Several users fill the budget for group configs. A newcomer and the administrator still work, also after a restart."""
 
 import itertools
-import shutil
 
 import pytest
 
@@ -16,21 +15,6 @@ ATTACKERS = ["m1", "m2", "m3"]
 NEWCOMER = "new"
 
 numbers = itertools.count()
-
-
-def start_standalone(broker):
-    broker.enable_secure_mode().start()
-
-
-def start_three_nodes(cluster):
-    first, *others = cluster.add_voters("--secure")
-    first.start()
-    cluster.wait("node 1 has printed its banner", lambda: "recovered" in first.log.read_text())
-    for node in others:
-        shutil.copytree(first.data / "secure", node.data / "secure")
-        node.start()
-    cluster.secure = first.data / "secure"
-    cluster.wait_until_replicated()
 
 
 def may_describe_topics(node, login):
@@ -82,13 +66,13 @@ def create_topics(cluster, login):
 
 
 @pytest.mark.parametrize(
-    ("kind", "start"),
-    [(TwoShardBroker, start_standalone), pytest.param(StableCluster, start_three_nodes, marks=pytest.mark.slow)],
+    "kind",
+    [TwoShardBroker, pytest.param(StableCluster, marks=pytest.mark.slow)],
     ids=["one_node", "three_nodes"],
 )
-def test_attackers_block_nobody_else(deploy, kind, start):
+def test_attackers_block_nobody_else(deploy, kind):
     with deploy("budgets", kind) as cluster:
-        start(cluster.configure({"auto.create.topics.enable": "true"}))
+        cluster.configure({"auto.create.topics.enable": "true"}).start_secure()
         logins = {
             name: Login(*cluster.user(name, "group:m-*=all", "topic:m-*=all").split(":"))
             for name in [*ATTACKERS, NEWCOMER]
