@@ -90,6 +90,7 @@ impl Budget {
                     rejection,
                 })
         };
+
         check("", |usage| usage.count)?;
         check("bytes of ", |usage| usage.bytes)
     }

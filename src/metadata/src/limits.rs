@@ -199,7 +199,8 @@ pub(crate) fn config_usage(configs: &BTreeMap<String, String>) -> Usage {
     Usage::of(configs.iter().map(|(name, value)| name.len() + value.len()))
 }
 
-/// Returns the usage of a group or subscription with these values. One without values is not stored.
+/// Returns the usage of a group or subscription with these values. One without values is not
+/// stored.
 pub(crate) fn resource_usage(resource: &ConfigResource, values: &Overrides) -> Usage {
     if values.is_empty() {
         return Usage::NONE;

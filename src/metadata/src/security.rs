@@ -363,13 +363,7 @@ impl SecurityRecord {
                 out.u8(tag::SET_CREDENTIAL);
                 out.str(user);
                 out.u8(mechanism.code().unsigned_abs());
-                out.u8(u8::from(credential.is_some()));
-                if let Some(credential) = credential {
-                    out.bytes(&credential.salt);
-                    out.bytes(&credential.stored_key);
-                    out.bytes(&credential.server_key);
-                    out.i32(credential.iterations);
-                }
+                encode_credential(credential.as_ref(), out);
             }
             Self::SetSecret(secret) => {
                 out.u8(tag::SET_SECRET);
@@ -377,16 +371,7 @@ impl SecurityRecord {
             }
             Self::SetToken(token) => {
                 out.u8(tag::SET_TOKEN);
-                out.str(&token.id);
-                out.str(&token.owner);
-                out.str(&token.requester);
-                out.count(token.renewers.len());
-                for renewer in &token.renewers {
-                    out.str(renewer);
-                }
-                out.i64(token.issued_ms);
-                out.i64(token.expires_ms);
-                out.i64(token.max_ms);
+                encode_token(token, out);
             }
             Self::RemoveToken(id) => {
                 out.u8(tag::REMOVE_TOKEN);
@@ -395,15 +380,12 @@ impl SecurityRecord {
             Self::SetQuotas(entity, quotas) => {
                 out.u8(tag::SET_QUOTAS);
                 encode_entity(entity, out);
-                out.count(quotas.len());
-                for (key, value) in quotas {
-                    out.str(key.name());
-                    out.u64(value.to_bits());
-                }
+                encode_quotas(quotas, out);
             }
         }
     }
 
+    /// Reads what [`Self::encode`] has written.
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, MetadataError> {
         Ok(match from.u8()? {
             tag::ADD_ACLS => Self::AddAcls(decode_acls(from)?),
@@ -411,44 +393,92 @@ impl SecurityRecord {
             tag::SET_CREDENTIAL => {
                 let user = Arc::from(from.str()?);
                 let mechanism = Scram::from_code(from.i8()?).ok_or_else(unknown)?;
-                let credential = match from.u8()? {
-                    0 => None,
-                    _ => Some(Credential {
-                        salt: Arc::from(from.bytes()?),
-                        stored_key: Arc::from(from.bytes()?),
-                        server_key: Arc::from(from.bytes()?),
-                        iterations: from.i32()?,
-                    }),
-                };
-                Self::SetCredential(user, mechanism, credential)
+                Self::SetCredential(user, mechanism, decode_credential(from)?)
             }
             tag::SET_SECRET => Self::SetSecret(from.bytes()?.try_into().map_err(|_| unknown())?),
-            tag::SET_TOKEN => Self::SetToken(Token {
-                id: Arc::from(from.str()?),
-                owner: Arc::from(from.str()?),
-                requester: Arc::from(from.str()?),
-                renewers: {
-                    let count = from.count(STRING_BYTES_MIN)?;
-                    let renewers = (0..count).map(|_| from.str().map(Arc::from));
-                    renewers.collect::<Result<_, _>>()?
-                },
-                issued_ms: from.i64()?,
-                expires_ms: from.i64()?,
-                max_ms: from.i64()?,
-            }),
+            tag::SET_TOKEN => Self::SetToken(decode_token(from)?),
             tag::REMOVE_TOKEN => Self::RemoveToken(Arc::from(from.str()?)),
-            tag::SET_QUOTAS => {
-                let entity = decode_entity(from)?;
-                let mut quotas = Quotas::new();
-                for _ in 0..from.count(QUOTA_BYTES_MIN)? {
-                    let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
-                    quotas.insert(key, f64::from_bits(from.u64()?));
-                }
-                Self::SetQuotas(entity, quotas)
-            }
+            tag::SET_QUOTAS => Self::SetQuotas(decode_entity(from)?, decode_quotas(from)?),
             _ => return Err(unknown()),
         })
     }
+}
+
+fn encode_credential(credential: Option<&Credential>, out: &mut Writer) {
+    out.u8(u8::from(credential.is_some()));
+    if let Some(credential) = credential {
+        out.bytes(&credential.salt);
+        out.bytes(&credential.stored_key);
+        out.bytes(&credential.server_key);
+        out.i32(credential.iterations);
+    }
+}
+
+fn decode_credential(from: &mut Reader<'_>) -> Result<Option<Credential>, MetadataError> {
+    let is_present = from.u8()? != 0;
+    if !is_present {
+        return Ok(None);
+    }
+
+    Ok(Some(Credential {
+        salt: Arc::from(from.bytes()?),
+        stored_key: Arc::from(from.bytes()?),
+        server_key: Arc::from(from.bytes()?),
+        iterations: from.i32()?,
+    }))
+}
+
+fn encode_token(token: &Token, out: &mut Writer) {
+    out.str(&token.id);
+    out.str(&token.owner);
+    out.str(&token.requester);
+
+    out.count(token.renewers.len());
+    for renewer in &token.renewers {
+        out.str(renewer);
+    }
+
+    out.i64(token.issued_ms);
+    out.i64(token.expires_ms);
+    out.i64(token.max_ms);
+}
+
+fn decode_token(from: &mut Reader<'_>) -> Result<Token, MetadataError> {
+    let id = Arc::from(from.str()?);
+    let owner = Arc::from(from.str()?);
+    let requester = Arc::from(from.str()?);
+
+    let renewer_count = from.count(STRING_BYTES_MIN)?;
+    let renewers = (0..renewer_count)
+        .map(|_| from.str().map(Arc::from))
+        .collect::<Result<_, _>>()?;
+
+    Ok(Token {
+        id,
+        owner,
+        requester,
+        renewers,
+        issued_ms: from.i64()?,
+        expires_ms: from.i64()?,
+        max_ms: from.i64()?,
+    })
+}
+
+fn encode_quotas(quotas: &Quotas, out: &mut Writer) {
+    out.count(quotas.len());
+    for (key, value) in quotas {
+        out.str(key.name());
+        out.u64(value.to_bits());
+    }
+}
+
+fn decode_quotas(from: &mut Reader<'_>) -> Result<Quotas, MetadataError> {
+    let mut quotas = Quotas::new();
+    for _ in 0..from.count(QUOTA_BYTES_MIN)? {
+        let key = QuotaKey::from_name(from.str()?).ok_or_else(unknown)?;
+        quotas.insert(key, f64::from_bits(from.u64()?));
+    }
+    Ok(quotas)
 }
 
 fn unknown() -> MetadataError {

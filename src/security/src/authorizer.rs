@@ -14,8 +14,8 @@
 //! 1. If the principal is an edge site's user, the operation is one that a site may be granted.
 //! 2. The ACLs allow the operation from the connection's address, and from the forwarded address if
 //!    there is one. If the resource has no ACLs, `allow.everyone.if.no.acl.found` decides.
-//! 3. If the resource has a [reserved name](ReservedName), one of the allowing ACLs spells that name
-//!    out, or the principal owns the name or may alter the cluster.
+//! 3. If the resource has a [reserved name](ReservedName), one of the allowing ACLs spells that
+//!    name out, or the principal owns the name or may alter the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -195,17 +195,20 @@ impl CachingAuthorizer {
         resource: ResourceType,
         name: &str,
     ) -> bool {
-        let is_granted = |operation: Operation, resource: ResourceType, name: &str| match acls
-            .decide(requester, operation, resource, name)
-        {
-            AclDecision::Allowed => true,
-            AclDecision::Denied => false,
-            AclDecision::NoAclFound => rules.allow_if_no_acl_found,
+        let is_granted = |operation: Operation, resource: ResourceType, name: &str| {
+            let decision = acls.decide(requester, operation, resource, name);
+            match decision {
+                AclDecision::Allowed => true,
+                AclDecision::Denied => false,
+                AclDecision::NoAclFound => rules.allow_if_no_acl_found,
+            }
         };
         if !is_granted(operation, resource, name) {
             return false;
         }
 
+        // A reserved name also needs an ACL that spells it out, except for its owner and for
+        // administrators.
         let Some(reserved) = ReservedName::parse(resource, name) else {
             return true;
         };
@@ -215,8 +218,8 @@ impl CachingAuthorizer {
             || is_granted(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME)
     }
 
-    /// Returns whether the principal's Create or Delete on the cluster extends to this topic. Such a
-    /// grant is for all topics, so for a reserved name it counts as a wildcard.
+    /// Returns whether the principal's Create or Delete on the cluster extends to this topic. Such
+    /// a grant is for all topics, so for a reserved name it counts as a wildcard.
     pub fn cluster_grant_covers(
         &mut self,
         version: u64,

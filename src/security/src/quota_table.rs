@@ -170,18 +170,21 @@ impl QuotaTable {
     pub fn of_sharing(&self, key: QuotaKey, sharing: &Entity) -> Option<f64> {
         let own_or_default =
             |name: &Option<EntityName>| [name.clone(), name.as_ref().map(|_| EntityName::Default)];
-        own_or_default(&sharing.user).into_iter().find_map(|user| {
-            own_or_default(&sharing.client)
-                .into_iter()
-                .find_map(|client| {
-                    let entity = Entity {
-                        user: user.clone(),
-                        client,
-                        ip: None,
-                    };
-                    self.of(&entity)?.get(&key).copied()
-                })
-        })
+
+        // Try the entities in order of precedence.
+        for user in own_or_default(&sharing.user) {
+            for client in own_or_default(&sharing.client) {
+                let entity = Entity {
+                    user: user.clone(),
+                    client,
+                    ip: None,
+                };
+                if let Some(rate) = self.of(&entity).and_then(|quotas| quotas.get(&key)) {
+                    return Some(*rate);
+                }
+            }
+        }
+        None
     }
 
     /// Returns the connection rate quota of an IP address, or else the default.

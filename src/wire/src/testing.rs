@@ -90,12 +90,8 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         message.encode(&mut buffer, version).unwrap();
         Some(buffer.freeze())
     }
+
     match request {
-        Request::Produce(_)
-        | Request::Fetch(_)
-        | Request::ClusterRpc(_)
-        | Request::UnsupportedApiVersions => None,
-        Request::ListOffsets(request) => encoded(request, version.min(10)),
         Request::Metadata(request) => {
             // Before version 4 auto-creation is always allowed, and `kafka-protocol` requires the
             // flag to be set.
@@ -105,10 +101,27 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
                 version,
             )
         }
+
+        // `kafka-protocol` has only the older versions of these requests.
+        Request::ListOffsets(request) => encoded(request, version.min(10)),
         Request::OffsetCommit(request) if version < 10 => encoded(request, version),
-        Request::OffsetCommit(_) => None,
         Request::OffsetFetch(request) if version < 10 => encoded(request, version),
-        Request::OffsetFetch(_) => None,
+        Request::DescribeLogDirs(request) => encoded(request, version.min(4)),
+        Request::AddRaftVoter(request) if version == 0 => encoded(request, version),
+        Request::DeleteGroups(request) => encoded(request, version.min(2)),
+
+        // These requests, or their remaining versions, have types of their own.
+        Request::Produce(_)
+        | Request::Fetch(_)
+        | Request::ClusterRpc(_)
+        | Request::OffsetCommit(_)
+        | Request::OffsetFetch(_)
+        | Request::ApiVersions(_)
+        | Request::TxnOffsetCommit(_)
+        | Request::WriteTxnMarkers(_)
+        | Request::AddRaftVoter(_)
+        | Request::UnsupportedApiVersions => None,
+
         Request::FindCoordinator(request) => encoded(request, version),
         Request::JoinGroup(request) => encoded(request, version),
         Request::Heartbeat(request) => encoded(request, version),
@@ -116,7 +129,6 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::SyncGroup(request) => encoded(request, version),
         Request::DescribeGroups(request) => encoded(request, version),
         Request::ListGroups(request) => encoded(request, version),
-        Request::ApiVersions(_) => None,
         Request::CreateTopics(request) => encoded(request, version),
         Request::DeleteTopics(request) => encoded(request, version),
         Request::DeleteRecords(request) => encoded(request, version),
@@ -125,11 +137,9 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::AddPartitionsToTxn(request) => encoded(request, version),
         Request::AddOffsetsToTxn(request) => encoded(request, version),
         Request::EndTxn(request) => encoded(request, version),
-        Request::TxnOffsetCommit(_) => None,
         Request::DescribeProducers(request) => encoded(request, version),
         Request::DescribeTransactions(request) => encoded(request, version),
         Request::ListTransactions(request) => encoded(request, version),
-        Request::WriteTxnMarkers(_) => None,
         Request::SaslHandshake(request) => encoded(request, version),
         Request::DescribeAcls(request) => encoded(request, version),
         Request::CreateAcls(request) => encoded(request, version),
@@ -145,7 +155,6 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::AlterUserScramCredentials(request) => encoded(request, version),
         Request::DescribeConfigs(request) => encoded(request, version),
         Request::AlterConfigs(request) => encoded(request, version),
-        Request::DescribeLogDirs(request) => encoded(request, version.min(4)),
         Request::AlterReplicaLogDirs(request) => encoded(request, version),
         Request::ElectLeaders(request) => encoded(request, version),
         Request::AlterPartitionReassignments(request) => encoded(request, version),
@@ -154,11 +163,9 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::UpdateFeatures(request) => encoded(request, version),
         Request::UnregisterBroker(request) => encoded(request, version),
         Request::UnregisterController(request) => encoded(request, version),
-        Request::AddRaftVoter(request) if version == 0 => encoded(request, version),
         Request::RemoveRaftVoter(request) => encoded(request, version),
         Request::CreatePartitions(request) => encoded(request, version),
         Request::IncrementalAlterConfigs(request) => encoded(request, version),
-        Request::DeleteGroups(request) => encoded(request, version.min(2)),
         Request::GetTelemetrySubscriptions(request) => encoded(request, version),
         Request::PushTelemetry(request) => encoded(request, version),
         Request::ListConfigResources(request) => encoded(request, version),
@@ -177,7 +184,6 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::DescribeShareGroupOffsets(request) => encoded(request, version),
         Request::AlterShareGroupOffsets(request) => encoded(request, version),
         Request::DeleteShareGroupOffsets(request) => encoded(request, version),
-        Request::AddRaftVoter(_) => None,
         Request::OffsetDelete(request) => encoded(request, version),
         Request::ConsumerGroupHeartbeat(request) => encoded(request, version),
         Request::ConsumerGroupDescribe(request) => encoded(request, version),

@@ -225,11 +225,10 @@ pub(super) async fn acquire(
         return Ok(result);
     };
 
-    // Each acquisition can add a range to the window. Without memory for that, hand out records only
-    // while none are locked.
+    // Each acquisition can add a range to the window. Without memory for that, hand out records
+    // only while none are locked.
     if !share.memory.may_grow() && share.window.borrow().next_deadline().is_some() {
-        let reason =
-            "The memory for share groups is short. Acknowledge the acquired records first.";
+        let reason = "Share groups are low on memory. Acknowledge the acquired records first.";
         return Err(BrokerError::MemoryFull(reason.to_owned()).into());
     }
 

@@ -102,27 +102,36 @@ fn check_owner(
             resource,
         )
     };
-    let lacking = if !may(Operation::Read, ResourceType::Topic, source)
+
+    if !may(Operation::Read, ResourceType::Topic, source)
         || !may(Operation::Write, ResourceType::Topic, target)
     {
-        format!("read {source} and to write {target}")
-    } else if will_create(image, target)
+        return Err(owner_denied(
+            &name,
+            &format!("read {source} and to write {target}"),
+        ));
+    }
+    if will_create(image, target)
         && !may(Operation::Create, ResourceType::Topic, target)
         && !may(Operation::Create, ResourceType::Cluster, CLUSTER_NAME)
     {
-        format!("create {target}")
-    } else if may(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME) {
-        return Ok(Requester::Administrator);
-    } else {
-        return Ok(Requester::User(name.into()));
-    };
+        return Err(owner_denied(&name, &format!("create {target}")));
+    }
 
+    if may(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME) {
+        return Ok(Requester::Administrator);
+    }
+    Ok(Requester::User(name.into()))
+}
+
+/// Returns the error for the owner of a dead-letter topic that may not perform `action`.
+fn owner_denied(owner: &str, action: &str) -> ShareError {
     let message =
-        format!("{name}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to {lacking}.");
-    Err(ShareError {
+        format!("{owner}, who set {DEAD_LETTER_TOPIC_CONFIG}, must be allowed to {action}.");
+    ShareError {
         message: message.into(),
         ..BrokerError::TopicDenied.into()
-    })
+    }
 }
 
 /// Checks that the topic `name` is suitable for the dead letters of the topic `source`, or that it

@@ -148,6 +148,8 @@ impl Model {
         for name in ["a", "b", "c"] {
             topics.create(name, rng.below(7) as i32);
         }
+
+        // Every third client is a static member, and every second one may be classic.
         let clients = (0..2 + rng.below(5))
             .map(|at| Client {
                 instance: (at % 3 == 2).then(|| format!("i{at}")),
@@ -155,6 +157,7 @@ impl Model {
                 ..Client::default()
             })
             .collect();
+
         Model {
             rng,
             topics,
@@ -348,6 +351,7 @@ impl Model {
             rack: None,
         };
         let metadata = subscription.encode(1);
+
         let request = JoinGroup {
             group,
             identity: Identity {
@@ -365,6 +369,7 @@ impl Model {
             reason: None,
             has_denied_topics: false,
         };
+
         self.call(Some((at, self.requests)), move |group, context, out| {
             let joined = group.join(context, &request, out);
             ModelReply::Join(match joined {
@@ -382,6 +387,7 @@ impl Model {
         if client.in_flight.is_some() || !client.running || client.classic || client.epoch <= 0 {
             return;
         }
+
         let is_static_leave = client.instance.is_some() && self.rng.one_in(2);
         let request = ConsumerHeartbeat {
             group: Arc::from("g"),
@@ -402,6 +408,7 @@ impl Model {
             access_scope: None,
             regex_matches: None,
         };
+
         client.reset();
         client.running = false;
         self.call(None, move |group, context, out| {
@@ -452,6 +459,8 @@ impl Model {
             }
             ModelReply::Heartbeat(Err(GroupError::UnreleasedInstanceId(_))) => {}
             ModelReply::Heartbeat(Err(_)) => client.reset(),
+
+            // The responses of the classic protocol.
             ModelReply::Join(Ok((generation, member))) => {
                 client.epoch = generation;
                 client.member = member.to_string();

@@ -6,7 +6,7 @@
 //! subscriber joins {0, 1, 2} and {3, 4, 5}, the result is {0, 1}, {3, 4} and {2, 5}.
 
 /// An even division of pairs among the subscribers, or among the partitions.
-struct Quota {
+struct EvenSplit {
     /// The pairs that each of them has so far.
     counts: Vec<usize>,
     /// The pairs that each of them must get.
@@ -15,7 +15,7 @@ struct Quota {
     extras: usize,
 }
 
-impl Quota {
+impl EvenSplit {
     fn new(pairs: usize, among: usize) -> Self {
         Self {
             counts: vec![0; among],
@@ -56,10 +56,10 @@ pub(super) fn balance(partition_count: usize, targets: &mut [&mut Vec<i32>]) {
         return;
     }
     let pairs = partition_count.max(targets.len());
-    let mut of_subscribers = Quota::new(pairs, targets.len());
-    let mut of_partitions = Quota::new(pairs, partition_count);
+    let mut of_subscribers = EvenSplit::new(pairs, targets.len());
+    let mut of_partitions = EvenSplit::new(pairs, partition_count);
 
-    // Keep the pairs for which both quotas have room. A reloaded group may have been handing over
+    // Keep the pairs for which both splits have room. A reloaded group may have been handing over
     // partitions, which two subscribers then have. The one with fewer partitions is the recipient,
     // so it chooses first.
     targets.sort_by_key(|target| target.len());
@@ -77,7 +77,8 @@ pub(super) fn balance(partition_count: usize, targets: &mut [&mut Vec<i32>]) {
         });
     }
 
-    // Form the missing pairs. One of the quotas is exactly 1, so no pair can occur twice.
+    // Form the missing pairs. Each subscriber or each partition has only one, so no pair can
+    // occur twice.
     for (subscriber, partition) in of_subscribers.fill().into_iter().zip(of_partitions.fill()) {
         targets[subscriber].push(partition as i32);
     }

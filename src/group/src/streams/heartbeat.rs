@@ -104,7 +104,7 @@ fn merged_metadata(
     };
     let old_instance_id = stored.and_then(|stored| stored.instance_id.clone());
 
-    // Sort the tags, so that their order is no change.
+    // Sort the tags, so that a different order does not count as a change.
     let mut client_tags = request.client_tags.clone().unwrap_or(old.client_tags);
     client_tags.sort_by(|left, right| left.key.cmp(&right.key));
 
@@ -251,8 +251,8 @@ impl StreamsGroup {
         )
     }
 
-    /// Stores the member, in place of its `predecessor` if it has one, and the topology of a group's
-    /// first member. Returns whether the change needs a rebalance.
+    /// Stores the member, in place of its `predecessor` if it has one, and the topology of a
+    /// group's first member. Returns whether the change needs a rebalance.
     fn update_member(
         &mut self,
         step: &mut Step<'_>,
@@ -292,12 +292,10 @@ impl StreamsGroup {
             None => step.memory_budget.reserve_new(3 * cost)?,
             Some(stored) if has_changed => {
                 let stored_id = predecessor.unwrap_or(id);
-                let before = self
-                    .base
-                    .store
-                    .cost(stored_id.len(), stored.encoded(0).len());
-                step.memory_budget
-                    .reserve_growth(3 * cost.saturating_sub(before))?;
+                let stored_bytes = stored.encoded(0).len();
+                let stored_cost = self.base.store.cost(stored_id.len(), stored_bytes);
+                let growth = cost.saturating_sub(stored_cost);
+                step.memory_budget.reserve_growth(3 * growth)?;
             }
             Some(_) => {}
         }

@@ -7,8 +7,8 @@
 //! `revoked`. Once the member reports that it has given them up, it enters the target's epoch and
 //! gets the tasks that other members have released.
 //!
-//! A member never drops the state of a task that only changes its role. It keeps a standby until the
-//! task becomes active, and gets the standby of an active task together with the revocation.
+//! A member never drops the state of a task that only changes its role. It keeps a standby until
+//! the task becomes active, and gets the standby of an active task together with the revocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

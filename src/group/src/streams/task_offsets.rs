@@ -1,8 +1,8 @@
 //! The offsets that the members of a streams group report for the state on their disks (KIP-1071).
 //!
 //! The assignor uses them to return a task to a restarted member that still has its state, and
-//! StreamsGroupDescribe shows them. They are only hints, so they are in no record, and a report that
-//! does not fit in memory is forgotten instead of failing its heartbeat.
+//! StreamsGroupDescribe shows them. They are only hints, so they are not stored, and a report
+//! that does not fit in memory is forgotten instead of failing its heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,8 +60,8 @@ pub(super) fn to_list(offsets: &BTreeMap<Task, i64>) -> Vec<TaskOffset> {
     entries.collect()
 }
 
-/// Checks that neither list of offsets in a heartbeat has a task twice. The tasks need not be in the
-/// topology, because a disk may have the state of an earlier version of the application.
+/// Checks that neither list of offsets in a heartbeat has a task twice. The tasks need not be in
+/// the topology, because a disk may have the state of an earlier version of the application.
 pub(super) fn check(request: &Request) -> Result<(), GroupError> {
     for list in request.task_offsets.iter().chain(&request.task_end_offsets) {
         let tasks = list

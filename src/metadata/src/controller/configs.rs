@@ -60,7 +60,8 @@ impl Controller {
             outcomes.push((change.resource.clone(), outcome));
         }
 
-        // The reaction visits every partition, so skip it for groups, subscriptions and links.
+        // Applying the changes visits every partition. Skip it if only groups, subscriptions or
+        // links have changed.
         let affects_partitions = |record: &MetadataRecord| {
             matches!(
                 record,

@@ -35,18 +35,14 @@ impl Controller {
         let mut total_added = 0;
         for topic in unique {
             let outcome = match self.check_increase(topic, requester, &mut total_added) {
-                Ok(Increase {
-                    topic_id,
-                    states,
-                    owner,
-                }) if !validate_only => {
+                Ok(increase) if !validate_only => {
                     let record = MetadataRecord::SetPartitions {
-                        id: topic_id,
+                        id: increase.topic_id,
                         partitions: topic.count,
                     };
                     self.write(record, &mut records);
-                    self.write_new_states(topic_id, states, &mut records);
-                    self.write_owner(owner, &mut records);
+                    self.write_new_states(increase.topic_id, increase.states, &mut records);
+                    self.write_owner(increase.owner, &mut records);
                     Ok(())
                 }
                 Ok(_) => Ok(()),

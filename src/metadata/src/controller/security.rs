@@ -348,8 +348,8 @@ impl Controller {
         results.collect()
     }
 
-    /// Validates the quota changes of one entity. Returns its new quotas, or `None` if nothing would
-    /// change.
+    /// Validates the quota changes of one entity. Returns its new quotas, or `None` if nothing
+    /// would change.
     fn altered_quotas(
         &self,
         entity: &Entity,

@@ -2,8 +2,8 @@
 //!
 //! Clients choose their IDs, so the number of series is limited, as in
 //! [`series_limits`](super::series_limits). Unlike a topic, a client ID is never deleted, so the
-//! places go to the heaviest users of their quotas instead of to the first. All other consumption
-//! is added up under [`OTHER`].
+//! series go to the clients that use the largest part of their quotas, not to the first ones seen.
+//! All other consumption is added up under [`OTHER`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -82,7 +82,9 @@ impl<'a> Recorder<'a> {
     /// Records the changes of a request, according to its API.
     fn record_all(&self, request: &Request, response: &Response) {
         use {Request as Q, Response as R};
+
         match (request, response) {
+            // Topics and configurations.
             (Q::CreateTopics(q), R::CreateTopics(r)) => self.create_topics(q, r),
             (_, R::DeleteTopics(r)) => self.delete_topics(r),
             (Q::CreatePartitions(q), R::CreatePartitions(r)) => self.create_partitions(q, r),
@@ -91,6 +93,8 @@ impl<'a> Recorder<'a> {
             (Q::IncrementalAlterConfigs(q), R::IncrementalAlterConfigs(r)) => {
                 self.alter_configs(q, r)
             }
+
+            // Security metadata.
             (Q::CreateAcls(q), R::CreateAcls(r)) => self.create_acls(q, r),
             (Q::DeleteAcls(q), R::DeleteAcls(r)) => self.delete_acls(q, r),
             (Q::AlterUserScramCredentials(q), R::AlterUserScramCredentials(r)) => {
@@ -98,9 +102,13 @@ impl<'a> Recorder<'a> {
             }
             (Q::AlterClientQuotas(q), R::AlterClientQuotas(r)) => self.alter_quotas(q, r),
             (Q::CreateDelegationToken(q), R::CreateDelegationToken(r)) => self.create_token(q, r),
+
+            // Groups and transactions.
             (_, R::DeleteGroups(r)) => self.delete_groups(r),
             (Q::OffsetDelete(q), R::OffsetDelete(r)) => self.delete_offsets(q, r),
             (Q::WriteTxnMarkers(q), R::WriteTxnMarkers(r)) => self.write_markers(q, r),
+
+            // The offsets and state of share groups.
             (Q::AlterShareGroupOffsets(q), R::AlterShareGroupOffsets(r)) => {
                 let results = r.responses.iter().flat_map(|topic| {
                     let partitions = topic.partitions.iter();
@@ -124,6 +132,7 @@ impl<'a> Recorder<'a> {
             (Q::DeleteShareGroupState(q), R::DeleteShareGroupState(r)) => {
                 self.share_state(&q.group_id, &r.results)
             }
+
             // The other handlers record their own changes.
             _ => {}
         }
@@ -414,12 +423,15 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
             shard.broker.image().settings().auto_create_topics
                 && handlers::metadata::may_create_topics(shard, request)
         }
+
+        // These change nothing if they only validate.
         Request::CreateTopics(request) => !request.validate_only,
         Request::CreatePartitions(request) => !request.validate_only,
         Request::AlterConfigs(request) => !request.validate_only,
         Request::IncrementalAlterConfigs(request) => !request.validate_only,
         Request::AlterClientQuotas(request) => !request.validate_only,
         Request::UpdateFeatures(request) => !request.validate_only,
+
         Request::DeleteTopics(_)
         | Request::ElectLeaders(_)
         | Request::AlterPartitionReassignments(_)
@@ -441,6 +453,7 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::WriteShareGroupState(_)
         | Request::DeleteShareGroupState(_)
         | Request::WriteTxnMarkers(_) => true,
+
         // No wildcard, so that a new API cannot be left out of the audit log by accident.
         Request::Produce(_)
         | Request::Fetch(_)
@@ -549,6 +562,7 @@ pub(super) fn acl_deletions(
 ) -> impl Iterator<Item = AclDeletion> {
     let results = request.filters.iter().zip(&response.filter_results);
     results.flat_map(|(filter, result)| {
+        // A filter that failed is recorded itself, because it names no ACLs.
         let failed = (result.error_code != NONE).then(|| {
             let filter = AclFilter {
                 resource_type: filter.resource_type_filter,
@@ -564,6 +578,7 @@ pub(super) fn acl_deletions(
                 change: Change::DeleteMatchingAcls(filter),
             }
         });
+
         let deleted = result.matching_acls.iter().map(|acl| {
             let binding = AclBinding {
                 resource_type: acl.resource_type,
@@ -579,6 +594,7 @@ pub(super) fn acl_deletions(
                 change: Change::DeleteAcl(binding),
             }
         });
+
         failed.into_iter().chain(deleted)
     })
 }
