@@ -33,7 +33,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{MetadataImage, MetadataState, Nodes, PartitionState, Topic};
+use tailwater_metadata::{
+    BudgetStatus, MetadataImage, MetadataState, Nodes, PartitionState, Topic,
+};
 use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
@@ -427,6 +429,26 @@ impl Broker {
     /// Returns the approximate memory used by this shard's coordinators, in bytes.
     pub fn coordinator_bytes(&self) -> u64 {
         self.inner.coordinator_memory.bytes()
+    }
+
+    /// Returns how full the budgets of the metadata and of the coordinators are.
+    ///
+    /// # Errors
+    /// Fails if a shard has stopped.
+    pub async fn budget_status(&self) -> Result<BudgetStatus, BrokerError> {
+        let read = async |broker: &Rc<BrokerShard>| broker.coordinator_memory.utilization();
+        let mut fullest = self.inner.coordinator_memory.utilization();
+        for utilization in self.inner.broadcast(read).await {
+            let utilization = utilization.map_err(|_| BrokerError::ShuttingDown)?;
+            if utilization.used > fullest.used {
+                fullest = utilization;
+            }
+        }
+
+        Ok(BudgetStatus {
+            metadata: self.image().budget_utilizations(),
+            coordinator_memory: fullest,
+        })
     }
 
     /// Returns statistics for each partition of this shard.

@@ -5,10 +5,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
+use bytesize::ByteSize;
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{ConfigResource, Listed, block_on};
-use tailwater_metadata::{Budget, OwnedItem, OwnedItems};
+use tailwater_metadata::{
+    Budget, BudgetStatus, BudgetUtilization, OwnedItem, OwnedItems, Utilization,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
@@ -42,7 +45,17 @@ const COUNT: Column = Column(
 );
 const BYTES: Column = Column("bytes", "size of the names and values, or estimated memory");
 
-const TOTALS: [Column; 4] = [Column("user", "user name"), BUDGET, COUNT, BYTES];
+const TOTALS: [Column; 6] = [
+    Column("user", "user name"),
+    BUDGET,
+    COUNT,
+    BYTES,
+    Column("limit", "size of the budget, for all users together"),
+    Column(
+        "percent_full",
+        "how much of the limit all users together hold; for a limit per shard, on the fullest shard",
+    ),
+];
 const ITEMS: [Column; 4] = [
     Column(
         "name",
@@ -52,6 +65,10 @@ const ITEMS: [Column; 4] = [
     COUNT,
     BYTES,
 ];
+
+/// The names under which the coordinators' state is listed. Both count against the same memory.
+const GROUPS: &str = "groups";
+const TRANSACTIONAL_IDS: &str = "transactional IDs";
 
 /// Something that is charged to a user, in the metadata or in a coordinator.
 struct Charge {
@@ -106,6 +123,63 @@ struct Holding {
     bytes: usize,
 }
 
+/// The size of a budget, and how full it is.
+struct Capacity {
+    /// The limit as text, such as `100000 and 16.0 MiB`.
+    limit: String,
+    percent_full: u64,
+}
+
+impl Capacity {
+    /// Describes a budget of the metadata. It is as full as the fuller one of its limits.
+    fn of_metadata(utilization: BudgetUtilization) -> Self {
+        let BudgetUtilization { count, bytes, .. } = utilization;
+        let count_limit = count.map(|count| count.limit.to_string());
+        let bytes_limit = bytes.map(|bytes| ByteSize(bytes.limit).to_string());
+        let limits = Vec::from_iter(count_limit.into_iter().chain(bytes_limit));
+
+        let percentages = count.into_iter().chain(bytes).map(Utilization::percent);
+        Self {
+            limit: limits.join(" and "),
+            percent_full: percentages.max().unwrap_or(0),
+        }
+    }
+
+    fn of_coordinator(memory: Utilization) -> Self {
+        Self {
+            limit: format!("{} per shard", ByteSize(memory.limit)),
+            percent_full: memory.percent(),
+        }
+    }
+}
+
+/// Returns each budget's capacity by its name, as the broker reports it on which it is fullest.
+fn capacities(client: &mut BlockingClient) -> anyhow::Result<BTreeMap<&'static str, Capacity>> {
+    let mut reported = Vec::new();
+    for &broker in block_on(client.describe_brokers())?.brokers.keys() {
+        let configs = block_on(client.broker_configs(broker, &[BudgetStatus::CONFIG]))?;
+        let json = configs
+            .get(BudgetStatus::CONFIG)
+            .with_context(|| format!("broker {broker} does not report its budgets"))?;
+        let status: BudgetStatus = serde_json::from_str(json)
+            .with_context(|| format!("the budgets of broker {broker} are malformed"))?;
+
+        for utilization in status.metadata {
+            reported.push((
+                utilization.budget.name(),
+                Capacity::of_metadata(utilization),
+            ));
+        }
+        for name in [GROUPS, TRANSACTIONAL_IDS] {
+            reported.push((name, Capacity::of_coordinator(status.coordinator_memory)));
+        }
+    }
+
+    // The map keeps the last entry of each name.
+    reported.sort_by_key(|(_, capacity)| capacity.percent_full);
+    Ok(BTreeMap::from_iter(reported))
+}
+
 /// Returns the items that are charged to `user`, or to any user.
 pub(crate) fn owned_items(
     client: &mut BlockingClient,
@@ -147,13 +221,13 @@ fn charges(client: &mut BlockingClient, user: Option<&str>) -> anyhow::Result<Ve
 
     for group in block_on(client.list_groups_with_holdings())? {
         for holding in group.holdings {
-            charges.push(Charge::of_coordinator("groups", &group.group, holding));
+            charges.push(Charge::of_coordinator(GROUPS, &group.group, holding));
         }
     }
     for listed in block_on(client.list_transactions_with_holdings())? {
         if let Some(holding) = listed.holding {
             charges.push(Charge::of_coordinator(
-                "transactional IDs",
+                TRANSACTIONAL_IDS,
                 &listed.id,
                 holding,
             ));
@@ -174,7 +248,7 @@ fn is_user(principal: &str, user: &str) -> bool {
 }
 
 /// Returns one row of [`TOTALS`] for each budget and user, with a budget's largest holder first.
-fn total_rows(charges: &[Charge]) -> Vec<Row> {
+fn total_rows(charges: &[Charge], capacities: &BTreeMap<&str, Capacity>) -> Vec<Row> {
     let mut holdings = BTreeMap::<(&str, &str), Holding>::new();
     for charge in charges {
         let user = user_name(&charge.principal);
@@ -188,11 +262,14 @@ fn total_rows(charges: &[Charge]) -> Vec<Row> {
         (*budget, std::cmp::Reverse((holding.bytes, holding.count)))
     });
     let rows = holdings.into_iter().map(|((budget, user), holding)| {
+        let capacity = capacities.get(budget);
         vec![
             json!(user),
             json!(budget),
             json!(holding.count),
             json!(holding.bytes),
+            json!(capacity.map(|capacity| &capacity.limit)),
+            json!(capacity.map(|capacity| capacity.percent_full)),
         ]
     });
     rows.collect()
@@ -210,17 +287,17 @@ fn clearable_resource(item: &OwnedItem) -> Option<ConfigResource> {
 
 impl ShowUsage {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        match self.name.as_deref() {
-            Some(user) => self.cluster_args.show(&ITEMS, |client| {
-                Ok(charges(client, Some(user))?
-                    .iter()
-                    .map(Charge::row)
-                    .collect())
-            }),
-            None => self
-                .cluster_args
-                .show(&TOTALS, |client| Ok(total_rows(&charges(client, None)?))),
+        if let Some(user) = &self.name {
+            return self.cluster_args.show(&ITEMS, |client| {
+                let charges = charges(client, Some(user))?;
+                Ok(charges.iter().map(Charge::row).collect())
+            });
         }
+
+        self.cluster_args.show(&TOTALS, |client| {
+            let charges = charges(client, None)?;
+            Ok(total_rows(&charges, &capacities(client)?))
+        })
     }
 }
 

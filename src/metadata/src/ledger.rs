@@ -58,6 +58,16 @@ pub enum Budget {
 }
 
 impl Budget {
+    const ALL: [Self; Self::COUNT] = [
+        Self::Partitions,
+        Self::TopicConfigs,
+        Self::GroupConfigs,
+        Self::Subscriptions,
+        Self::Quotas,
+        Self::RemoteDeletions,
+        Self::Tokens,
+        Self::RequestedTokens,
+    ];
     const COUNT: usize = Self::RequestedTokens as usize + 1;
 
     /// Returns what the budget limits, as a plural noun.
@@ -362,7 +372,71 @@ impl OwnedItems {
     pub const CONFIG: &str = "owners";
 }
 
+/// How much of a limit is in use, by all users and by the cluster together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Utilization {
+    /// The amount in use. It can exceed a limit that has been lowered.
+    pub used: u64,
+    /// The limit, in the same unit.
+    pub limit: u64,
+}
+
+impl Utilization {
+    /// Returns the percentage of the limit that is in use, rounded down.
+    pub fn percent(self) -> u64 {
+        self.used.saturating_mul(100) / self.limit.max(1)
+    }
+}
+
+/// The utilization of one [`Budget`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetUtilization {
+    /// The budget.
+    pub budget: Budget,
+    /// The number of entries, if it is limited.
+    pub count: Option<Utilization>,
+    /// The size of the names and values in bytes, if it is limited.
+    pub bytes: Option<Utilization>,
+}
+
+/// How full the budgets for stored state are on one broker.
+///
+/// DescribeConfigs returns it as JSON for a broker, if [`Self::CONFIG`] is the only key requested.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetStatus {
+    /// The budgets of the metadata, which all brokers have in common.
+    pub metadata: Vec<BudgetUtilization>,
+    /// The coordinators' memory in bytes, on the broker's shard that uses the most.
+    pub coordinator_memory: Utilization,
+}
+
+impl BudgetStatus {
+    /// The read-only broker configuration key under which the status is described.
+    pub const CONFIG: &str = "budgets.status";
+}
+
 impl MetadataImage {
+    /// Returns how full each budget is.
+    pub fn budget_utilizations(&self) -> Vec<BudgetUtilization> {
+        let if_limited = |used: usize, limit: usize| {
+            (limit != limits::UNLIMITED).then_some(Utilization {
+                used: used as u64,
+                limit: limit as u64,
+            })
+        };
+
+        let utilizations = Budget::ALL.map(|budget| {
+            let total = self.ledger.total(budget);
+            let max = budget.limit().max;
+            BudgetUtilization {
+                budget,
+                count: if_limited(total.count, max.count),
+                bytes: if_limited(total.bytes, max.bytes),
+            }
+        });
+        utilizations.to_vec()
+    }
+
     /// Returns the page of owned items that starts at `first`, or the first page.
     pub fn owned_items(&self, first: Option<&Item>) -> OwnedItems {
         let start = first.map_or(Bound::Unbounded, Bound::Included);

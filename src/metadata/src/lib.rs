@@ -90,7 +90,9 @@ pub use controller::{
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use journal_mark::{JournalMark, JournalMarkUpdate};
-pub use ledger::{Budget, Item, OwnedItem, OwnedItems, Requester};
+pub use ledger::{
+    Budget, BudgetStatus, BudgetUtilization, Item, OwnedItem, OwnedItems, Requester, Utilization,
+};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};

@@ -47,7 +47,7 @@ pub(crate) const REMOTE_DELETIONS: Limit = Limit::new(
 );
 
 /// The maximum of a count or a size that the other of the two already bounds.
-const UNLIMITED: usize = usize::MAX;
+pub(crate) const UNLIMITED: usize = usize::MAX;
 
 /// The count and total size of one kind of stored metadata, such as ACLs or delegation tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

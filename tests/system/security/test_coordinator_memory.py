@@ -71,6 +71,10 @@ def rows(cluster, *command):
     return json.loads(output)
 
 
+def bytes_by_holder(holdings):
+    return {(row["user"], row["budget"], row["count"]): row["bytes"] for row in holdings}
+
+
 def attack(cluster):
     """Lets each attacker take all the memory that it can, by one of three means."""
     *of_groups, of_transactions, of_offsets = ATTACKERS
@@ -119,6 +123,8 @@ def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind):
         holdings = rows(cluster, "users", "usage")
         assert next(row["user"] for row in holdings if row["budget"] == "groups") == "m0"
         assert next(row["user"] for row in holdings if row["budget"] == "transactional IDs") == "m2"
+        largest = next(row for row in holdings if row["budget"] == "groups")
+        assert largest["limit"] == "4.0 MiB per shard" and 50 < largest["percent_full"] < 88, largest
         assert "of-admin" in {row["name"] for row in rows(cluster, "users", "usage", "m3")}
         assert "of-admin" not in {row["group"] for row in rows(cluster, "groups", "list", "--owner", "m3")}
 
@@ -129,7 +135,7 @@ def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind):
         if not cluster.running():
             cluster.start()
         assert commit(cluster, NEWCOMER, "newcomer-before") == 0
-        assert rows(cluster, "users", "usage") == holdings
+        assert bytes_by_holder(rows(cluster, "users", "usage")) == bytes_by_holder(holdings)
         check_others_work(cluster, "after")
 
         # The listing finds the groups to delete.

@@ -97,6 +97,9 @@ def test_attackers_block_nobody_else(deploy, kind):
         # The administrator finds the largest holder, and removes what it holds.
         assert list(usage(cluster, "group configs")) == [*ATTACKERS, NEWCOMER]
         assert usage(cluster, "partitions") == {NEWCOMER: 6}
+        largest, *_, partitions = cluster.cli.rows("users", "usage", *cluster.admin_flags)
+        assert largest["limit"] == "100000 and 16.0 MiB" and 60 < largest["percent_full"] < 94, largest
+        assert (partitions["limit"], partitions["percent_full"]) == ("200000", 0), partitions
         topics = cluster.cli.rows("topics", "list", "--owner", NEWCOMER, *cluster.admin_flags)
         assert [row["topic"] for row in topics] == ["m-automatic", "m-created", "m-grown"]
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{Charges, CoordinatorShard, MemoryBudget, Owner};
+use tailwater_metadata::Utilization;
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::Storage;
 
@@ -58,6 +59,14 @@ impl CoordinatorMemory {
     /// Returns the memory that is left until total usage reaches 1/`divisor` of the limit.
     pub(crate) fn room_below(&self, divisor: u64) -> MemoryBudget {
         MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / divisor)
+    }
+
+    /// Returns the usage and the limit in bytes.
+    pub(crate) fn utilization(&self) -> Utilization {
+        Utilization {
+            used: self.bytes.get(),
+            limit: self.bytes_max.get(),
+        }
     }
 
     /// Returns whether the disk is too full to accept writes.

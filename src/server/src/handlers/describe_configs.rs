@@ -16,7 +16,7 @@ use tailwater_metadata::config::{
     OPTIMIZED_CONFIG, ResourceKind,
 };
 use tailwater_metadata::link::STATUS_CONFIG;
-use tailwater_metadata::{Item, MetadataError, OwnedItems, error_code};
+use tailwater_metadata::{BudgetStatus, Item, MetadataError, OwnedItems, error_code};
 use tailwater_security::Operation;
 use tailwater_shards::YieldBudget;
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
@@ -38,6 +38,14 @@ const KEYS_PER_RESOURCE: usize = 8;
 /// is requested alone, so that tools which copy a topic's configs never see it.
 const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
 
+/// The status entries that all shards contribute to. They are kept for the rest of a request, so
+/// that repeating the resource costs no further round trip to the shards.
+#[derive(Default)]
+struct StatusCache {
+    problems: Option<ConfigEntry>,
+    budgets: Option<Result<Vec<ConfigEntry>, BrokerError>>,
+}
+
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -49,7 +57,7 @@ pub(crate) async fn handle(
     let budget = shard.large_responses.budget(context);
     let mut work = YieldBudget::default();
     let mut results = Vec::with_capacity(request.resources.len());
-    let mut cached_problems: Option<ConfigEntry> = None;
+    let mut cache = StatusCache::default();
     for resource in request.resources {
         if budget.is_exceeded() {
             results.push(too_large(resource.resource_type, resource.resource_name));
@@ -61,7 +69,7 @@ pub(crate) async fn handle(
         let denied = authorize_config(&authorizer, required_operation(&query), &query.resource);
         let outcomes = if let Some(error) = denied {
             vec![(query.resource, Err(error))]
-        } else if let Some(entries) = status_entries(shard, &query, &mut cached_problems).await {
+        } else if let Some(entries) = status_entries(shard, &query, &mut cache).await {
             vec![(query.resource, entries)]
         } else if query.resource.kind == ResourceKind::BROKER_LOGGER {
             let entries = broker_loggers::describe(shard, &query);
@@ -89,19 +97,22 @@ pub(crate) async fn handle(
 
 /// Returns the entries for a query that requests one of the status keys, or `None` for any other
 /// query.
-///
-/// `cached_problems` keeps the broker's problems for the rest of the request, so that repeating the
-/// resource costs no further round trip to the shards.
 async fn status_entries(
     shard: &Shard,
     query: &ConfigQuery,
-    cached_problems: &mut Option<ConfigEntry>,
+    cache: &mut StatusCache,
 ) -> Option<Result<Vec<ConfigEntry>, BrokerError>> {
     if requests_only(query, ResourceKind::LINK, STATUS_CONFIG) {
         return Some(Box::pin(link_status(shard, &query.resource.name)).await);
     }
     if requests_only(query, ResourceKind::OWNERS, OwnedItems::CONFIG) {
         return Some(owned_items(shard, &query.resource.name));
+    }
+    if requests_only(query, ResourceKind::Broker, BudgetStatus::CONFIG) {
+        if cache.budgets.is_none() {
+            cache.budgets = Some(Box::pin(budget_status(shard)).await);
+        }
+        return cache.budgets.clone();
     }
 
     let entries = if requests_only(query, ResourceKind::Broker, BalancerStatus::CONFIG) {
@@ -112,10 +123,10 @@ async fn status_entries(
         let is_optimized = !cfg!(debug_assertions);
         vec![read_only(OPTIMIZED_CONFIG, is_optimized.to_string())]
     } else if requests_only(query, ResourceKind::Broker, BrokerProblem::CONFIG) {
-        if cached_problems.is_none() {
-            *cached_problems = Some(Box::pin(broker_problems(shard)).await);
+        if cache.problems.is_none() {
+            cache.problems = Some(Box::pin(broker_problems(shard)).await);
         }
-        Vec::from_iter(cached_problems.clone())
+        Vec::from_iter(cache.problems.clone())
     } else if requests_only(query, ResourceKind::Broker, AdminListener::CONFIG) {
         let admin = shard.process.admin.as_ref();
         Vec::from_iter(admin.map(|listener| read_only(AdminListener::CONFIG, listener.to_string())))
@@ -167,6 +178,13 @@ fn owned_items(shard: &Shard, position: &str) -> Result<Vec<ConfigEntry>, Broker
     let page = shard.broker.image().owned_items(first.as_ref());
     let json = serde_json::to_string(&page).expect("the page is plain data");
     Ok(vec![read_only(OwnedItems::CONFIG, json)])
+}
+
+/// Returns how full the budgets are that users share on this broker.
+async fn budget_status(shard: &Shard) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let status = shard.broker.budget_status().await?;
+    let json = serde_json::to_string(&status).expect("the status is plain data");
+    Ok(vec![read_only(BudgetStatus::CONFIG, json)])
 }
 
 /// Returns the status of the balancer, which moves replicas between brokers automatically. Only the
