@@ -184,6 +184,7 @@ fn warn_about_dead_letter_topic(client: &mut BlockingClient, topic: &str) {
              `{DEAD_LETTER_PREFIX_DEFAULT}`, unless the broker has another \
              {DEAD_LETTER_PREFIX_CONFIG}"
         );
+        return;
     }
 
     let creates_topics = value(&broker, DEAD_LETTER_CREATE_CONFIG).as_deref() == Some("true");

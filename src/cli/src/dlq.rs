@@ -229,6 +229,18 @@ impl Replay {
         self.to.as_deref().or(self.origin())
     }
 
+    /// Explains why the destination `name` was looked up, which the user may not have chosen.
+    fn explain_unusable_destination(&self, name: &str) -> String {
+        if self.origin.is_some() || self.to.is_some() {
+            return "cannot use the destination (see --origin and --to)".to_owned();
+        }
+        format!(
+            "the name {} suggests that its records came from the topic {name}; if they did not, \
+             name their topic with --origin TOPIC",
+            self.topic
+        )
+    }
+
     /// Returns the consumer group that stores the progress of `source`.
     fn group(&self, source: &Source) -> String {
         format!(
@@ -253,7 +265,7 @@ impl Replay {
             let destination = client
                 .topic(name)
                 .await
-                .context("cannot use the destination (see --origin and --to)")?;
+                .with_context(|| self.explain_unusable_destination(name))?;
             if !self.dry_run {
                 // Initializing the producer fences an earlier run and completes that run's
                 // transaction, so the progress must be read only afterwards.

@@ -180,6 +180,14 @@ fn capacities(client: &mut BlockingClient) -> anyhow::Result<BTreeMap<&'static s
     Ok(BTreeMap::from_iter(reported))
 }
 
+/// Says who may list owners, if `error` denies the listing.
+fn explain_denial(error: tailwater_client::Error) -> anyhow::Error {
+    if !error.is_unauthorized() {
+        return error.into();
+    }
+    anyhow::Error::new(error).context("only administrators may list what is charged to users")
+}
+
 /// Returns the items that are charged to `user`, or to any user.
 pub(crate) fn owned_items(
     client: &mut BlockingClient,
@@ -191,7 +199,7 @@ pub(crate) fn owned_items(
     let mut position = None;
     loop {
         let page = block_on(client.owned_items(&serde_json::to_string(&position)?))
-            .context("listing what users hold, which only administrators may do")?;
+            .map_err(explain_denial)?;
         let page: OwnedItems =
             serde_json::from_str(&page).context("the broker's list of owners is malformed")?;
         items.extend(page.items.into_iter().filter(is_selected));
@@ -206,7 +214,7 @@ pub(crate) fn owned_items(
 
 /// Returns the groups that `user` has created. Groups to which it has only added are left out.
 pub(crate) fn owned_groups(client: &mut BlockingClient, user: &str) -> anyhow::Result<Vec<Listed>> {
-    let mut groups = block_on(client.list_groups_with_holdings())?;
+    let mut groups = block_on(client.list_groups_with_holdings()).map_err(explain_denial)?;
     groups.retain(|group| {
         let owner = group.holdings.first();
         owner.is_some_and(|owner| is_user(&owner.principal, user))
@@ -287,15 +295,21 @@ fn clearable_resource(item: &OwnedItem) -> Option<ConfigResource> {
 
 impl ShowUsage {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        if let Some(user) = &self.name {
-            return self.cluster_args.show(&ITEMS, |client| {
-                let charges = charges(client, Some(user))?;
-                Ok(charges.iter().map(Charge::row).collect())
-            });
-        }
+        let user = self.name.as_deref();
+        let columns: &[Column] = if user.is_some() { &ITEMS } else { &TOTALS };
+        self.cluster_args.show(columns, |client| {
+            let charges = charges(client, user)?;
+            if charges.is_empty() {
+                notice!(
+                    "nothing is charged to {}; users are charged only while ACLs are enforced, and \
+                     an administrator's topics and configurations have no owner",
+                    user.unwrap_or("any user")
+                );
+            }
 
-        self.cluster_args.show(&TOTALS, |client| {
-            let charges = charges(client, None)?;
+            if user.is_some() {
+                return Ok(charges.iter().map(Charge::row).collect());
+            }
             Ok(total_rows(&charges, &capacities(client)?))
         })
     }

@@ -65,7 +65,8 @@ pub(crate) struct List {
     /// Omit internal topics, which is the default
     #[arg(long, hide = true, overrides_with = "internal")]
     exclude_internal: bool,
-    /// Only list the topics whose partitions are charged to this user
+    /// Only list the topics whose partitions are charged to this user, which an administrator's
+    /// never are
     #[arg(long, value_name = "USER")]
     owner: Option<String>,
     #[command(flatten)]

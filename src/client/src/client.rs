@@ -19,9 +19,10 @@ use kafka_protocol::messages::{
     BrokerId, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, TopicName,
 };
 use kafka_protocol::protocol::{Request, StrBytes};
-use tailwater_security::Operation;
+use tailwater_security::{Operation, ResourceType};
 
 use crate::cluster::{Cluster, Topic};
+use crate::error::reserved_name_hint;
 use crate::retry::retry;
 use crate::{AclHosts, Address, Config, Connection, Error, ErrorCode, Runtime, TopicPartition};
 
@@ -562,9 +563,11 @@ impl<R: Runtime> Client<R> {
                 // code, but a lookup without auto-creation needs only DESCRIBE.
                 let code = self.topic(name).await.err().and_then(|error| error.code());
                 if code == Some(UNKNOWN_TOPIC_OR_PARTITION) {
-                    let reason =
-                        "the topic does not exist, and creating it requires the CREATE permission";
-                    denied.message = Some(reason.to_owned());
+                    let reserved_hint = reserved_name_hint(ResourceType::Topic, name);
+                    denied.message = Some(format!(
+                        "the topic does not exist, and creating it requires the Create \
+                         permission{reserved_hint}"
+                    ));
                 }
                 Err(Error::Broker(denied))
             }

@@ -195,6 +195,17 @@ impl fmt::Display for ErrorResponse {
     }
 }
 
+/// Returns what to append to the explanation of a denial, which is nothing unless `name` is
+/// reserved.
+pub(crate) fn reserved_name_hint(resource: ResourceType, name: &str) -> &'static str {
+    match ReservedName::parse(resource, name) {
+        Some(_) => {
+            "; the name is reserved for Tailwater's services, so a wildcard ACL may not cover it"
+        }
+        None => "",
+    }
+}
+
 /// Returns Kafka's name for an error code, such as `UNKNOWN_TOPIC_OR_PARTITION`.
 #[must_use]
 pub fn code_name(code: i16) -> String {
@@ -273,10 +284,7 @@ impl Error {
                 (Operation::Describe, _) => ", which Read includes",
                 _ => "",
             };
-            let reserved_hint = match ReservedName::parse(resource, name) {
-                Some(_) => "; the name is reserved, so a wildcard ACL may not cover it",
-                None => "",
-            };
+            let reserved_hint = reserved_name_hint(resource, name);
             response.message = Some(format!(
                 "requires the {needed:?} permission on {kind} {name}{hint}{reserved_hint}"
             ));

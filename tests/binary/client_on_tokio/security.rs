@@ -83,7 +83,7 @@ fn produce_command_names_the_missing_create_permission() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(
-            stderr.contains("requires the CREATE permission"),
+            stderr.contains("requires the Create permission"),
             "{stderr}"
         );
     });

@@ -191,6 +191,11 @@ def test_dead_letters_wait_for_a_topic_with_the_prefix_that_has_opted_in(broker)
     assert take(broker, topic, 1) == ["a"]
 
 
+def test_replay_asks_for_the_origin_if_the_name_implies_a_missing_topic(broker):
+    target = broker.topic(name="dlq.named-after-a-group")
+    broker.cli.run("dlq", "replay", target, status=1, says="name their topic with --origin")
+
+
 def test_a_dead_letter_topic_is_created_only_if_its_owner_may(broker):
     topic = queue(broker, "a")
     target = f"dlq.{topic}"

@@ -109,4 +109,6 @@ def test_attackers_block_nobody_else(deploy, kind):
         assert not configure_groups(cluster.running()[0], logins[ATTACKERS[1]], 1)
 
         properties = cluster.properties(f"{NEWCOMER}:{logins[NEWCOMER].password}")
-        cluster.cli.run("users", "usage", "-F", properties, status=1, says="(?i)authoriz")
+        for listing in (["users", "usage"], ["groups", "list", "--owner", NEWCOMER]):
+            cluster.cli.run(*listing, "-F", properties, status=1, says="only administrators may list")
+        cluster.cli.run("users", "usage", ATTACKERS[0], *cluster.admin_flags, says="nothing is charged to m1")

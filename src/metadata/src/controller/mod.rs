@@ -355,5 +355,8 @@ fn reject_duplicates<K: Clone, T>(
 
 /// Returns the error for a request that creates too many partitions.
 fn too_many_partitions() -> MetadataError {
-    MetadataError::PolicyViolation("Excessively large number of partitions per request.".to_owned())
+    MetadataError::PolicyViolation(format!(
+        "One request can create at most {REQUEST_PARTITIONS_MAX} partitions. Create fewer, and \
+         add the rest afterwards."
+    ))
 }
