@@ -28,9 +28,11 @@ pub(crate) const TOKEN_BYTES_MAX: usize = 16 << 10;
 pub(crate) const ACLS: Limit = Limit::new("ACLs", 500_000, 64 << 20);
 pub(crate) const CREDENTIALS: Limit = Limit::new("SCRAM credentials", 100_000, 16 << 20);
 pub(crate) const QUOTAS: Limit = Limit::new("quota entities", 100_000, 16 << 20);
-pub(crate) const TOKENS: Limit = Limit::new("delegation tokens", 10_000, 32 << 20);
+/// The size is low because any user may create tokens, and DescribeDelegationToken has no pages. All
+/// tokens must fit in the smallest limit on a response, which is 8 MiB.
+pub(crate) const TOKENS: Limit = Limit::new("delegation tokens", 10_000, 4 << 20);
 pub(crate) const REQUESTED_TOKENS: Limit =
-    Limit::new("delegation tokens for other users", 5_000, 16 << 20);
+    Limit::new("delegation tokens for other users", 5_000, 2 << 20);
 /// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to
 /// this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);

@@ -1,4 +1,4 @@
-"""Users cannot keep the memory for requests from others, or exceed the memory for fetch sessions."""
+"""Users cannot keep the memory for requests from others, or exceed that for fetch sessions and responses."""
 
 import contextlib
 import socket
@@ -10,8 +10,8 @@ from system.harness import batches, protocol
 from system.harness.cluster import Standalone
 from system.harness.node import APIS, Login
 
-PRODUCE, FETCH = 0, 1
-FETCH_SESSION_ID_NOT_FOUND = 70
+PRODUCE, FETCH, CREATE_TOKEN, DESCRIBE_TOKENS = 0, 1, 38, 41
+POLICY_VIOLATION, FETCH_SESSION_ID_NOT_FOUND = 44, 70
 
 
 @pytest.fixture(scope="module")
@@ -104,3 +104,15 @@ def test_fetch_sessions_count_all_their_memory(connect):
     forgotten = [{"topic": "idle", "partitions": list(range(1, 3000))}]
     request = fetch("idle", range(3000), session_id=session_id, session_epoch=1, forgotten_topics_data=forgotten)
     assert connection.call(FETCH, 11, request)["error_code"] == FETCH_SESSION_ID_NOT_FOUND
+
+
+def test_tokens_of_others_fit_in_their_renewers_response(connect):
+    names = ["renewer", *(str(number) * 500 for number in range(10, 25))]
+    request = {"renewers": [{"principal_type": "User", "principal_name": name} for name in names]}
+    count = 0
+    for attacker in map(connect, ["m1", "m2", "m3"]):
+        while (code := attacker.call(CREATE_TOKEN, 2, request)["error_code"]) == 0:
+            count += 1
+        assert code == POLICY_VIOLATION
+
+    assert len(connect("renewer").call(DESCRIBE_TOKENS, 2, {"owners": None})["tokens"]) == count
