@@ -79,6 +79,11 @@ impl MemoryBudget {
         }
     }
 
+    /// Counts `bytes` that are charged to another account towards the owner's share.
+    pub fn count_as_owned(&mut self, bytes: u64) {
+        self.usage.owned = self.usage.owned.saturating_add(to_units(bytes));
+    }
+
     /// Reserves memory for a new entry.
     ///
     /// # Errors

@@ -153,6 +153,12 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Returns the owner that pays for what `request` allocates, if `requester` sends it.
     fn payer(&self, request: &Self::Request, requester: Option<Owner>) -> Option<Owner>;
 
+    /// Returns another account whose memory counts towards the share of `payer` while `request` is
+    /// handled, because `payer` may have added that memory.
+    fn shared_account(&self, _request: &Self::Request, _payer: &Owner) -> Option<Arc<str>> {
+        None
+    }
+
     /// Returns whether a request may write records.
     fn may_write(request: &Self::Request) -> bool;
 

@@ -96,6 +96,10 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.groups.ownership.payer(request, requester)
     }
 
+    fn shared_account(&self, request: &Request, payer: &Owner) -> Option<Arc<str>> {
+        self.groups.ownership.shared_account(request, payer)
+    }
+
     /// Applies a record from the log. Unknown record types are skipped, as in Kafka.
     fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError> {
         let replayed = if let Some(producer_id) = transaction {

@@ -20,7 +20,7 @@ use crate::assignment_queue::AssignmentQueue;
 use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::memory::{MemoryUsage, group_bytes};
+use crate::memory::{MemoryUsage, SizeChange, group_bytes};
 use crate::offsets::{
     DeletionScan, OffsetKey, Offsets, Pending, ScanPosition, not_found, offset_tombstone,
 };
@@ -82,8 +82,8 @@ impl Groups {
         self.find(id).map_or(0, Group::bytes) + offsets
     }
 
-    /// Returns by how many bytes each group has grown since the last call.
-    pub(crate) fn take_size_changes(&mut self) -> BTreeMap<Arc<str>, i64> {
+    /// Returns how the size of each group has changed since the last call.
+    pub(crate) fn take_size_changes(&mut self) -> BTreeMap<Arc<str>, SizeChange> {
         let mut changes = BTreeMap::new();
         self.memory.move_changes_to(&mut changes);
         self.offsets.memory.move_changes_to(&mut changes);

@@ -22,11 +22,31 @@ impl From<MemoryLimitExceeded> for GroupError {
     }
 }
 
+/// The bytes that a group has gained and lost. They are kept apart, because what one principal adds
+/// must not cancel what it removes of another principal's entries.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SizeChange {
+    pub(crate) added: u64,
+    pub(crate) freed: u64,
+}
+
+impl SizeChange {
+    /// Returns the size of a group that had `bytes` before this change.
+    pub(crate) fn applied_to(self, bytes: u64) -> u64 {
+        (bytes + self.added).saturating_sub(self.freed)
+    }
+
+    fn include(&mut self, other: SizeChange) {
+        self.added += other.added;
+        self.freed += other.freed;
+    }
+}
+
 /// The estimated memory of one kind of state, with the recent changes of each group's part.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryUsage {
     total: u64,
-    changes: BTreeMap<Arc<str>, i64>,
+    changes: BTreeMap<Arc<str>, SizeChange>,
 }
 
 impl MemoryUsage {
@@ -42,18 +62,21 @@ impl MemoryUsage {
         }
 
         self.total = self.total - before + after;
-        let growth = after.cast_signed() - before.cast_signed();
-        if let Some(change) = self.changes.get_mut(group) {
-            *change += growth;
+        let change = SizeChange {
+            added: after.saturating_sub(before),
+            freed: before.saturating_sub(after),
+        };
+        if let Some(earlier) = self.changes.get_mut(group) {
+            earlier.include(change);
         } else {
-            self.changes.insert(group.into(), growth);
+            self.changes.insert(group.into(), change);
         }
     }
 
-    /// Adds each group's growth since the last call to `changes`.
-    pub(crate) fn move_changes_to(&mut self, changes: &mut BTreeMap<Arc<str>, i64>) {
-        while let Some((group, growth)) = self.changes.pop_first() {
-            *changes.entry(group).or_default() += growth;
+    /// Adds each group's change since the last call to `changes`.
+    pub(crate) fn move_changes_to(&mut self, changes: &mut BTreeMap<Arc<str>, SizeChange>) {
+        while let Some((group, change)) = self.changes.pop_first() {
+            changes.entry(group).or_default().include(change);
         }
     }
 }

@@ -181,10 +181,16 @@ impl Harness {
     pub(crate) fn inputs_for(&mut self, request: &Request) -> StepContext {
         let inputs = self.inputs();
         let payer = self.coordinator.payer(request, self.requester.clone());
+        let mut memory_budget = inputs
+            .memory_budget
+            .for_owner(payer.as_ref(), &self.charges);
+        if let Some(payer) = &payer
+            && let Some(account) = self.coordinator.shared_account(request, payer)
+        {
+            memory_budget.count_as_owned(self.charges.held_by(&account));
+        }
         StepContext {
-            memory_budget: inputs
-                .memory_budget
-                .for_owner(payer.as_ref(), &self.charges),
+            memory_budget,
             payer,
             ..inputs
         }

@@ -51,6 +51,11 @@ impl CoordinatorMemory {
         self.bytes.get()
     }
 
+    /// Returns the bytes that are charged to `principal`.
+    pub(crate) fn held_by(&self, principal: &str) -> u64 {
+        self.by_owner.borrow().held_by(principal)
+    }
+
     /// Returns the memory that is left for `payer`.
     pub(crate) fn room_for(&self, payer: Option<&Owner>) -> MemoryBudget {
         self.room_below(1).for_owner(payer, &self.by_owner.borrow())

@@ -345,7 +345,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         };
         let payer = self.inspect(|machine| machine.payer(&request, requester));
         let step_ok = self.step_paid_by(payer.flatten(), |machine, context| {
-            machine.handle(context, topics, ReplyTo(request_id), request)
+            let mut context = context.clone();
+            if let Some(payer) = &context.payer
+                && let Some(account) = machine.shared_account(&request, payer)
+            {
+                let shared_bytes = self.reservation.memory().held_by(&account);
+                context.memory_budget.count_as_owned(shared_bytes);
+            }
+            machine.handle(&context, topics, ReplyTo(request_id), request)
         });
         std::mem::forget(guard);
         Submitted {

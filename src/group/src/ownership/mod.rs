@@ -1,19 +1,22 @@
 //! Charges the memory of each group, with its members, offsets and share state, to principals.
 //!
 //! A group's *owner* is the principal that created it. Another principal that makes the group
-//! larger becomes a *contributor*, and pays for what it has added. The owner pays for the rest:
+//! larger becomes a *contributor*. Each pays only for what it has added.
 //!
-//! | event | alice (owner) | bob (contributor) |
-//! |---|---|---|
-//! | alice creates a group of 3,000 bytes | 3,000 | |
-//! | bob commits 5,000 bytes of offsets | 3,000 | 5,000 |
-//! | bob deletes 1,000 bytes of them | 3,000 | 4,000 |
-//! | 6,000 bytes expire | 0 | 2,000 |
+//! Members and offsets do not record who added them, and anyone who may use a group can remove
+//! them. So when a group shrinks, *every* principal is released from the freed bytes. The bytes
+//! that are then charged to nobody go to the owner's *shared account*, `SharedGroupsOf:OWNER`:
 //!
-//! So a user can neither spend another user's share nor an administrator's reserve by growing
-//! their groups. Entries have no owners of their own, which is why memory that anyone but a
-//! contributor frees is taken from the owner's part first. For the same reason, a contributor that
-//! removes the owner's members is credited for them.
+//! | event | alice (owner) | bob (contributor) | shared account |
+//! |---|---|---|---|
+//! | alice creates a group of 3,000 bytes | 3,000 | | |
+//! | bob commits 5,000 bytes of offsets | 3,000 | 5,000 | |
+//! | bob removes a member of 1,000 bytes | 2,000 | 4,000 | 1,000 |
+//! | 6,000 bytes expire | 0 | 0 | 1,000 |
+//!
+//! The shared account gains at most what the contributors are released from. A contributor's
+//! growth must fit in its share together with the shared account, so it cannot escape its share by
+//! removing entries. The owner's growth does not depend on the shared account.
 //!
 //! The handlers know nothing of this. They report changes of size to a
 //! [`MemoryUsage`](crate::memory::MemoryUsage), and [`Groups::charge_step`] settles those changes
@@ -30,6 +33,7 @@ use tailwater_coordinator::{Charges, Owner, Record, RecordError};
 use tailwater_fair_share::{FairBudget, Priority, Rejection, Usage};
 
 use crate::groups::Groups;
+use crate::memory::SizeChange;
 use crate::records::{Key, OwnershipValue};
 use crate::reply::Holding;
 use crate::request::Request;
@@ -37,7 +41,7 @@ use crate::snapshot::{SnapshotPosition, SnapshotSection};
 use crate::step::Step;
 
 /// The most named contributors of a group, which bounds its record. What further principals add is
-/// charged to [`Account::other_contributors`].
+/// charged to the shared account.
 const CONTRIBUTORS_MAX: usize = 16;
 
 /// The estimated memory for naming one principal in an account, excluding the name.
@@ -46,91 +50,120 @@ const PRINCIPAL_BYTES: u64 = 160;
 /// The owner and the contributors of one group.
 #[derive(Debug, Clone)]
 struct Account {
-    /// The value of the group's latest ownership record. Its amounts can exceed `group_bytes`,
-    /// because a group can shrink while no record can be written.
+    /// The value of the group's latest ownership record. The sum of its amounts can differ from
+    /// `group_bytes`, because a group can change while no record can be written.
     recorded: OwnershipValue,
     /// The memory of the group and its offsets.
     group_bytes: u64,
+    /// The principal that last made the group larger, or `None` for the owner. It also pays for
+    /// growth without a request, such as the assignment that is computed after its member joined.
+    last_payer: Option<Arc<str>>,
 }
 
 impl Account {
-    /// Returns the contributors, with their amounts reduced to fit in the group's size.
-    fn contributions(&self) -> Vec<Holding> {
-        let mut contributions = self.recorded.contributors.clone();
-        let mut bytes_left = self.group_bytes;
-        for contribution in &mut contributions {
-            contribution.bytes = contribution.bytes.min(bytes_left);
-            bytes_left -= contribution.bytes;
+    /// Returns whether anyone but the owner pays for a part of the group.
+    fn is_shared(&self) -> bool {
+        !self.recorded.holdings.is_empty()
+    }
+
+    /// Returns the name of the owner's shared account. One name for all groups of an owner keeps
+    /// the contributors from gaining a share with each group.
+    fn shared_account(&self) -> Arc<str> {
+        format!("SharedGroupsOf:{}", self.recorded.owner).into()
+    }
+
+    /// Returns what the owner and the contributors pay for the group, the owner first.
+    fn named_holdings(&self) -> Vec<Holding> {
+        let mut named = vec![Holding {
+            principal: self.recorded.owner.clone(),
+            bytes: 0,
+        }];
+        if !self.is_shared() {
+            named[0].bytes = self.group_bytes;
+            return named;
         }
-        contributions
+
+        for holding in &self.recorded.holdings {
+            self.charge(&mut named, &holding.principal, holding.bytes);
+        }
+        let freed_since_record = total(&self.recorded.holdings).saturating_sub(self.group_bytes);
+        release_all(&mut named, freed_since_record);
+        named
+    }
+
+    /// Adds `bytes` to the holding of `principal` in `named`. Does nothing for the shared account
+    /// and for too many contributors, because the shared account pays for the rest anyway.
+    fn charge(&self, named: &mut Vec<Holding>, principal: &Arc<str>, bytes: u64) {
+        let known = named
+            .iter_mut()
+            .find(|holding| holding.principal == *principal);
+        if let Some(known) = known {
+            known.bytes += bytes;
+        } else if named.len() <= CONTRIBUTORS_MAX && *principal != self.shared_account() {
+            named.push(Holding {
+                principal: principal.clone(),
+                bytes,
+            });
+        }
+    }
+
+    /// Completes `named` with the shared account's part of a group of `group_bytes`, if it has one.
+    fn with_shared_account(&self, mut named: Vec<Holding>, group_bytes: u64) -> Vec<Holding> {
+        let bytes = group_bytes.saturating_sub(total(&named));
+        if bytes > 0 {
+            let principal = self.shared_account();
+            named.push(Holding { principal, bytes });
+        }
+        named
     }
 
     /// Returns what each principal pays for the group and for this account, the owner first.
     fn holdings(&self) -> Vec<Holding> {
-        let mut holdings = self.contributions();
-        let contributed: u64 = holdings.iter().map(|holding| holding.bytes).sum();
-        let of_owner = Holding {
-            principal: self.recorded.owner.clone(),
-            bytes: self.group_bytes - contributed,
-        };
-        holdings.insert(0, of_owner);
-
+        let mut holdings = self.with_shared_account(self.named_holdings(), self.group_bytes);
         for holding in &mut holdings {
             holding.bytes += PRINCIPAL_BYTES + holding.principal.len() as u64;
         }
         holdings
     }
 
-    /// Returns whether the account has or can take an entry for `principal`.
-    fn has_room_for(&self, principal: &Arc<str>) -> bool {
-        let contributors = &self.recorded.contributors;
-        contributors.len() < CONTRIBUTORS_MAX
-            || *principal == self.recorded.owner
-            || contributors
-                .iter()
-                .any(|contributor| contributor.principal == *principal)
-    }
+    /// Returns the account after a step of `payer` has changed the group's size.
+    fn after_step(&self, payer: Option<&Arc<str>>, change: SizeChange) -> Account {
+        let owner = &self.recorded.owner;
+        let mut last_payer = self.last_payer.clone();
+        let mut named = self.named_holdings();
+        if change.added > 0 {
+            last_payer = payer.cloned().or(last_payer);
+            let payer = last_payer.as_ref().unwrap_or(owner);
+            self.charge(&mut named, payer, change.added);
+        }
+        release_all(&mut named, change.freed);
 
-    /// Returns the name under which the contributors without an entry pay together, such as
-    /// `OthersInGroupsOf:User:alice`. Their growth is kept apart from the owner's share, and one
-    /// name for all groups of an owner keeps them from gaining a share with each group.
-    fn other_contributors(&self) -> Arc<str> {
-        format!("OthersInGroupsOf:{}", self.recorded.owner).into()
-    }
-
-    /// Returns the account after a step of `payer` has changed the group's size by `growth` bytes.
-    fn after_step(&self, payer: Option<&Arc<str>>, growth: i64) -> Account {
-        let mut contributors = self.contributions();
-        if let Some(payer) = payer
-            && *payer != self.recorded.owner
-            && (self.has_room_for(payer) || *payer == self.other_contributors())
-        {
-            let known = contributors
-                .iter_mut()
-                .find(|contributor| contributor.principal == *payer);
-            match known {
-                Some(known) => known.bytes = known.bytes.saturating_add_signed(growth),
-                None => contributors.push(Holding {
-                    principal: payer.clone(),
-                    bytes: u64::try_from(growth).unwrap_or(0),
-                }),
-            }
+        // The record has no amounts while the owner pays for everything, so it does not change.
+        let group_bytes = change.applied_to(self.group_bytes);
+        let mut holdings = self.with_shared_account(named, group_bytes);
+        if holdings.len() == 1 {
+            holdings.clear();
         }
 
-        let mut account = Account {
+        Account {
             recorded: OwnershipValue {
-                owner: self.recorded.owner.clone(),
-                contributors,
+                owner: owner.clone(),
+                holdings,
             },
-            group_bytes: self.group_bytes.saturating_add_signed(growth),
-        };
-        account.recorded.contributors = account.contributions();
-        account
-            .recorded
-            .contributors
-            .retain(|contributor| contributor.bytes > 0);
-        account
+            group_bytes,
+            last_payer,
+        }
     }
+}
+
+/// Releases each principal in `named` from `freed` bytes, because any of them may have added those
+/// bytes. Removes the contributors that have nothing left. The first holding is the owner's.
+fn release_all(named: &mut Vec<Holding>, freed: u64) {
+    for holding in named.iter_mut() {
+        holding.bytes = holding.bytes.saturating_sub(freed);
+    }
+    let owner = named[0].principal.clone();
+    named.retain(|holding| holding.bytes > 0 || holding.principal == owner);
 }
 
 /// The accounts of a coordinator partition's groups.
@@ -174,25 +207,32 @@ impl Ownership {
 
     /// Returns who pays for the memory that `request` allocates, if `requester` sends it.
     pub(crate) fn payer(&self, request: &Request, requester: Option<Owner>) -> Option<Owner> {
-        let group = request.growing_group();
-        let Some(account) = group.and_then(|group| self.accounts.get(group)) else {
+        if requester.is_some() || !matches!(request, Request::ShareState(_)) {
             return requester;
-        };
-
-        match &requester {
-            Some(sender) if account.has_room_for(&sender.principal) => requester,
-            Some(sender) => Some(Owner {
-                principal: account.other_contributors(),
-                priority: sender.priority,
-            }),
-            // A partition's leader writes the state, but the group's members decide how large the
-            // state is. They must not reach the reserve in this way.
-            None if matches!(request, Request::ShareState(_)) => Some(Owner {
-                principal: account.recorded.owner.clone(),
-                priority: Priority::Normal,
-            }),
-            None => None,
         }
+
+        // A partition's leader writes the state, but the group's members decide how large the state
+        // is. They must not reach the reserve in this way.
+        let account = self.accounts.get(request.growing_group()?)?;
+        let principal = if account.is_shared() {
+            account.shared_account()
+        } else {
+            account.recorded.owner.clone()
+        };
+        Some(Owner {
+            principal,
+            priority: Priority::Normal,
+        })
+    }
+
+    /// Returns the shared account that counts towards the share of `payer`, if `request` can make
+    /// the group of another owner larger.
+    pub(crate) fn shared_account(&self, request: &Request, payer: &Owner) -> Option<Arc<str>> {
+        let account = self.accounts.get(request.growing_group()?)?;
+        if payer.principal == account.recorded.owner {
+            return None;
+        }
+        Some(account.shared_account()).filter(|shared| *shared != payer.principal)
     }
 
     /// Checks that `payer` may create another group, if `groups` of at most `groups_max` exist.
@@ -284,8 +324,8 @@ impl Groups {
         }
 
         let payer = step.inputs.payer.as_ref().map(|payer| &payer.principal);
-        for (id, growth) in self.take_size_changes() {
-            records.extend(self.charge_group(&id, payer, growth));
+        for (id, change) in self.take_size_changes() {
+            records.extend(self.charge_group(&id, payer, change));
         }
 
         // An account must outlast an aborted transaction, as the group may.
@@ -296,13 +336,13 @@ impl Groups {
         }
     }
 
-    /// Updates the account of a group that has grown by `growth` bytes, or has shrunk or been
-    /// deleted. Returns the record to write, if any.
+    /// Updates the account of a group that has changed its size or been deleted. Returns the
+    /// record to write, if any.
     fn charge_group(
         &mut self,
         id: &Arc<str>,
         payer: Option<&Arc<str>>,
-        growth: i64,
+        change: SizeChange,
     ) -> Option<Record> {
         let previous = self.ownership.accounts.get(id);
         if self.find(id).is_none() {
@@ -312,13 +352,14 @@ impl Groups {
         }
 
         let account = match (previous, payer) {
-            (Some(previous), _) => previous.after_step(payer, growth),
-            (None, Some(payer)) if growth > 0 => Account {
+            (Some(previous), _) => previous.after_step(payer, change),
+            (None, Some(payer)) if change.added > change.freed => Account {
                 recorded: OwnershipValue {
                     owner: payer.clone(),
-                    contributors: Vec::new(),
+                    holdings: Vec::new(),
                 },
                 group_bytes: self.bytes_of(id),
+                last_payer: None,
             },
             (None, _) => return None,
         };
@@ -331,11 +372,11 @@ impl Groups {
 
     /// Charges changes that have no payer and can write no record, such as those of a replay.
     pub(crate) fn charge_without_records(&mut self) {
-        for (id, growth) in self.take_size_changes() {
+        for (id, change) in self.take_size_changes() {
             if let Some(previous) = self.ownership.accounts.get(&id) {
                 let account = Account {
-                    recorded: previous.recorded.clone(),
-                    group_bytes: previous.group_bytes.saturating_add_signed(growth),
+                    group_bytes: change.applied_to(previous.group_bytes),
+                    ..previous.clone()
                 };
                 let has_group = self.find(&id).is_some();
                 self.ownership.insert(&id, account, has_group);
@@ -359,6 +400,7 @@ impl Groups {
         let account = Account {
             recorded: OwnershipValue::decode(value)?,
             group_bytes: previous.map_or_else(|| self.bytes_of(id), |known| known.group_bytes),
+            last_payer: None,
         };
         let has_group = self.find(id).is_some();
         self.ownership.insert(id, account, has_group);

@@ -5,7 +5,8 @@ use tailwater_coordinator::{CoordinatorShard, Owner};
 use tailwater_fair_share::Priority;
 
 use super::CONTRIBUTORS_MAX;
-use crate::testing::{Harness, join, simple_commit, to_commit};
+use crate::memory::MEMBER_BYTES;
+use crate::testing::{Harness, join, leave, simple_commit, to_commit};
 use crate::{
     CommitOffsets, CommitTransaction, GroupConfig, GroupError, ListGroups, OffsetToCommit, Reply,
     Request, ShareState, StateOperation, StateRequest, TopicIdPartition,
@@ -142,9 +143,60 @@ fn user_pays_for_what_it_adds_to_a_group_of_another() {
 
         // A contributor is released from what it removes.
         assert!(commit(&mut harness, "g", 0, 0));
-        assert_eq!(harness.charges.held_by(owner), of_owner);
+        assert!(harness.charges.held_by(owner) <= of_owner);
         assert!(harness.charges.held_by("eve") < of_eve - 3_000);
     }
+}
+
+/// The victim keeps restoring one large offset. The attacker keeps shrinking that offset and adding
+/// one of the same size, in one request, so that the group's size does not change in its steps.
+#[test]
+fn removing_entries_of_another_user_does_not_shift_a_charge_to_that_user() {
+    for owner in ["victim", "attacker"] {
+        let mut harness = Harness::without_initial_delay();
+        act_as(&mut harness, owner);
+        assert!(commit(&mut harness, "g", 0, 0));
+        act_as(&mut harness, "victim");
+        assert!(commit(&mut harness, "g", 0, 1_000));
+        let of_victim = harness.charges.held_by("victim");
+
+        for round in 1..=4 {
+            act_as(&mut harness, "attacker");
+            let larger = OffsetToCommit {
+                metadata: Some("m".repeat(1_000 * round).into()),
+                ..to_commit("alpha", 1, 1)
+            };
+            let offsets = vec![to_commit("alpha", 0, 1), larger];
+            let results = harness.commit(simple_commit("g", offsets));
+            assert_eq!(results, [Ok(()), Ok(())]);
+
+            act_as(&mut harness, "victim");
+            assert!(commit(&mut harness, "g", 0, 1_000));
+            assert_eq!(harness.charges.held_by("victim"), of_victim);
+        }
+
+        let charges = harness.charges.clone();
+        let charged: i64 = charges.amounts().map(|(_, bytes)| bytes).sum();
+        assert_eq!(charged.cast_unsigned(), harness.coordinator.bytes());
+        harness.restart(harness.log.len());
+        assert_eq!(harness.charges, charges);
+    }
+}
+
+#[test]
+fn removing_members_of_the_owner_releases_the_owner() {
+    let mut harness = Harness::without_initial_delay();
+    act_as(&mut harness, "alice");
+    let (members, _) = harness.stable("g", 1);
+    let with_member = harness.charges.held_by("alice");
+
+    // Eve's offsets are pending, which needs no membership.
+    act_as(&mut harness, "eve");
+    call_unlogged(&mut harness, Request::Commit(transactional_commit("g", 7)));
+    assert_eq!(harness.charges.held_by("alice"), with_member);
+
+    call_unlogged(&mut harness, Request::Leave(leave("g", &members[0], None)));
+    assert!(harness.charges.held_by("alice") <= with_member - MEMBER_BYTES);
 }
 
 #[test]
@@ -160,7 +212,7 @@ fn contributors_beyond_the_limit_pay_together_and_spare_the_owner() {
     }
     assert_eq!(harness.charges.amounts().count(), 2 + CONTRIBUTORS_MAX);
     assert_eq!(harness.charges.held_by("alice"), owner_bytes);
-    assert!(harness.charges.held_by("OthersInGroupsOf:alice") > 0);
+    assert!(harness.charges.held_by("SharedGroupsOf:alice") > 0);
 }
 
 #[test]
@@ -198,7 +250,7 @@ fn group_without_owner_belongs_to_the_first_user_that_grows_it() {
 }
 
 #[test]
-fn share_state_is_charged_to_the_owner_whoever_writes_it() {
+fn share_state_is_charged_to_the_owner_until_the_group_is_shared() {
     let mut harness = Harness::without_initial_delay();
     act_as(&mut harness, "alice");
     let heartbeat = ShareGroupHeartbeatRequest {
@@ -221,6 +273,18 @@ fn share_state_is_charged_to_the_owner_whoever_writes_it() {
         operation: StateOperation::Write(ShareState::default()),
     });
     assert_eq!(harness.coordinator.payer(&write, None), harness.requester);
+
+    // Once another user has joined, the state may be that user's.
+    act_as(&mut harness, "eve");
+    let heartbeat = ShareGroupHeartbeatRequest {
+        group_id: "queue".into(),
+        member_id: "other".into(),
+        subscribed_topic_names: Some(vec!["alpha".into()]),
+        ..Default::default()
+    };
+    harness.call(Request::ShareHeartbeat(join("", "").identity, heartbeat));
+    let payer = harness.coordinator.payer(&write, None).unwrap();
+    assert_eq!(&*payer.principal, "SharedGroupsOf:alice");
 }
 
 #[test]
