@@ -28,7 +28,8 @@ use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::producer_state::SequenceCheck;
 use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
-    ActiveProducer, Partition, PartitionError, ProducerError, TxnVerification, VerificationGuard,
+    ActiveProducer, Partition, PartitionError, ProducerError, ProducerOwner, TxnVerification,
+    VerificationGuard,
 };
 
 /// How far markers may extend a log beyond `max.partition.bytes` before the unneeded ones are
@@ -42,6 +43,8 @@ pub struct AppendParams {
     pub now_ms: i64,
     /// The broker's `producer.id.expiration.ms`.
     pub producer_expiration_ms: i64,
+    /// The user that sent the batch.
+    pub producer_owner: ProducerOwner,
     /// The coordinator's confirmation, for a transactional batch.
     pub transaction: Option<TxnVerification>,
 }
@@ -76,6 +79,7 @@ impl Partition {
         let AppendParams {
             now_ms,
             producer_expiration_ms,
+            producer_owner,
             transaction,
         } = params;
         // Reject writes to a mirror topic before checking sequences. Its producer state describes
@@ -158,8 +162,13 @@ impl Partition {
             })?;
 
         if header.has_producer_id() {
-            self.producers()
-                .append(header, appended.base_offset, now_ms, producer_expiration_ms);
+            self.producers().append(
+                header,
+                producer_owner,
+                appended.base_offset,
+                now_ms,
+                producer_expiration_ms,
+            );
         }
         Ok(appended)
     }
@@ -189,6 +198,7 @@ impl Partition {
         if header.attributes.is_transactional() {
             self.producers().append(
                 header,
+                ProducerOwner::UNKNOWN,
                 appended.base_offset,
                 now_ms,
                 NO_PRODUCER_EXPIRATION_MS,

@@ -87,7 +87,7 @@ pub use leadership::ReplicationStats;
 pub use log_config::log_config;
 pub use offsets::{OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
-pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
+pub use producer_state::{ActiveProducer, ProducerOwner, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
 pub use remote::{
     FollowerTiering, LeaderTiering, RemoteStats, TieringError, batches_differ, take_over,

@@ -23,7 +23,9 @@ use crate::{BrokerError, Parts};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
-use tailwater_partition::{Acks, AppendParams, AppendedBatch, Partition, PartitionError};
+use tailwater_partition::{
+    Acks, AppendParams, AppendedBatch, Partition, PartitionError, ProducerOwner,
+};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
 
@@ -33,6 +35,7 @@ use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_cloc
 pub(crate) struct ShardAppend {
     pub(super) acks: Acks,
     pub(super) timeout: Duration,
+    producer_owner: ProducerOwner,
     pub(super) parts: Parts<ProducePartition>,
     pub(super) times: ProduceTimes,
     /// Whether the request exceeds the [`DisklessQuota`](super::DisklessQuota). The owning shard
@@ -62,10 +65,11 @@ impl ShardAppend {
             && parts().all(|part| !broker.append_queue.contains(part.tp))
     }
 
-    pub(super) fn new(acks: Acks, timeout: Duration) -> Self {
+    pub(super) fn new(acks: Acks, timeout: Duration, producer_owner: ProducerOwner) -> Self {
         Self {
             acks,
             timeout,
+            producer_owner,
             parts: Parts::new(),
             times: ProduceTimes::default(),
             rejects_diskless: false,
@@ -98,7 +102,11 @@ impl ShardAppend {
 
     /// Moves the partitions at `positions` into a separate `ShardAppend`.
     pub(super) fn split_off(&mut self, positions: &[usize]) -> Box<ShardAppend> {
-        let mut split = Box::new(ShardAppend::new(self.acks, self.timeout));
+        let mut split = Box::new(ShardAppend::new(
+            self.acks,
+            self.timeout,
+            self.producer_owner,
+        ));
         split.rejects_diskless = self.rejects_diskless;
         split.parts.reserve_exact(positions.len());
         for position in positions {
@@ -208,7 +216,14 @@ impl ShardAppend {
                     return Err(PartitionError::NotEnoughReplicas.into());
                 }
 
-                let (appended, produced) = append_batch(broker, &partition, pending, acks, now_ms)?;
+                let (appended, produced) = append_batch(
+                    broker,
+                    &partition,
+                    pending,
+                    acks,
+                    self.producer_owner,
+                    now_ms,
+                )?;
                 start_now |= appended.is_duplicate || partition.write_caching();
 
                 // A duplicate is acknowledged only once the original batch satisfies `acks`.
@@ -253,6 +268,7 @@ fn append_batch(
     partition: &Partition,
     pending: &mut PendingBatch,
     acks: Acks,
+    producer_owner: ProducerOwner,
     now_ms: i64,
 ) -> Result<(AppendedBatch, Produced), Box<ProduceRejection>> {
     // As in Kafka, errors that concern the batch itself come with the log start offset.
@@ -282,6 +298,7 @@ fn append_batch(
     let params = AppendParams {
         now_ms,
         producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,
+        producer_owner,
         transaction: pending.transaction,
     };
     let batch = std::mem::take(&mut validated.batch);

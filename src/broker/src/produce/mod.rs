@@ -40,6 +40,8 @@ pub struct ProduceParams {
     pub transaction: Option<ProducerTransaction>,
     /// The longest wait for the acknowledgement.
     pub timeout: Duration,
+    /// The user that sent the request. A partition evicts the largest holder's producers first.
+    pub producer_owner: ProducerOwner,
 }
 
 impl ProduceParams {
@@ -51,6 +53,7 @@ impl ProduceParams {
             internal_allowed: false,
             transaction: None,
             timeout,
+            producer_owner: ProducerOwner::UNKNOWN,
         }
     }
 
@@ -153,3 +156,4 @@ pub(crate) use append_queue::AppendQueue;
 pub(crate) use diskless_quota::DisklessQuota;
 pub use part::PartitionBatch;
 pub use submit::Produce;
+pub use tailwater_partition::ProducerOwner;

@@ -113,7 +113,7 @@ impl Produce {
         let acks = params.required_acks().unwrap_or(Acks::None);
         Self {
             broker: Rc::clone(broker),
-            all: ShardAppend::new(acks, params.timeout),
+            all: ShardAppend::new(acks, params.timeout, params.producer_owner),
             validator: BatchValidator::new(params, routing, wall_clock_ms()),
             delayed: DelayedProduce::default(),
             pending: Parts::new(),

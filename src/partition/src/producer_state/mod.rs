@@ -12,15 +12,16 @@
 //! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one in the
 //! partition, and a marker ends it. See [`transactions`].
 //!
-//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and the longest
-//! idle producers are evicted at [`PRODUCERS_MAX`], but never one with an open transaction. An
-//! evicted producer is unknown again: its next batch is accepted, but a duplicate of an old one is
-//! not detected. The last [`REJECTED_MAX`] rejected first batches are tracked in memory only,
-//! because a restart closes all connections anyway.
+//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and producers are
+//! evicted at [`PRODUCERS_MAX`]; [`eviction`] decides which. An evicted producer is unknown again:
+//! its next batch is accepted, but a duplicate of an old one is not detected. The last
+//! [`REJECTED_MAX`] rejected first batches are tracked in memory only, because a restart closes all
+//! connections anyway.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
+mod eviction;
 mod replay;
 mod transactions;
 mod undo;
@@ -37,12 +38,12 @@ use tailwater_shards::mutant::{self, Mutant};
 use transactions::{LastMarker, PartitionTransactions};
 use undo::UndoLog;
 
+pub use eviction::ProducerOwner;
 pub use transactions::{ActiveProducer, TxnVerification, VerificationGuard};
 
-/// The most producers that one partition tracks.
+/// The most producers that one partition tracks, besides those with an open transaction.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
-/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once, longest idle
-/// first.
+/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once.
 const EVICTED_PART: usize = 8;
 /// The minimum producer count at which expired producers are swept.
 const SWEEP_MIN: usize = 64;
@@ -74,6 +75,8 @@ struct Producer {
     epoch: i16,
     /// The time of the producer's last append, by the broker's clock.
     last_used_ms: i64,
+    /// The user that sent the producer's last batch to this replica. Not persisted.
+    owner: ProducerOwner,
     /// The last batches, oldest first; at most [`BATCHES_MAX`]. Empty if the last transaction
     /// marker bumped the epoch.
     batches: Vec<Appended>,
@@ -255,17 +258,20 @@ impl ProducerStates {
         false
     }
 
-    /// Records a newly appended batch.
+    /// Records a newly appended batch, which `owner` has sent.
     pub(crate) fn append(
         &mut self,
         header: &BatchHeader,
+        owner: ProducerOwner,
         base_offset: i64,
         now_ms: i64,
         expiration_ms: i64,
     ) {
         self.make_room(header.producer_id, now_ms, expiration_ms);
-        self.rejected
-            .retain(|rejected| rejected.id != header.producer_id);
+        if !self.rejected.is_empty() {
+            self.rejected
+                .retain(|rejected| rejected.id != header.producer_id);
+        }
 
         let appended = Appended {
             base_sequence: header.base_sequence,
@@ -273,7 +279,8 @@ impl ProducerStates {
             base_offset,
             last_offset: base_offset + i64::from(header.last_offset_delta),
         };
-        self.remember(header.producer_id, header.producer_epoch, appended, now_ms);
+        let producer = self.remember(header.producer_id, header.producer_epoch, appended, now_ms);
+        producer.owner = owner;
         if header.attributes.is_transactional() {
             self.open(header.producer_id, base_offset);
         }
@@ -298,8 +305,9 @@ impl ProducerStates {
         self.producers.len()
     }
 
-    /// Adds a batch to its producer's last batches, and drops the oldest at the limit.
-    fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) {
+    /// Adds a batch to its producer's last batches, and drops the oldest at the limit. Returns the
+    /// producer.
+    fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) -> &mut Producer {
         self.save_for_undo(id, appended.last_offset);
         let producer = self.get_or_insert(id, epoch, now_ms);
 
@@ -318,6 +326,7 @@ impl ProducerStates {
         }
         producer.batches.push(appended);
         producer.last_used_ms = now_ms;
+        producer
     }
 
     /// Returns the producer's state, creating it if necessary.
@@ -325,6 +334,7 @@ impl ProducerStates {
         self.producers.entry(id).or_insert_with(|| Producer {
             epoch,
             last_used_ms: now_ms,
+            owner: ProducerOwner::UNKNOWN,
             batches: Vec::new(),
             open_from: None,
             last_marker: LastMarker::default(),
@@ -351,22 +361,21 @@ impl ProducerStates {
             self.transactions.forget(&producer);
         }
 
-        // If that was not enough, evict the longest idle producers that have no open transaction.
+        // Open transactions do not count towards the limit. They cannot be evicted, so one user's
+        // transactions would otherwise leave no room for anyone else.
+        let limit = PRODUCERS_MAX + self.transactions.open.len();
         if self.producers.len() >= PRODUCERS_MAX {
-            let mut oldest: Vec<(i64, i64)> = self
-                .producers
-                .iter()
-                .filter(|(_, producer)| producer.open_from.is_none())
-                .map(|(id, producer)| (producer.last_used_ms, *id))
-                .collect();
-            oldest.sort_unstable();
-            for (_, id) in oldest.into_iter().take(PRODUCERS_MAX / EVICTED_PART) {
+            let kept = PRODUCERS_MAX - PRODUCERS_MAX / EVICTED_PART;
+            for id in eviction::by_priority(&self.producers, now_ms)
+                .into_iter()
+                .skip(kept)
+            {
                 self.forget(id);
             }
         }
 
         // Sweep again when the count has doubled, which keeps the cost per append constant.
-        self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, PRODUCERS_MAX);
+        self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, limit);
     }
 
     /// Encodes the state for a checkpoint. The encoding is deterministic.
@@ -447,7 +456,7 @@ impl ProducerStates {
 
         let open = self.transactions.open.len();
         assert!(
-            self.producers.len() <= PRODUCERS_MAX + open,
+            self.producers.len() <= self.sweep_at.max(PRODUCERS_MAX + open),
             "the number of producers is bounded"
         );
 

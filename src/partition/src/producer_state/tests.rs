@@ -1,4 +1,5 @@
 use super::*;
+use std::ops::Range;
 use tailwater_record::{BatchBuilder, NewRecord, TxnMarker};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::BatchSummary;
@@ -51,11 +52,36 @@ impl Log {
         let header = header(id, epoch, base_sequence, records);
         let sequence = self.check(&header)?;
         if sequence == SequenceCheck::New {
-            self.states.append(&header, self.end, self.now_ms, DAY_MS);
+            self.states.append(
+                &header,
+                ProducerOwner::UNKNOWN,
+                self.end,
+                self.now_ms,
+                DAY_MS,
+            );
             self.end += i64::from(records);
         }
         self.states.check_invariants(self.end);
         Ok(sequence)
+    }
+
+    /// Appends the first batch of each producer in `ids` as `user`, one in each millisecond.
+    fn start_producers(&mut self, user: &str, ids: Range<i64>) {
+        let owner = ProducerOwner::of(user);
+        for id in ids {
+            self.now_ms += 1;
+            self.states
+                .append(&header(id, 0, 0, 1), owner, self.end, self.now_ms, DAY_MS);
+            self.end += 1;
+        }
+    }
+
+    /// Returns whether a retry of the first batch of every producer in `ids` is recognized.
+    fn detects_retries(&mut self, mut ids: Range<i64>) -> bool {
+        ids.all(|id| {
+            let checked = self.check(&header(id, 0, 0, 1));
+            matches!(checked, Ok(SequenceCheck::Duplicate { .. }))
+        })
     }
 }
 
@@ -200,8 +226,13 @@ fn evicts_longest_idle_producers_at_limit() {
     let bound = i64::try_from(PRODUCERS_MAX).unwrap();
     for id in 0..bound {
         log.now_ms = id;
-        log.states
-            .append(&header(id, 0, 0, 1), log.end, log.now_ms, DAY_MS);
+        log.states.append(
+            &header(id, 0, 0, 1),
+            ProducerOwner::UNKNOWN,
+            log.end,
+            log.now_ms,
+            DAY_MS,
+        );
         log.end += 1;
     }
     // Producer 0 appends again, so producer 1 is now the longest idle.
@@ -214,6 +245,45 @@ fn evicts_longest_idle_producers_at_limit() {
     );
     assert!(log.states.producers.contains_key(&0));
     assert!(!log.states.producers.contains_key(&1));
+    log.states.check_invariants(log.end);
+}
+
+#[test]
+fn floods_of_producer_ids_evict_only_the_largest_holders() {
+    let mut log = Log::default();
+    log.start_producers("alice", 0..1_000);
+    log.start_producers("eve", 10_000..20_000);
+    log.start_producers("mallory", 20_000..30_000);
+    log.start_producers("newcomer", 1_000..1_100);
+    log.start_producers("eve", 30_000..40_000);
+
+    assert!(log.detects_retries(0..1_100));
+    assert!(log.states.len() <= PRODUCERS_MAX);
+}
+
+#[test]
+fn idle_producers_are_evicted_before_those_of_the_largest_holder() {
+    let mut log = Log::default();
+    for id in 0..8_000 {
+        log.start_producers(&format!("device-{id}"), id..id + 1);
+    }
+    log.now_ms += eviction::IDLE_MS;
+    log.start_producers("alice", 10_000..15_000);
+    assert!(log.detects_retries(10_000..15_000));
+}
+
+#[test]
+fn open_transactions_do_not_displace_other_producers() {
+    let mut log = Log::default();
+    log.start_producers("alice", 0..10);
+    for id in 10_000..20_000 {
+        log.start_producers("eve", id..id + 1);
+        log.states.open(id, log.end - 1);
+    }
+    log.start_producers("eve", 20_000..30_000);
+
+    assert!(log.detects_retries(0..10));
+    assert!(log.states.len() <= PRODUCERS_MAX + 10_000);
     log.states.check_invariants(log.end);
 }
 
@@ -345,7 +415,7 @@ fn ended_by(marker: &TxnMarker) -> ProducerStates {
     let mut states = ProducerStates::default();
     let mut first = header(1, 0, 0, 1);
     first.attributes = first.attributes.with_transactional(true);
-    states.append(&first, 0, 0, DAY_MS);
+    states.append(&first, ProducerOwner::UNKNOWN, 0, 0, DAY_MS);
     states.end(marker, 1, 0);
     states.invalidate_guards(marker, || 5);
     states
@@ -395,7 +465,7 @@ fn delayed_marker_does_not_end_next_transaction() {
     let mut states = ended_by(&marker(3, 7));
     let mut next = header(1, 0, 1, 1);
     next.attributes = next.attributes.with_transactional(true);
-    states.append(&next, 2, 0, DAY_MS);
+    states.append(&next, ProducerOwner::UNKNOWN, 2, 0, DAY_MS);
     let check = |marker| states.check_marker(&marker, true);
     assert_eq!(check(marker(3, 6)), Ok(Some(1)));
     assert_eq!(check(marker(3, 7)), Ok(Some(1)));

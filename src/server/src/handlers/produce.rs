@@ -69,6 +69,7 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
         transaction,
         internal_allowed: incoming.context.client_id.as_deref() == Some(ADMIN_CLIENT),
         timeout: milliseconds(request.timeout_ms),
+        producer_owner: incoming.context.session.access.producer_owner(),
     }));
     produce.reserve(partition_count(request));
 

@@ -8,10 +8,11 @@
 //! The permissions that an API may check are listed in its row in `api_table`. Checking any other
 //! permission is a bug and panics.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tailwater_broker::produce::ProducerOwner;
 use tailwater_broker::{Broker, Owner};
 use tailwater_fair_share::Priority;
 use tailwater_metadata::{MetadataImage, Requester, TopicTarget};
@@ -35,12 +36,15 @@ pub(crate) const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 pub(crate) struct Access {
     decisions: RefCell<CachingAuthorizer>,
     host: IpAddr,
+    /// The principal in the form that partitions store, computed once.
+    producer_owner: Cell<ProducerOwner>,
 }
 
 impl Access {
     /// Creates the state for `principal` connecting from `host`.
     pub(crate) fn new(principal: Principal, host: IpAddr) -> Self {
         Self {
+            producer_owner: Cell::new(ProducerOwner::of(principal.full())),
             decisions: RefCell::new(CachingAuthorizer::new(principal, host)),
             host,
         }
@@ -83,7 +87,13 @@ impl Access {
 
     /// Sets the principal after a successful authentication.
     pub(crate) fn set_principal(&self, principal: Principal) {
+        self.producer_owner.set(ProducerOwner::of(principal.full()));
         self.decisions.borrow_mut().set_principal(principal);
+    }
+
+    /// Returns the owner of the idempotent producers that use this connection.
+    pub(crate) fn producer_owner(&self) -> ProducerOwner {
+        self.producer_owner.get()
     }
 
     /// Returns the client's address.
