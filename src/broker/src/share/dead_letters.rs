@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_codec::kafka::flexible::RecordSlices;
+use tailwater_fair_share::Priority;
 use tailwater_group::DeadLetter;
 use tailwater_metadata::config::{
     DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_CREATE_CONFIG, DEAD_LETTER_ENABLE_CONFIG,
@@ -46,7 +47,7 @@ use super::peer::{self, PeerCall};
 use super::{ShareError, ShareKey, group_value};
 use crate::broker::BrokerShard;
 use crate::fetch::read_as_leader;
-use crate::{Broker, BrokerError};
+use crate::{Broker, BrokerError, Owner};
 
 /// The most records in one append. After the topic has refused a batch, the next append has only
 /// one record.
@@ -67,6 +68,39 @@ pub fn encode_owner(principal: &Principal, host: IpAddr) -> String {
     serde_json::json!([principal.full(), principal.groups, host]).to_string()
 }
 
+/// Returns an authorizer for the requester that [`encode_owner`] has stored for `group`, if any.
+fn decode_owner(image: &MetadataImage, group: &str) -> Option<CachingAuthorizer> {
+    let stored: String = group_value(image, group, DEAD_LETTER_OWNER_CONFIG);
+    let (name, groups, host): (String, _, IpAddr) = serde_json::from_str(&stored).ok()?;
+    let mut principal = Principal::parse(&name)?;
+    principal.groups = groups;
+    Some(CachingAuthorizer::new(principal, host))
+}
+
+/// Returns who pays for a share partition that is opened only to write its dead letters: the owner
+/// of the group's dead-letter topic. Returns `None` if ACLs are not enforced, or if the group no
+/// longer has such a topic, in which case the records are archived at once.
+pub(super) fn payer(image: &MetadataImage, group: &str) -> Option<Owner> {
+    let rules = image.settings().access.as_deref()?;
+    let mut authorizer = decode_owner(image, group)?;
+    let is_administrator = authorizer.is_allowed(
+        image.access_version(),
+        (rules, &image.security().acls),
+        Operation::Alter,
+        ResourceType::Cluster,
+        CLUSTER_NAME,
+    );
+    let priority = if is_administrator {
+        Priority::Reserved
+    } else {
+        Priority::Normal
+    };
+    Some(Owner {
+        principal: Arc::clone(authorizer.principal().full()),
+        priority,
+    })
+}
+
 /// Returns whether the dead-letter topic `name` is missing, and the broker creates such topics.
 fn will_create(image: &MetadataImage, name: &str) -> bool {
     image.topic(name).is_none() && image.settings().value(DEAD_LETTER_CREATE_CONFIG) == Some("true")
@@ -85,14 +119,8 @@ fn check_owner(
         return Ok(Requester::Administrator);
     };
 
-    // Rebuild the owner from what `encode_owner` stored.
-    let stored: String = group_value(image, group, DEAD_LETTER_OWNER_CONFIG);
-    let (name, groups, host): (String, _, IpAddr) =
-        serde_json::from_str(&stored).map_err(|_| BrokerError::TopicDenied)?;
-    let mut principal = Principal::parse(&name).ok_or(BrokerError::TopicDenied)?;
-    principal.groups = groups;
-
-    let mut authorizer = CachingAuthorizer::new(principal, host);
+    let mut authorizer = decode_owner(image, group).ok_or(BrokerError::TopicDenied)?;
+    let name = Arc::clone(authorizer.principal().full());
     let mut may = |operation, resource_type, resource| {
         authorizer.is_allowed(
             image.access_version(),
@@ -121,7 +149,7 @@ fn check_owner(
     if may(Operation::Alter, ResourceType::Cluster, CLUSTER_NAME) {
         return Ok(Requester::Administrator);
     }
-    Ok(Requester::User(name.into()))
+    Ok(Requester::User(name))
 }
 
 /// Returns the error for the owner of a dead-letter topic that may not perform `action`.

@@ -131,6 +131,7 @@ impl SharePartition {
         memory
             .check_room(PARTITION_BYTES)
             .map_err(|error| BrokerError::MemoryFull(error.to_string()))?;
+        memory.set(PARTITION_BYTES);
 
         let share = Rc::new(Self {
             key: key.clone(),
@@ -416,7 +417,7 @@ impl SharePartition {
             if let Err(error) = result {
                 self.handle_failure(error);
                 sleep(RETRY_PAUSE).await;
-                if self.load_error.borrow().is_some() {
+                if self.load_error.borrow().is_some() && !self.holders.borrow().is_empty() {
                     // The coordinator has no state to load, so retry only when a fetch asks again.
                     self.changed.notified().await;
                 }

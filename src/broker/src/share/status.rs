@@ -20,7 +20,7 @@ use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::peer::{self, PeerCall, PeerResult};
-use super::{ShareError, ShareKey};
+use super::{ShareError, ShareKey, dead_letters};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
@@ -38,9 +38,9 @@ pub(super) fn of_leader(
     kind: i8,
 ) -> Result<PeerResult, ShareError> {
     if kind == peer::RESUME {
-        // Opening the share partition loads its state and writes its dead letters. No client is
-        // behind this, so the memory has no owner.
-        super::partition::SharePartition::open(broker, key, None)?;
+        // Opening the share partition loads its state and writes its dead letters.
+        let payer = dead_letters::payer(&broker.image(), &key.group);
+        super::partition::SharePartition::open(broker, key, payer.as_ref())?;
     } else if kind == peer::REFRESH
         && let Some(share) = broker.shares.find(key)
     {
