@@ -46,7 +46,7 @@ pub use broker::{
     recovery_topics,
 };
 pub use cluster::BrokerHealth;
-pub use control_plane::ControlPlane;
+pub use control_plane::{BudgetWarning, ControlPlane};
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, PeerCallError, code_of};
 pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};

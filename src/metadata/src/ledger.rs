@@ -84,13 +84,13 @@ impl Budget {
         added: Usage,
         priority: Priority,
     ) -> Result<(), BudgetError> {
-        let check = |unit, amount: fn(Usage) -> usize| {
+        for unit in [BudgetUnit::Count, BudgetUnit::Bytes] {
             let usage = fair_share::Usage {
-                limit: amount(self.limit().max),
-                total: amount(total),
-                owned: amount(owned),
+                limit: unit.of(self.limit().max),
+                total: unit.of(total),
+                owned: unit.of(owned),
             };
-            let added = amount(added);
+            let added = unit.of(added);
             usage
                 .check(added, priority)
                 .map_err(|rejection| BudgetError {
@@ -98,11 +98,9 @@ impl Budget {
                     unit,
                     added,
                     rejection,
-                })
-        };
-
-        check("", |usage| usage.count)?;
-        check("bytes of ", |usage| usage.bytes)
+                })?;
+        }
+        Ok(())
     }
 
     fn limit(self) -> Limit {
@@ -125,7 +123,12 @@ impl Budget {
                 "Ask for fewer, or delete unused topics. An administrator can list them with \
                  `tailwater users usage`."
             }
-            Self::TopicConfigs | Self::GroupConfigs | Self::Subscriptions | Self::Quotas => {
+            Self::Subscriptions => {
+                "Remove unused ones, or match clients by a name or a prefix (`shop-.*`): any other \
+                 pattern counts as 8 KiB. An administrator can list them with `tailwater users \
+                 usage`."
+            }
+            Self::TopicConfigs | Self::GroupConfigs | Self::Quotas => {
                 "Remove unused ones. An administrator can list them with `tailwater users usage`."
             }
             Self::RemoteDeletions => {
@@ -134,6 +137,32 @@ impl Budget {
             Self::Tokens | Self::RequestedTokens => {
                 "Expire unused ones. `tailwater tokens list` shows their owners."
             }
+        }
+    }
+}
+
+/// One of the two measures that a [`Budget`] limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BudgetUnit {
+    /// The number of entries.
+    Count,
+    /// The size of their names and values.
+    Bytes,
+}
+
+impl BudgetUnit {
+    fn of(self, usage: Usage) -> usize {
+        match self {
+            Self::Count => usage.count,
+            Self::Bytes => usage.bytes,
+        }
+    }
+
+    /// Returns what precedes a budget's name in a message.
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Count => "",
+            Self::Bytes => "bytes of ",
         }
     }
 }
@@ -225,16 +254,45 @@ impl Item {
 /// A request that does not fit in a budget, or in its user's share.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "Cannot add more {unit}{name} ({added} requested), because {rejection}. {remedy}",
+    "Cannot add more {prefix}{name} ({added} requested), because {rejection}. {remedy}",
+    prefix = .unit.prefix(),
     name = .budget.name(),
     remedy = .budget.remedy()
 )]
 pub(crate) struct BudgetError {
     budget: Budget,
-    /// What precedes the budget's name in the message: nothing for a count, or `bytes of `.
-    unit: &'static str,
+    unit: BudgetUnit,
     added: usize,
     rejection: Rejection,
+}
+
+/// The facts of a request that a budget has rejected, for the broker's log.
+#[derive(Clone, Debug)]
+pub struct BudgetRejection {
+    /// The budget that had no room.
+    pub budget: Budget,
+    /// The measure that had no room, which is the unit of `usage`.
+    pub unit: BudgetUnit,
+    /// The requester, or `None` for an administrator or the cluster.
+    pub principal: Option<Arc<str>>,
+    /// The state of the budget before the request.
+    pub usage: fair_share::Usage,
+}
+
+impl BudgetRejection {
+    pub(crate) fn new(error: &BudgetError, requester: &Requester) -> Self {
+        let (Rejection::Full(usage) | Rejection::ShareExceeded(usage)) = error.rejection;
+        let principal = match requester {
+            Requester::Administrator => None,
+            Requester::User(user) => Some(Arc::clone(user)),
+        };
+        Self {
+            budget: error.budget,
+            unit: error.unit,
+            principal,
+            usage,
+        }
+    }
 }
 
 impl From<BudgetError> for MetadataError {
@@ -464,6 +522,18 @@ impl MetadataImage {
             });
         }
         page
+    }
+
+    /// Returns the owner that holds the most of `budget`, if any. This visits all of its owners.
+    pub fn largest_owner(&self, budget: Budget, unit: BudgetUnit) -> Option<Arc<str>> {
+        let first: (Budget, Arc<str>) = (budget, "".into());
+        let ((_, owner), _) = self
+            .ledger
+            .held
+            .range(first..)
+            .take_while(|((held_budget, _), _)| *held_budget == budget)
+            .max_by_key(|(_, usage)| unit.of(**usage))?;
+        Some(Arc::clone(owner))
     }
 
     /// Returns what an item counts against its budget, which is nothing if it does not exist.

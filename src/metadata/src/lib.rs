@@ -91,7 +91,8 @@ pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use journal_mark::{JournalMark, JournalMarkUpdate};
 pub use ledger::{
-    Budget, BudgetStatus, BudgetUtilization, Item, OwnedItem, OwnedItems, Requester, Utilization,
+    Budget, BudgetRejection, BudgetStatus, BudgetUnit, BudgetUtilization, Item, OwnedItem,
+    OwnedItems, Requester, Utilization,
 };
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};

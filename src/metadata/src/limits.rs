@@ -14,7 +14,7 @@ use std::ops::{Add, Sub};
 
 use tailwater_security::{Acl, Credential, Entity, EntityName, Token};
 
-use crate::config::{ConfigResource, Overrides};
+use crate::config::{ConfigResource, Overrides, ResourceKind, client_match};
 use crate::security::Quotas;
 use crate::{REMOTE_DELETIONS_MAX, SecurityError};
 
@@ -37,8 +37,13 @@ pub(crate) const REQUESTED_TOKENS: Limit =
 /// this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
 pub(crate) const GROUP_CONFIGS: Limit = Limit::new("group configs", 100_000, 16 << 20);
-/// The count is low because each new client is matched against every subscription.
-pub(crate) const SUBSCRIPTIONS: Limit = Limit::new("client metrics subscriptions", 32, UNLIMITED);
+/// The limit on subscriptions, which bounds the work of each telemetry request. The size leaves
+/// room for fewer than 192 regular expressions; see [`client_match`].
+pub(crate) const SUBSCRIPTIONS: Limit = Limit::new(
+    "client metrics subscriptions",
+    1_024,
+    192 * client_match::REGEX_BYTES,
+);
 pub(crate) const TOPIC_CONFIGS: Limit = Limit::new("topic configs", UNLIMITED, 64 << 20);
 /// The limit on the partitions of all topics, each of which permanently uses memory.
 pub(crate) const PARTITIONS: Limit = Limit::new("partitions", 200_000, UNLIMITED);
@@ -207,7 +212,14 @@ pub(crate) fn resource_usage(resource: &ConfigResource, values: &Overrides) -> U
     if values.is_empty() {
         return Usage::NONE;
     }
-    Usage::entry(resource.name.len() + config_usage(values).bytes)
+
+    let mut bytes = resource.name.len() + config_usage(values).bytes;
+    if resource.kind == ResourceKind::CLIENT_METRICS
+        && let Some(conditions) = values.get("match")
+    {
+        bytes += client_match::count_regexes(conditions) * client_match::REGEX_BYTES;
+    }
+    Usage::entry(bytes)
 }
 
 pub(crate) fn partition_usage(partitions: i32) -> Usage {

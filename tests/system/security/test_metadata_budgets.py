@@ -1,6 +1,7 @@
 """Several users fill the budget for group configs. A newcomer and the administrator still work, also after a restart."""
 
 import itertools
+import re
 
 import pytest
 
@@ -86,6 +87,10 @@ def test_attackers_block_nobody_else(deploy, kind):
                 pass
         create_topics(cluster, logins[NEWCOMER])
         check_only_attackers_are_rejected(cluster, logins, "before")
+
+        # The controller has logged the rejections, with the largest holder.
+        logs = "".join(node.log.read_text() for node in cluster.running())
+        assert re.search("metadata limit reached.*group configs.*largest_owner=.?User:m1", logs)
 
         for node in cluster.running():
             node.kill()

@@ -23,7 +23,7 @@ use tailwater_shards::sync::Semaphore;
 use crate::broker::BrokerShard;
 use crate::remote::read_only;
 use crate::replica_manager::LogDrops;
-use crate::{BrokerError, ControlPlane};
+use crate::{BrokerError, BudgetWarning, ControlPlane};
 
 /// The most items (topics, configuration entries, ACLs) in a request that is processed directly on
 /// shard 0. Larger requests go to a worker thread, because they could delay shard 0's other work.
@@ -38,6 +38,7 @@ pub(crate) struct LocalControlPlane {
     controller: Rc<RefCell<Controller>>,
     /// Has one permit, so that changes run one at a time.
     turn: Semaphore,
+    budget_warning: BudgetWarning,
 }
 
 impl LocalControlPlane {
@@ -51,6 +52,7 @@ impl LocalControlPlane {
             broker: Rc::downgrade(broker),
             controller: Rc::clone(&controller),
             turn: Semaphore::new(1),
+            budget_warning: BudgetWarning::default(),
         }));
         let snapshot = move || controller.borrow().state().snapshot();
         broker.storage.set_metadata_snapshot(Rc::new(snapshot));
@@ -95,6 +97,7 @@ impl LocalControlPlane {
         } else {
             decide(&mut self.controller.borrow_mut())
         };
+        self.budget_warning.log_for(&self.controller.borrow());
 
         // Make the records durable.
         // There must be no await between changing the state and these appends, so that a checkpoint

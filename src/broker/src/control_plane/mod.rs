@@ -6,6 +6,7 @@
 //! standalone broker uses `local`, and a cluster node uses the implementation in the `cluster`
 //! crate.
 
+mod budget_warning;
 mod local;
 
 use std::any::Any;
@@ -24,6 +25,7 @@ use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 
+pub use budget_warning::BudgetWarning;
 pub(crate) use local::LocalControlPlane;
 
 /// The source of a broker's metadata: a cluster node's part in the metadata quorum, or a standalone

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_broker::BudgetWarning;
 use tailwater_metadata::balancer::{BalancerStatus, LoadReport, Observation};
 use tailwater_metadata::{
     BrokerRegistration, Controller, ControllerConfig, ControllerRequest, ControllerResponse,
@@ -65,6 +66,7 @@ pub(super) struct ActiveController {
     is_deposed: Cell<bool>,
     /// Signalled when `committed_version` or `is_deposed` changes.
     progress: Notify,
+    budget_warning: BudgetWarning,
     pub(super) balancer_status: RefCell<Arc<BalancerStatus>>,
 }
 
@@ -101,6 +103,7 @@ impl ActiveController {
             committed_version,
             is_deposed: Cell::new(false),
             progress: Notify::new(),
+            budget_warning: BudgetWarning::default(),
             balancer_status: RefCell::default(),
         };
         this.enqueue(&defaults);
@@ -174,6 +177,7 @@ impl ActiveController {
             _ => Some("the broker requested it"),
         };
         log_broker_changes(&decision.records, reason);
+        self.budget_warning.log_for(&self.controller.borrow());
         self.enqueue(&decision.records);
         Versioned {
             response: decision.response,

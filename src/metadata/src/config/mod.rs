@@ -11,6 +11,7 @@ mod balancer;
 mod broker_keys;
 mod broker_problem;
 mod broker_settings;
+pub(crate) mod client_match;
 mod controller_keys;
 mod describe;
 mod double;
@@ -36,6 +37,7 @@ pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides}
 pub use balancer::{BalancerConfig, BalancerMode, LEADER_RACK_CONFIG};
 pub use broker_problem::BrokerProblem;
 pub use broker_settings::{BrokerScope, BrokerSettings, DocumentedKey};
+pub use client_match::PlainPattern;
 pub use describe::{Listing, broker_entries, topic_entries};
 pub(crate) use link_keys::link_default;
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};

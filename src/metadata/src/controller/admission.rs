@@ -11,7 +11,7 @@ use super::{Controller, TOPIC_PARTITIONS_MAX};
 use crate::config::Overrides;
 use crate::ledger::{BudgetError, Item, token_holders};
 use crate::limits::{Usage, config_usage, token_usage};
-use crate::{MetadataError, MetadataRecord, Requester};
+use crate::{BudgetRejection, MetadataError, MetadataRecord, Requester};
 
 /// The record that makes the requester the owner of an admitted item, unless the owner stays the
 /// same. It must be written after the record that changes the item.
@@ -20,9 +20,32 @@ use crate::{MetadataError, MetadataRecord, Requester};
 pub(super) struct OwnerChange(Option<MetadataRecord>);
 
 impl Controller {
-    /// Decides whether `requester` may change the size of an item to `size`. An item may always
-    /// shrink.
+    /// Returns the latest request that a budget has rejected since the last call, for the caller to
+    /// log.
+    pub fn take_rejection(&self) -> Option<BudgetRejection> {
+        self.rejection.take()
+    }
+
+    /// Keeps a rejection for [`Self::take_rejection`].
+    pub(super) fn record_rejection(&self, error: &BudgetError, requester: &Requester) {
+        self.rejection
+            .replace(Some(BudgetRejection::new(error, requester)));
+    }
+
+    /// Decides whether `requester` may change the size of an item to `size`, and records a
+    /// rejection. An item may always shrink.
     pub(super) fn admit(
+        &self,
+        item: Item,
+        size: Usage,
+        requester: &Requester,
+    ) -> Result<OwnerChange, BudgetError> {
+        self.check_item(item, size, requester)
+            .inspect_err(|error| self.record_rejection(error, requester))
+    }
+
+    /// Decides like [`Self::admit`], for a caller that may go on without the item.
+    pub(super) fn check_item(
         &self,
         item: Item,
         size: Usage,

@@ -261,6 +261,56 @@ fn attackers_leave_room_for_subscriptions() {
 }
 
 #[test]
+fn many_attackers_leave_room_for_a_subscription_and_store_few_regular_expressions() {
+    let mut world = World::new();
+    let mut subscribe = |user: &str, conditions| {
+        let name = world.name(0);
+        let values = [("metrics", "*"), ("match", conditions)];
+        world.configure(user, ResourceKind::CLIENT_METRICS, &name, &values)
+    };
+
+    let mut regexes = 0;
+    for number in 0..64 {
+        let user = format!("attacker-{number}");
+        while subscribe(&user, "client_id=a|b").is_ok() {
+            regexes += 1;
+        }
+        while subscribe(&user, "client_id=a").is_ok() {}
+    }
+    subscribe("newcomer", "client_id=shop-.*").unwrap();
+
+    subscribe(ADMIN, "client_id=a|b").unwrap();
+    while subscribe(ADMIN, "client_id=a|b").is_ok() {
+        regexes += 1;
+    }
+    assert!(regexes < 192, "{regexes}");
+}
+
+#[test]
+fn rejection_is_reported_once_with_the_largest_owner() {
+    let mut world = World::new();
+    let subscribe = |world: &mut World, user: &str| {
+        let name = world.name(0);
+        let values = [("metrics", "*")];
+        world.configure(user, ResourceKind::CLIENT_METRICS, &name, &values)
+    };
+    subscribe(&mut world, "b").unwrap();
+    assert!(world.controller.take_rejection().is_none());
+    for user in ["a", "b"] {
+        while subscribe(&mut world, user).is_ok() {}
+    }
+
+    let rejection = world.controller.take_rejection().unwrap();
+    assert_eq!(rejection.budget, Budget::Subscriptions);
+    assert_eq!(rejection.principal.as_deref(), Some("User:b"));
+    assert_eq!(rejection.usage.limit, 1_024);
+    let image = world.controller.state().image();
+    let largest = image.largest_owner(rejection.budget, rejection.unit);
+    assert_eq!(largest.as_deref(), Some("User:a"));
+    assert!(world.controller.take_rejection().is_none());
+}
+
+#[test]
 fn attackers_leave_room_for_quotas() {
     let add: Add = |world, user, size| {
         let entity = Entity {

@@ -30,11 +30,12 @@ mod tiering;
 use super::record::MetadataRecord;
 use super::state::MetadataState;
 use crate::nodes::Nodes;
-use crate::{ControllerRequest, ControllerResponse, MetadataError};
+use crate::{BudgetRejection, ControllerRequest, ControllerResponse, MetadataError};
 pub use cluster::ControllerConfig;
 pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use mirrors::{SourceEpoch, SourceTopic};
 pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use tailwater_mutant::{self as mutant, Mutant};
 pub use tiering::REMOTE_DELETIONS_MAX;
@@ -81,6 +82,8 @@ pub struct Controller {
     /// The state that only a cluster's controller has, such as broker sessions. `None` on a
     /// standalone broker.
     control: Option<Box<cluster::ClusterControl>>,
+    /// The latest rejection by a budget, until [`Self::take_rejection`] returns it.
+    rejection: RefCell<Option<BudgetRejection>>,
 }
 
 impl Controller {
@@ -94,6 +97,7 @@ impl Controller {
             generation,
             nodes,
             control: None,
+            rejection: RefCell::default(),
         }
     }
 

@@ -402,7 +402,8 @@ impl Controller {
         // Expired tokens stay stored until the periodic sweep, but must not keep a new one out.
         if self.admit_token(&token, &requester).is_err() {
             self.remove_expired_tokens(token.issued_ms, records);
-            self.admit_token(&token, &requester)?;
+            self.admit_token(&token, &requester)
+                .inspect_err(|error| self.record_rejection(error, &requester))?;
         }
 
         self.write(

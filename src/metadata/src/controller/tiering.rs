@@ -113,7 +113,7 @@ impl Controller {
             config.remote_storage_enable || config.remote_delete_on_disable || config.compact;
 
         let id = topic.id;
-        match self.admit(Item::RemoteDeletion(id), Usage::entry(0), requester) {
+        match self.check_item(Item::RemoteDeletion(id), Usage::entry(0), requester) {
             Ok(owner) => {
                 let is_pending = true;
                 self.write(
@@ -122,7 +122,10 @@ impl Controller {
                 );
                 self.write_owner(owner, records);
             }
-            Err(error) if needs_entry => return Err(error.into()),
+            Err(error) if needs_entry => {
+                self.record_rejection(&error, requester);
+                return Err(error.into());
+            }
             Err(_) => {}
         }
         Ok(())

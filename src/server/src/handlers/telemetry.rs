@@ -14,11 +14,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tailwater_metadata::MetadataImage;
-use tailwater_metadata::config::{CLIENT_SELECTORS, ConfigResource, Overrides, ResourceKind};
+use tailwater_metadata::config::{
+    CLIENT_SELECTORS, ConfigResource, Overrides, PlainPattern, ResourceKind,
+};
 use tailwater_metadata::error_code::{
     INVALID_RECORD, INVALID_REQUEST, NONE, THROTTLING_QUOTA_EXCEEDED, UNSUPPORTED_COMPRESSION_TYPE,
 };
-use tailwater_shards::{Instant, now, offload, random_uuid};
+use tailwater_shards::{Instant, now, offload, random_uuid, yield_if_due};
 use tailwater_wire::Response;
 use tailwater_wire::messages::{
     GetTelemetrySubscriptionsRequest, GetTelemetrySubscriptionsResponse, PushTelemetryRequest,
@@ -59,28 +61,30 @@ struct Subscription {
     prefixes: BTreeSet<String>,
 }
 
-/// Returns whether the client meets all of a subscription's `conditions`, which have the form
-/// `SELECTOR=REGEX,SELECTOR=REGEX`.
-async fn is_selected(
-    shard: &Shard,
-    context: &RequestContext,
-    instance: Uuid,
-    conditions: &str,
-) -> bool {
-    // Collect the client's value for each selector, in the order of `CLIENT_SELECTORS`.
+/// Returns the client's value for each selector, in the order of [`CLIENT_SELECTORS`].
+fn selector_values(context: &RequestContext, instance: Uuid) -> [String; CLIENT_SELECTORS.len()] {
     let session = &context.session;
     let [name, version] = session.telemetry.software.borrow().clone();
     let client_id = context.client_id.as_deref().unwrap_or_default();
     let port = session.peer().map_or(0, |peer| peer.port());
-    let values = [
+    [
         kafka_uuid(instance),
         client_id.to_owned(),
         name,
         version,
         session.access.host().to_string(),
         port.to_string(),
-    ];
+    ]
+}
 
+/// Returns whether a client with these [`selector_values`] meets all of a subscription's
+/// `conditions`, which have the form `SELECTOR=REGEX,SELECTOR=REGEX`.
+async fn is_selected(
+    shard: &Shard,
+    context: &RequestContext,
+    values: &[String],
+    conditions: &str,
+) -> bool {
     for condition in conditions.split(',') {
         let Some((selector, pattern)) = condition.split_once('=') else {
             continue;
@@ -89,9 +93,15 @@ async fn is_selected(
         let value = position.and_then(|position| values.get(position));
 
         // An unknown selector or an invalid pattern selects no client.
+        if let Some(plain) = PlainPattern::parse(pattern) {
+            if !value.is_some_and(|value| plain.matches(value)) {
+                return false;
+            }
+            continue;
+        }
         let Ok(mut regex) = shard
             .regex_queue
-            .compile(&session.access.principal(), pattern)
+            .compile(&context.session.access.principal(), pattern)
             .await
         else {
             return false;
@@ -118,11 +128,13 @@ pub(super) fn subscriptions(
 /// intervals.
 async fn subscription(shard: &Shard, context: &RequestContext, instance: Uuid) -> Subscription {
     let image = shard.broker.image();
+    let client = selector_values(context, instance);
     let mut prefixes = BTreeSet::new();
     let mut intervals = Vec::new();
     for (resource, values) in subscriptions(&image) {
+        yield_if_due().await;
         let value = |key| values.get(key).map_or("", String::as_str);
-        if Box::pin(is_selected(shard, context, instance, value("match"))).await {
+        if Box::pin(is_selected(shard, context, &client, value("match"))).await {
             prefixes.extend(value("metrics").split_terminator(',').map(str::to_owned));
             intervals.extend(image.resource_value::<i32>(
                 resource.kind,
