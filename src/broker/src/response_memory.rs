@@ -60,17 +60,13 @@ pub struct MemoryWaiters {
 }
 
 /// The principals whose requests wait for one pool of memory. They let the server tell a user that
-/// delays others from a user that only delays itself. `None` stands for the peers that have not
-/// authenticated.
+/// delays others from a user that only delays itself.
 #[derive(Debug, Default)]
 pub struct WaitingPrincipals {
-    /// The requests in the order of arrival.
-    by_arrival: RefCell<BTreeMap<u64, Wait>>,
+    /// The principal of each request and the start of its wait, in the order of arrival.
+    by_arrival: RefCell<BTreeMap<u64, (Arc<str>, Instant)>>,
     next_id: Cell<u64>,
 }
-
-/// The principal of a waiting request, and the start of its wait.
-type Wait = (Option<Arc<str>>, Instant);
 
 /// A request's entry in [`WaitingPrincipals`], removed on drop.
 #[derive(Debug)]
@@ -88,22 +84,24 @@ impl Drop for WaitingEntry<'_> {
 
 impl WaitingPrincipals {
     /// Records that a request of `principal` starts to wait.
-    pub fn enter(&self, principal: Option<&Arc<str>>) -> WaitingEntry<'_> {
+    pub fn enter(&self, principal: &Arc<str>) -> WaitingEntry<'_> {
         let id = self.next_id.replace(self.next_id.get() + 1);
-        let wait = (principal.cloned(), now());
+        let wait = (Arc::clone(principal), now());
         self.by_arrival.borrow_mut().insert(id, wait);
         WaitingEntry { waiting: self, id }
     }
 
     /// Returns the principal of each request that has waited for at least `least`.
     #[must_use]
-    pub fn delayed_by(&self, least: Duration) -> Vec<Option<Arc<str>>> {
+    pub fn delayed_by(&self, least: Duration) -> Vec<Arc<str>> {
         let at = now();
         let by_arrival = self.by_arrival.borrow();
         let delayed = by_arrival
             .values()
             .take_while(|(_, since)| at - *since >= least);
-        delayed.map(|(principal, _)| principal.clone()).collect()
+        delayed
+            .map(|(principal, _)| Arc::clone(principal))
+            .collect()
     }
 }
 
@@ -247,7 +245,7 @@ impl ResponseMemory {
         let _entry = self
             .principal
             .as_ref()
-            .map(|principal| waiting.enter(Some(principal)));
+            .map(|principal| waiting.enter(principal));
         let permit = self.budget.take(usize::from(lags), bytes).await;
         ResponseReservation { lags, permit }
     }

@@ -54,6 +54,15 @@ pub(crate) const SMALL_FRAMES_DIVISOR: u64 = 16;
 /// a fetch returns immediately with the available data.
 pub(crate) const PARKED_DIVISOR: u64 = 16;
 
+/// A shard's memory for frames above [`SMALL_FRAME_BYTES_MAX`] from clients that have not
+/// authenticated, in bytes. It is separate from the request memory of users. A larger frame takes
+/// all of it.
+pub(crate) const UNAUTHENTICATED_FRAMES_BYTES: u64 = 1 << 20;
+
+/// The most working memory that a large request may need before authentication, as a multiple of
+/// its encoded size. Such a request reserves none. One that needs more closes its connection.
+pub(crate) const UNAUTHENTICATED_WORKING_FACTOR: usize = 2;
+
 /// The time after which a connection is closed if its incomplete frame has received less than
 /// [`SLOW_PROGRESS_BYTES`].
 pub(crate) const FRAME_STALL_MAX: Duration = Duration::from_secs(30);
@@ -241,9 +250,14 @@ pub(crate) const AUTH_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of a SCRAM or PLAIN message, in bytes. Names and nonces are short.
 pub(crate) const SASL_MESSAGE_BYTES_MAX: usize = 4096;
 
-/// The maximum concurrent password or token verifications per shard. Others wait for as long as
-/// their clients stay connected.
-pub(crate) const CONCURRENT_AUTHS_MAX: u64 = 16;
+/// The maximum password or token verifications that a shard has handed to the worker threads, and
+/// separately the maximum steps of TLS handshakes. Others wait for as long as their clients stay
+/// connected.
+pub(crate) const AUTH_JOBS_MAX: u64 = 16;
+
+/// The part of [`AUTH_JOBS_MAX`] that one client address or user may take: enough to keep both
+/// worker threads busy.
+pub(crate) const AUTH_JOBS_PER_OWNER_MAX: u64 = 2;
 
 /// The maximum time that shutdown waits for the last audit log entries before it logs an error.
 pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);

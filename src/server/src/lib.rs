@@ -22,6 +22,7 @@
 //! | `net` | listeners, TLS, connections and their limits |
 //! | `config` | the startup configuration and the advertised addresses |
 //! | `memory` | memory budgets |
+//! | `fair_queue` | queues that serve users and client addresses in turn |
 //! | `observability` | request timings and the admin API's queries |
 //!
 //! Start a server with a [`ServerConfig`]:
@@ -41,6 +42,7 @@ mod broker_directory;
 mod config;
 mod constants;
 mod error;
+mod fair_queue;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -36,6 +36,7 @@ use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
 use crate::net::tls::{HandshakeError, Tls};
 use crate::net::unauthenticated::UnauthenticatedPool;
+use crate::net::user_connections::UserConnections;
 use crate::observability::client_metrics::ClientMetrics;
 use crate::observability::request_errors::RequestErrors;
 use crate::observability::shard_query::ShardQueries;
@@ -185,9 +186,13 @@ impl Shard {
         peers
     }
 
-    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and
-    /// idle connections.
-    pub(crate) fn spawn_background_tasks(&self, shard_queries: ShardQueries) {
+    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled, idle
+    /// and evicted connections.
+    pub(crate) fn spawn_background_tasks(
+        &self,
+        shard_queries: ShardQueries,
+        user_connections: Arc<UserConnections>,
+    ) {
         let shard = tailwater_shards::shard().0;
 
         // Answer the admin API's queries for this shard's connections.
@@ -214,6 +219,10 @@ impl Shard {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
+
+        let registry = Rc::clone(&self.registry);
+        let evicting = user_connections.close_evicted(tailwater_shards::shard(), registry);
+        tailwater_shards::spawn("evicted connections", evicting).detach();
 
         tailwater_shards::spawn("pause detector", Rc::clone(&self.pauses).watch()).detach();
         self.spawn_connection_monitors();
@@ -404,6 +413,7 @@ impl Shard {
         let accepting = async {
             let handshake = pin!(Tls::accept(
                 &stream,
+                address_owner(host_of(control.peer())),
                 config,
                 Rc::clone(&self.security.handshakes)
             ));
@@ -435,6 +445,12 @@ impl Shard {
 /// Returns the peer's IP address, or 0.0.0.0 if the address is unknown.
 fn host_of(peer: Option<SocketAddr>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip())
+}
+
+/// Returns the name under which the clients at `address` share queues and memory while they have no
+/// principal.
+pub(crate) fn address_owner(address: IpAddr) -> Arc<str> {
+    scheduling_key(address).to_string().into()
 }
 
 /// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64

@@ -28,6 +28,7 @@ use crate::config::ServerConfig;
 use crate::config::advertised_brokers::Identity;
 use crate::constants::MESH_CAPACITY;
 use crate::error::StartError;
+use crate::net::user_connections::UserConnections;
 use crate::observability::metrics_collector::MetricsQueries;
 use crate::observability::shard_query::ShardQueries;
 use crate::security::{AuditSink, ListenerSecurity};
@@ -67,6 +68,8 @@ pub struct ServerContext {
     pub(super) listener_securities: Vec<Arc<ListenerSecurity>>,
     /// The token buckets of client quotas.
     pub(super) buckets: Arc<Buckets>,
+    /// The number of connections that each user holds.
+    pub(super) user_connections: Arc<UserConnections>,
     /// The audit log's destination, if configured.
     pub(super) audit: Option<Arc<AuditSink>>,
     /// The state of the links, which mirror topics from other Kafka clusters.
@@ -124,6 +127,7 @@ impl ServerContext {
         let context = Self {
             links: Links::new(config.link_secrets.clone(), shards, fetched_bytes),
             buckets: Arc::default(),
+            user_connections: Arc::new(UserConnections::new(shards, config.limits.connections_max)),
             audit: audit.map(Arc::new),
             config,
             settings: Arc::new(settings),

@@ -125,6 +125,7 @@ impl ShardMain {
             acceptor: Acceptor::new(ConnectionQuotas::new(
                 context.shards,
                 &context.config.limits,
+                Arc::clone(&context.user_connections),
             )),
             running: RefCell::new(None),
         });
@@ -535,7 +536,10 @@ impl ShardMain {
             self.context.audit.clone(),
         );
         let shard = Shard::new(broker, first, security, config, limits);
-        shard.spawn_background_tasks(self.context.shard_queries.clone());
+        shard.spawn_background_tasks(
+            self.context.shard_queries.clone(),
+            Arc::clone(&self.context.user_connections),
+        );
 
         let servers = |endpoint: ShardListener| Servers {
             direct: Rc::new(shard.at(endpoint.clone()).direct()),

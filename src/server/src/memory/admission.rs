@@ -22,18 +22,19 @@
 //! the broker's limits on such messages.
 
 use tailwater_broker::response_memory::ResponseReservation;
-use tailwater_shards::sync::Permit;
 use tailwater_shards::{Counter, count};
 
+use crate::fair_queue::FairPermit;
 use crate::memory::request_memory::{Charge, RequestMemory};
 
-/// The resources held by one request, released on drop. The default holds nothing.
+/// The resources held by one request, released on drop. The default holds nothing. The permits are
+/// boxed, because every request has an `Admission` and few have a permit.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     frame: Option<Charge>,
-    lagging_permit: Option<Permit>,
+    lagging_permit: Option<Box<FairPermit>>,
     working: Option<Charge>,
-    build_permit: Option<Permit>,
+    build_permit: Option<Box<FairPermit>>,
     response: Option<ResponseReservation>,
 }
 
@@ -78,8 +79,8 @@ impl Admission {
 
     /// Records the permit for a large request from a lagging client (one that is slow to read its
     /// responses).
-    pub(crate) fn take_lagging_permit(&mut self, permit: Permit) {
-        self.lagging_permit = Some(permit);
+    pub(crate) fn take_lagging_permit(&mut self, permit: FairPermit) {
+        self.lagging_permit = Some(Box::new(permit));
     }
 
     /// Records the working memory that was reserved for a large request.
@@ -93,12 +94,12 @@ impl Admission {
     }
 
     /// Records the permit to build a large response.
-    pub(crate) fn take_build_permit(&mut self, build_permit: Permit) {
+    pub(crate) fn take_build_permit(&mut self, build_permit: FairPermit) {
         assert!(
             self.build_permit.is_none() && self.response.is_none(),
             "resources must be acquired in order"
         );
-        self.build_permit = Some(build_permit);
+        self.build_permit = Some(Box::new(build_permit));
     }
 
     /// Releases the frame and the permits once the response is encoded, and keeps the response's
@@ -120,11 +121,12 @@ impl Admission {
 mod tests {
     use std::rc::Rc;
 
+    use futures_util::FutureExt;
     use tailwater_broker::response_memory::ResponseMemory;
     use tailwater_shards::sim::Simulation;
-    use tailwater_shards::sync::Semaphore;
 
     use super::*;
+    use crate::fair_queue::FairSemaphore;
 
     #[test]
     fn dropped_request_releases_all_resources() {
@@ -132,17 +134,18 @@ mod tests {
             const ALL: u64 = 8 << 20;
             let requests = RequestMemory::new(ALL);
             let replies = ResponseMemory::new(ALL);
-            let permits = Semaphore::new(1);
+            let permits = FairSemaphore::new(1, 1);
+            let owner = "alice".into();
             let taken = || {
                 (
                     ALL - requests.available(),
-                    1 - permits.available(),
+                    u8::from(permits.acquire(&owner).now_or_never().is_none()),
                     replies.held(),
                 )
             };
             for has_response in [false, true] {
                 let mut admission = Admission::new(requests.charge(100, &Rc::default()).await);
-                admission.take_build_permit(permits.acquire(1).await);
+                admission.take_build_permit(permits.acquire(&owner).await);
                 assert_eq!(taken(), (100, 1, 0));
                 if has_response {
                     admission.responded(Some(replies.reserve(5000, false).await));

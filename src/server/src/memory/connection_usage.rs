@@ -139,6 +139,8 @@ pub(crate) fn to_units(bytes: u64) -> usize {
 pub(crate) struct ConnectionUsage {
     /// The client's principal once it has authenticated, with the priority that it had then.
     owner: OnceCell<Owner>,
+    /// The name of the client's address, if the client has to authenticate.
+    address: OnceCell<Arc<str>>,
     /// The counts to which an ordinary user's parked requests are added.
     parked_bytes: OnceCell<ParkedBytes>,
     /// The bytes of request memory held, indexed by [`Pool`].
@@ -163,6 +165,23 @@ impl ConnectionUsage {
         if self.owner.set(owner).is_ok() && priority == Priority::Normal {
             self.parked_bytes.get_or_init(|| Rc::clone(parked_bytes));
         }
+    }
+
+    /// Charges the connection's memory to `address` until the connection has an owner.
+    pub(crate) fn require_authentication(&self, address: Arc<str>) {
+        self.address.get_or_init(|| address);
+    }
+
+    /// Returns whether the client has to authenticate and has not done so yet.
+    #[inline]
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        self.owner.get().is_none() && self.address.get().is_some()
+    }
+
+    /// Returns the name to which the connection's memory is charged: its principal, or its address
+    /// until it has authenticated.
+    pub(crate) fn holder(&self) -> Option<&Arc<str>> {
+        self.principal().or_else(|| self.address.get())
     }
 
     /// Returns the connection's owner, or `None` until the client has authenticated.

@@ -2,7 +2,7 @@
 //! while it reads a *frame* (the length-prefixed bytes of one request), and holds that memory until
 //! the response is ready.
 //!
-//! The budget has four [`Pool`]s: for small frames, large frames, working memory (large requests in
+//! Users have four [`Pool`]s: for small frames, large frames, working memory (large requests in
 //! decoded form), and *parked* requests (long polls, which may wait for a minute). To *charge*
 //! memory is to reserve it. Code that keeps a request's bytes keeps the [`Charge`], which releases
 //! the memory on drop.
@@ -19,6 +19,11 @@
 //! Users share the pool for parked requests by the rule of [`tailwater_fair_share`], because a
 //! client decides how long its requests stay there. In the other pools, the slow client evictor
 //! closes connections of the largest holder when it delays another user.
+//!
+//! A client that has not authenticated takes nothing from those pools. Its large frames, such as a
+//! long bearer token, wait for a small fifth pool. Its small frames are not counted, so that an
+//! ordinary login never waits for memory. A connection holds at most two of them, one running and
+//! one read ahead, and the number of unauthenticated connections is limited.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -31,7 +36,7 @@ use tailwater_shards::{Counter, count};
 
 use crate::constants::{
     PARKED_DIVISOR, PEER_CONNECTIONS_MAX, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR,
-    WORKING_BYTES_LIMIT, WORKING_BYTES_PER_PARTITION,
+    UNAUTHENTICATED_FRAMES_BYTES, WORKING_BYTES_LIMIT, WORKING_BYTES_PER_PARTITION,
 };
 use crate::memory::connection_usage::{ConnectionUsage, ParkedBytes, to_units};
 
@@ -48,10 +53,12 @@ pub(crate) enum Pool {
     /// Working memory of large requests: their decoded form and the lists that their handlers work
     /// on.
     Working,
+    /// Frames above the small-frame limit from clients that have not authenticated.
+    Unauthenticated,
 }
 
 /// The number of pools.
-pub(crate) const POOLS: usize = 4;
+pub(crate) const POOLS: usize = 5;
 
 impl Pool {
     /// Returns the pool that a frame of this size waits for.
@@ -68,8 +75,10 @@ impl Pool {
 #[derive(Clone)]
 pub(crate) struct RequestMemory {
     budget: Budget,
+    /// The source of the empty permits for frames that are not counted.
+    uncounted: Semaphore,
     parked_bytes: ParkedBytes,
-    /// The principals that wait for each pool.
+    /// The principals, or the addresses of unauthenticated clients, that wait for each pool.
     waiting: Rc<[WaitingPrincipals; POOLS]>,
 }
 
@@ -97,6 +106,7 @@ impl RequestMemory {
             Semaphore::smallest_first(large),
             Semaphore::new(parked),
             Semaphore::smallest_first(working_bytes),
+            Semaphore::smallest_first(UNAUTHENTICATED_FRAMES_BYTES),
         ];
         Self::of_pools(pools)
     }
@@ -113,6 +123,7 @@ impl RequestMemory {
             Semaphore::smallest_first(bytes / 2),
             Semaphore::new(bytes / 2),
             Semaphore::smallest_first(working_bytes),
+            Semaphore::smallest_first(UNAUTHENTICATED_FRAMES_BYTES),
         ];
         Self::of_pools(pools)
     }
@@ -122,6 +133,7 @@ impl RequestMemory {
         let parked_bytes_max = to_units(budget.total(Pool::Parked as usize));
         Self {
             budget,
+            uncounted: Semaphore::new(0),
             parked_bytes: Rc::new(RefCell::new(FairBudget::new(parked_bytes_max))),
             waiting: Rc::default(),
         }
@@ -134,11 +146,31 @@ impl RequestMemory {
 
     /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
     pub(crate) fn try_charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Option<Charge> {
+        if usage.is_unauthenticated() {
+            return self.try_charge_unauthenticated(bytes, usage);
+        }
+
         // A small frame falls back to the pool for large frames.
         [Pool::of(bytes), Pool::Large].into_iter().find_map(|pool| {
             let permit = self.budget.try_take(pool as usize, bytes as u64)?;
             Some(Charge::new(pool, permit, usage))
         })
+    }
+
+    /// Like [`Self::try_charge`], for a client that has not authenticated.
+    #[cold]
+    fn try_charge_unauthenticated(
+        &self,
+        bytes: usize,
+        usage: &Rc<ConnectionUsage>,
+    ) -> Option<Charge> {
+        let pool = Pool::Unauthenticated;
+        let permit = if bytes <= SMALL_FRAME_BYTES_MAX {
+            self.uncounted.try_acquire(0)?
+        } else {
+            self.budget.try_take(pool as usize, bytes as u64)?
+        };
+        Some(Charge::new(pool, permit, usage))
     }
 
     /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold
@@ -148,17 +180,19 @@ impl RequestMemory {
             return charge;
         }
 
-        self.wait_for(Pool::of(bytes), bytes as u64, usage).await
+        let pool = if usage.is_unauthenticated() {
+            Pool::Unauthenticated
+        } else {
+            Pool::of(bytes)
+        };
+        self.wait_for(pool, bytes as u64, usage).await
     }
 
     /// Queues for `bytes` of a pool that does not have them now.
     async fn wait_for(&self, pool: Pool, bytes: u64, usage: &Rc<ConnectionUsage>) -> Charge {
         count(Counter::BackpressureRequestMemory);
-
-        // A newcomer needs small frames to authenticate, so the evictor must know of that wait too.
-        let principal = usage.principal();
-        let may_evict = principal.is_some() || pool == Pool::Small;
-        let _entry = may_evict.then(|| self.waiting_principals(pool).enter(principal));
+        let waiting = self.waiting_principals(pool);
+        let _entry = usage.holder().map(|holder| waiting.enter(holder));
         let permit = self.budget.take(pool as usize, bytes).await;
         Charge::new(pool, permit, usage)
     }
@@ -194,11 +228,17 @@ impl RequestMemory {
 
     /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::can_read_ahead`] returned
     /// `true`. Never waits, because holders of such memory could otherwise deadlock.
+    ///
+    /// Returns `None` for a client that has not authenticated, whose read-ahead is not counted.
     pub(crate) fn try_charge_ahead(
         &self,
         bytes: usize,
         usage: &Rc<ConnectionUsage>,
     ) -> Option<Charge> {
+        if usage.is_unauthenticated() {
+            return None;
+        }
+
         let permit = self.budget.try_take(Pool::Large as usize, bytes as u64)?;
         Some(Charge::new(Pool::Large, permit, usage))
     }
@@ -252,9 +292,13 @@ impl RequestMemory {
         &self.waiting[pool as usize]
     }
 
-    /// Returns the free bytes in all pools.
+    /// Returns the free bytes in the pools of users.
     pub(crate) fn available(&self) -> u64 {
-        (0..POOLS).map(|pool| self.budget.free(pool)).sum()
+        let pools = [Pool::Small, Pool::Large, Pool::Parked, Pool::Working];
+        pools
+            .iter()
+            .map(|pool| self.budget.free(*pool as usize))
+            .sum()
     }
 }
 

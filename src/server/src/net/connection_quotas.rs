@@ -7,19 +7,21 @@
 //! permit there decrements the counts, which is why they are atomic.
 //!
 //! Who a client is becomes known only later, on the shard that serves it. That shard then charges
-//! the permit to the client's principal ([`ConnectionPermit::assign`]), by the rule of
-//! [`tailwater_fair_share`]. Until then the connection is in the pool of `unauthenticated`.
+//! the permit to the client's principal ([`ConnectionPermit::assign`]), in
+//! [`UserConnections`]. Until then the connection is in the pool of `unauthenticated`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tailwater_fair_share::{FairBudget, Priority, Rejection};
+use tailwater_broker::Owner;
+use tailwater_fair_share::Rejection;
 use tailwater_security::Bucket;
 use tailwater_shards::{Counter, ShardId, now};
 
+use super::user_connections::UserConnections;
 use crate::config::ConnectionLimits;
 
 /// The number of entries by which the table of addresses may exceed the number of open connections.
@@ -49,19 +51,17 @@ impl ConnectionRejected {
     }
 }
 
-/// The authenticated connections of each principal. Shards take the lock only when a connection
-/// opens or closes.
-type PrincipalConnections = Arc<Mutex<FairBudget<Arc<str>>>>;
-
 /// One connection's entry in the connection counts, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     total: Arc<AtomicUsize>,
     of_shard: Arc<AtomicUsize>,
     of_address: Arc<AtomicUsize>,
-    by_principal: PrincipalConnections,
-    /// The principal that is charged for the connection, once it has authenticated.
-    principal: Option<Arc<str>>,
+    users: Arc<UserConnections>,
+    /// The shard that serves the connection.
+    shard: ShardId,
+    /// The user that is charged for the connection, once it has authenticated.
+    owner: Option<Owner>,
 }
 
 impl ConnectionPermit {
@@ -69,38 +69,28 @@ impl ConnectionPermit {
     /// re-authentication, which cannot change the principal.
     ///
     /// # Errors
-    /// The principal has its share of the connections; the connection must be closed.
-    pub(crate) fn assign(
-        &mut self,
-        principal: &Arc<str>,
-        priority: Priority,
-    ) -> Result<(), ConnectionRejected> {
-        if self.principal.is_none() {
-            self.lock()
-                .try_charge(principal, 1, priority)
+    /// The principal has its share of the connections, and no other user holds more. The connection
+    /// must be closed.
+    pub(crate) fn assign(&mut self, owner: Owner) -> Result<(), ConnectionRejected> {
+        if self.owner.is_none() {
+            self.users
+                .charge(&owner, self.shard)
                 .map_err(ConnectionRejected::PrincipalFull)?;
-            self.principal = Some(Arc::clone(principal));
+            self.owner = Some(owner);
         }
         Ok(())
     }
 
     /// Returns the part of `max.connections` that authenticated connections leave free.
     pub(crate) fn unassigned(&self) -> usize {
-        let by_principal = self.lock();
-        by_principal.limit().saturating_sub(by_principal.total())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FairBudget<Arc<str>>> {
-        self.by_principal
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.users.free()
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        if let Some(principal) = &self.principal {
-            self.lock().release(principal, 1);
+        if let Some(owner) = &self.owner {
+            self.users.release(owner, self.shard);
         }
         self.total.fetch_sub(1, Ordering::Relaxed);
         self.of_shard.fetch_sub(1, Ordering::Relaxed);
@@ -132,19 +122,19 @@ pub(crate) struct ConnectionQuotas {
     total: Arc<AtomicUsize>,
     shards: Vec<Arc<AtomicUsize>>,
     addresses: BTreeMap<IpAddr, AddressState>,
-    by_principal: PrincipalConnections,
+    users: Arc<UserConnections>,
     rate_bucket: Bucket,
 }
 
 impl ConnectionQuotas {
-    pub(crate) fn new(shards: u16, limits: &ConnectionLimits) -> Self {
+    pub(crate) fn new(shards: u16, limits: &ConnectionLimits, users: Arc<UserConnections>) -> Self {
         Self {
             connections_max: limits.connections_max,
             per_address_max: limits.connections_per_ip_max,
             total: Arc::default(),
             shards: (0..shards).map(|_| Arc::default()).collect(),
             addresses: BTreeMap::new(),
-            by_principal: Arc::new(Mutex::new(FairBudget::new(limits.connections_max))),
+            users,
             rate_bucket: Bucket::default(),
         }
     }
@@ -231,8 +221,9 @@ impl ConnectionQuotas {
             total: Arc::clone(&self.total),
             of_shard: Arc::clone(of_shard),
             of_address: Arc::clone(of_address),
-            by_principal: Arc::clone(&self.by_principal),
-            principal: None,
+            users: Arc::clone(&self.users),
+            shard,
+            owner: None,
         })
     }
 
@@ -259,17 +250,18 @@ mod tests {
         IpAddr::from([10, 0, 0, last])
     }
 
-    fn limits(all: usize, per_ip: usize) -> ConnectionLimits {
-        ConnectionLimits {
+    fn quotas(shards: u16, all: usize, per_ip: usize) -> ConnectionQuotas {
+        let limits = ConnectionLimits {
             connections_max: all,
             connections_per_ip_max: per_ip,
             ..ConnectionLimits::default()
-        }
+        };
+        ConnectionQuotas::new(shards, &limits, Arc::new(UserConnections::new(shards, all)))
     }
 
     #[test]
     fn assigns_connection_to_least_loaded_shard() {
-        let mut connection_quotas = ConnectionQuotas::new(3, &limits(100, 100));
+        let mut connection_quotas = quotas(3, 100, 100);
         let mut taken: Vec<_> = (0..6)
             .map(|_| connection_quotas.admit(address(1)).unwrap())
             .collect();
@@ -281,7 +273,7 @@ mod tests {
 
     #[test]
     fn limits_apply_across_all_ports() {
-        let mut connection_quotas = ConnectionQuotas::new(2, &limits(5, 4));
+        let mut connection_quotas = quotas(2, 5, 4);
         let _own: Vec<_> = (0..3)
             .map(|_| connection_quotas.admit_to(ShardId(0), address(1)).unwrap())
             .collect();
@@ -308,7 +300,7 @@ mod tests {
 
     #[test]
     fn permit_is_released_when_connection_closes() {
-        let mut connection_quotas = ConnectionQuotas::new(2, &limits(2, 100));
+        let mut connection_quotas = quotas(2, 2, 100);
         let first = connection_quotas.admit(address(1)).unwrap();
         let _second = connection_quotas.admit(address(2)).unwrap();
         assert_eq!(
@@ -321,7 +313,7 @@ mod tests {
 
     #[test]
     fn enforces_per_ip_limit() {
-        let mut connection_quotas = ConnectionQuotas::new(2, &limits(100, 1));
+        let mut connection_quotas = quotas(2, 100, 1);
         let first = connection_quotas.admit(address(1)).unwrap();
         assert_eq!(
             connection_quotas.admit(address(1)).unwrap_err(),
@@ -334,7 +326,7 @@ mod tests {
 
     #[test]
     fn evicts_addresses_without_connections() {
-        let mut connection_quotas = ConnectionQuotas::new(1, &limits(usize::MAX, 1));
+        let mut connection_quotas = quotas(1, usize::MAX, 1);
         for n in 0..5_000_u32 {
             drop(
                 connection_quotas

@@ -1,5 +1,5 @@
 //! The open connections of one *shard* (server thread). The shard uses this registry to close idle
-//! connections, to make room for other nodes, and to drain at shutdown.
+//! connections, to make room for other users and nodes, and to drain at shutdown.
 //!
 //! The registry holds each connection's [`ConnectionControl`]. It never touches a socket: it sends
 //! a command, and the connection's own task acts on that command and finally removes its entry.
@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_fair_share::Priority;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Counter, count, now, sleep, timeout};
 
@@ -92,6 +93,22 @@ impl ConnectionRegistry {
                     control.send_command(ConnectionCommand::Close);
                 }
             }
+        }
+    }
+
+    /// Closes the connection of the ordinary user `principal` that has been idle for longest, or
+    /// its newest connection if all have requests in flight.
+    pub(crate) fn close_longest_idle_of(&self, principal: &str) {
+        let at = now();
+        let open = self.open.borrow();
+        let candidates = open.values().filter(|control| {
+            let is_of_user = control.usage.owner().is_some_and(|owner| {
+                &*owner.principal == principal && owner.priority == Priority::Normal
+            });
+            is_of_user && control.command() != ConnectionCommand::Close
+        });
+        if let Some(control) = candidates.max_by_key(|control| control.idle_for(at)) {
+            control.send_command(ConnectionCommand::Close);
         }
     }
 

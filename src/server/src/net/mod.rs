@@ -12,3 +12,4 @@ pub(crate) mod preamble;
 pub(crate) mod slow_client_evictor;
 pub(crate) mod tls;
 pub(crate) mod unauthenticated;
+pub(crate) mod user_connections;

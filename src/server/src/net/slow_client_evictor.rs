@@ -13,8 +13,8 @@
 //! 3. If a user has waited for [`FAIR_WAIT_MAX`] and another holds more than twice as much, the
 //!    largest holder's connections are closed if their peers decide how long they keep the memory.
 //!    Otherwise a user could keep a pool for minutes, by transferring just enough not to count as
-//!    stalled, or by queuing a frame behind a long poll. Peers that have not authenticated count as
-//!    one user, and an administrator's connections are exempt.
+//!    stalled, or by queuing a frame behind a long poll. An administrator's connections are exempt.
+//!    In the pool of clients that have not authenticated, each address counts as a user.
 //!
 //! Even without memory pressure, [`close_unfinished`] closes a connection whose incomplete frame
 //! makes no progress ([`FRAME_STALL_MAX`]).
@@ -69,10 +69,11 @@ struct Stalled {
 }
 
 impl Memory {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Frames(Pool::Small),
         Self::Frames(Pool::Large),
         Self::Frames(Pool::Working),
+        Self::Frames(Pool::Unauthenticated),
         Self::Replies { lags: false },
         Self::Replies { lags: true },
     ];
@@ -98,6 +99,8 @@ impl Memory {
     fn is_kept_by_peer(self, control: &ConnectionControl) -> bool {
         let usage = &control.usage;
         match self {
+            // The peer can keep even a complete frame, by making its authentication slow.
+            Self::Frames(Pool::Unauthenticated) => true,
             Self::Frames(_) => {
                 usage.reading.is_blocked() || usage.writing.is_blocked() || control.is_delayed.get()
             }
@@ -220,14 +223,14 @@ impl SlowClientEvictor {
             if control.command() == ConnectionCommand::Close {
                 freed_bytes += held_bytes;
             } else {
-                holdings.charge(&control.usage.principal().cloned(), to_units(held_bytes));
+                holdings.charge(&control.usage.holder().cloned(), to_units(held_bytes));
             }
         });
         let Some(largest) = holdings.largest_owner() else {
             return;
         };
-        let is_much_smaller = |principal: Option<Arc<str>>| {
-            holdings.held_by(&principal) < holdings.held_by(largest) / 2
+        let is_much_smaller = |principal: Arc<str>| {
+            holdings.held_by(&Some(principal)) < holdings.held_by(largest) / 2
         };
         if !delayed.into_iter().any(is_much_smaller) {
             return;
@@ -240,7 +243,7 @@ impl SlowClientEvictor {
                 .owner()
                 .is_some_and(|owner| owner.priority == Priority::Reserved);
             let is_evictable = held_bytes > 0
-                && usage.principal() == largest.as_ref()
+                && usage.holder() == largest.as_ref()
                 && !is_exempt
                 && memory.is_kept_by_peer(control)
                 && control.command() != ConnectionCommand::Close;
@@ -398,12 +401,12 @@ mod tests {
 
     /// Lets three connections of `holder` and one of a small user fill the pool for large frames,
     /// and transfer just enough not to stall, while `waiter` waits. Returns which are closed.
-    fn closed_while_trickling(holder: Option<(&str, Priority)>, waiter: &str) -> [bool; 4] {
+    fn closed_while_trickling(holder: (&str, Priority), waiter: &str) -> [bool; 4] {
         let owner = |(principal, priority): (&str, Priority)| Owner {
             principal: principal.into(),
             priority,
         };
-        let holder = holder.map(owner);
+        let holder = owner(holder);
         let small = owner(("small", Priority::Normal));
         let waiter = owner((waiter, Priority::Normal));
 
@@ -415,12 +418,10 @@ mod tests {
 
             let registered: [_; 4] = std::array::from_fn(|_| registry.register(None));
             let controls = registered.each_ref().map(|registered| registered.control());
-            let owners = [Some(small), holder.clone(), holder.clone(), holder];
+            let owners = [small, holder.clone(), holder.clone(), holder];
             let mut held = Vec::new();
             for (control, owner) in controls.iter().zip(owners) {
-                if let Some(owner) = owner {
-                    memory.assign(&control.usage, owner);
-                }
+                memory.assign(&control.usage, owner);
                 held.push(memory.charge(3 * MIB, &control.usage).await);
                 control.usage.reading.begin();
             }
@@ -441,14 +442,41 @@ mod tests {
 
     #[test]
     fn closes_slow_connections_of_the_largest_holder_only_if_it_delays_another_user() {
-        let eve = Some(("eve", Priority::Normal));
+        let eve = ("eve", Priority::Normal);
         let one_of_the_largest = [false, true, false, false];
         assert_eq!(closed_while_trickling(eve, "alice"), one_of_the_largest);
-        assert_eq!(closed_while_trickling(None, "alice"), one_of_the_largest);
         assert_eq!(closed_while_trickling(eve, "eve"), [false; 4]);
 
-        let administrator = Some(("admin", Priority::Reserved));
+        let administrator = ("admin", Priority::Reserved);
         assert_eq!(closed_while_trickling(administrator, "alice"), [false; 4]);
+    }
+
+    #[test]
+    fn closes_unauthenticated_connection_of_the_largest_holder_when_it_delays_another_address() {
+        Simulation::new(4).run(async {
+            let registry = Rc::<ConnectionRegistry>::default();
+            let memory = RequestMemory::new(16 * MIB as u64);
+            let replies = ResponseMemory::new(0);
+            spawn("watch", pressure(&registry, &memory, &replies).watch()).detach();
+
+            let registered = registry.register(None);
+            let holder = registered.control();
+            holder.usage.require_authentication("10.0.0.1".into());
+            let _frame = memory.charge(MIB, &holder.usage).await;
+
+            for (address, expected) in [
+                ("10.0.0.1", ConnectionCommand::Serve),
+                ("10.0.0.2", ConnectionCommand::Close),
+            ] {
+                let usage = Rc::<ConnectionUsage>::default();
+                usage.require_authentication(address.into());
+                let memory = memory.clone();
+                let wait = async move { drop(memory.charge(MIB / 32, &usage).await) };
+                spawn("wait", wait).detach();
+                sleep(FAIR_WAIT_MAX * 2).await;
+                assert_eq!(holder.command(), expected);
+            }
+        });
     }
 
     #[test]

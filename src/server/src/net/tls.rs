@@ -28,10 +28,10 @@ use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{
     ConnectionState, EncodeError, EncodeTlsData, InsufficientSizeError, UnbufferedStatus,
 };
-use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Stream, spawn_blocking};
+use tailwater_shards::Stream;
 
 use crate::constants::AUTH_TIMEOUT;
+use crate::fair_queue::AuthQueue;
 
 /// The maximum plaintext size of a TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
@@ -49,8 +49,6 @@ const LARGE_STEP_BYTES: usize = 16 * RECORD_BYTES;
 const LARGE_STEPS_MAX: usize = 64;
 /// Response pieces shorter than this are combined into one record.
 const PIECE_BYTES_MIN: usize = 4 * 1024;
-/// The maximum concurrent handshake computations per shard. Other handshakes wait.
-const HANDSHAKES_MAX: u64 = 16;
 /// The maximum bytes that a client may send during the handshake, including certificates.
 const HANDSHAKE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum bytes per socket read during the handshake.
@@ -80,11 +78,11 @@ pub(crate) enum HandshakeError {
     NoPrincipal,
 }
 
-/// State shared by a shard's TLS connections: handshake permits, buffers, and the number of
+/// State shared by a shard's TLS connections: the handshake queue, buffers, and the number of
 /// connections that have a large encrypted write buffered.
 #[derive(Debug)]
 pub(crate) struct TlsShared {
-    handshake_permits: Semaphore,
+    handshake_queue: AuthQueue,
     /// The buffer for receiving records. Like the next two buffers, it is borrowed for one poll at
     /// a time.
     scratch: RefCell<Vec<u8>>,
@@ -99,7 +97,7 @@ pub(crate) struct TlsShared {
 impl Default for TlsShared {
     fn default() -> Self {
         Self {
-            handshake_permits: Semaphore::new(HANDSHAKES_MAX),
+            handshake_queue: AuthQueue::new(),
             scratch: RefCell::default(),
             gathered: RefCell::default(),
             ciphertext: RefCell::default(),
@@ -387,9 +385,11 @@ impl TlsRecords {
 }
 
 impl Tls {
-    /// Performs the server side of the TLS handshake.
+    /// Performs the server side of the TLS handshake. `owner` names the client's address in the
+    /// queue for the worker threads.
     pub(crate) async fn accept(
         stream: &Stream,
+        owner: Arc<str>,
         config: Arc<rustls::ServerConfig>,
         shared: Rc<TlsShared>,
     ) -> Result<Self, HandshakeError> {
@@ -422,19 +422,16 @@ impl Tls {
             }
 
             // Process the bytes on a worker thread. The state moves there and back.
-            let outcome;
-            (records, plaintext, outcome) = {
-                let _permit = shared.handshake_permits.acquire(1).await;
-                spawn_blocking(move || {
-                    let outcome = records.receive(&mut received, &mut plaintext);
-                    if outcome.is_err() {
-                        // Queue the alert that reports the error to the client.
-                        let _sent = records.process(&mut [], &mut plaintext);
-                    }
-                    (records, plaintext, outcome)
-                })
-                .await
+            let process = move || {
+                let outcome = records.receive(&mut received, &mut plaintext);
+                if outcome.is_err() {
+                    // Queue the alert that reports the error to the client.
+                    let _sent = records.process(&mut [], &mut plaintext);
+                }
+                (records, plaintext, outcome)
             };
+            let outcome;
+            (records, plaintext, outcome) = shared.handshake_queue.run(&owner, process).await;
 
             // Send the server's part of the handshake, or the alert, before an error ends the
             // connection.

@@ -18,8 +18,8 @@ use super::connection::{ConnectionCommand, ConnectionControl};
 /// The pools may take one in this many of the free connections.
 const POOL_DIVISOR: usize = 4;
 
-/// The smallest size of a shard's pool, so that clients can authenticate concurrently when almost
-/// no connections are free.
+/// The smallest size of a shard's pool, so that clients can authenticate concurrently when few
+/// connections are free. It gives way if the pools would take more than half of those connections.
 const POOL_SIZE_MIN: usize = 4;
 
 /// The largest size of a shard's pool, which bounds the buffers of unauthenticated peers.
@@ -58,8 +58,10 @@ impl UnauthenticatedPool {
         control: &Rc<ConnectionControl>,
         free_connections: usize,
     ) -> PoolEntry {
-        let size = free_connections / POOL_DIVISOR / usize::from(shard_count());
-        if self.len.get() >= size.clamp(POOL_SIZE_MIN, POOL_SIZE_MAX) {
+        let free_per_shard = free_connections / usize::from(shard_count());
+        let size_min = (free_per_shard / 2).clamp(1, POOL_SIZE_MIN);
+        let size = (free_per_shard / POOL_DIVISOR).clamp(size_min, POOL_SIZE_MAX);
+        while self.len.get() >= size {
             self.evict();
         }
 

@@ -8,7 +8,7 @@
 //! There are four queues. Responses from the shard's own metadata image are separate from the
 //! others, so that they never wait for a disk or another shard. Each kind has one queue for slow
 //! readers (clients that *lag*) and one for all other clients, so that a client that reads never
-//! waits behind a client that does not.
+//! waits behind a client that does not. Each queue serves its users in turn.
 //!
 //! Three limits apply, and a handler cannot bypass them:
 //! - The part of a response that mirrors its request is covered by the request's *working memory*,
@@ -23,7 +23,6 @@ use std::cell::Cell;
 
 use tailwater_broker::ResponseBudget;
 use tailwater_broker::response_memory::ResponseMemory;
-use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
 use tailwater_wire::{MeasuredResponse, Response};
 
@@ -31,6 +30,7 @@ use crate::constants::{
     INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
     RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
 };
+use crate::fair_queue::{FairPermit, FairSemaphore};
 use crate::net::connection::Reply;
 use crate::request::RequestContext;
 use crate::request::api_table::{Api, ResponseClass};
@@ -44,7 +44,7 @@ pub(crate) struct LargeResponses {
     others: Queue,
     /// Admits one large request at a time from lagging clients (slow readers), so that they cannot
     /// fill the queue for working memory.
-    lagging_requests: Semaphore,
+    lagging_requests: FairSemaphore,
     memory: ResponseMemory,
     /// The size of a [`ResponseBudget`], in bytes.
     build_bytes_max: usize,
@@ -57,15 +57,15 @@ pub(crate) struct LargeResponses {
 /// The build permits for one kind of response: one for clients that read promptly, and one for slow
 /// readers.
 struct Queue {
-    prompt: Semaphore,
-    lagging: Semaphore,
+    prompt: FairSemaphore,
+    lagging: FairSemaphore,
 }
 
 impl Queue {
     fn new() -> Self {
         Self {
-            prompt: Semaphore::new(1),
-            lagging: Semaphore::new(1),
+            prompt: FairSemaphore::new(1, 1),
+            lagging: FairSemaphore::new(1, 1),
         }
     }
 }
@@ -75,7 +75,7 @@ impl LargeResponses {
         Self {
             from_image: Queue::new(),
             others: Queue::new(),
-            lagging_requests: Semaphore::new(1),
+            lagging_requests: FairSemaphore::new(1, 1),
             memory,
             build_bytes_max: usize::try_from(build_bytes).unwrap_or(usize::MAX),
             bytes_last: Cell::new(REPLY_UNCHARGED_BYTES as u64),
@@ -97,10 +97,7 @@ impl LargeResponses {
             return;
         }
 
-        // Count this request as a future waiter for the slow readers' pool (`true`) while it is
-        // queued.
-        let _queued = self.memory.queue(self.bytes_last.get(), true);
-        let permit = self.lagging_requests.acquire(1).await;
+        let permit = self.wait_in(&self.lagging_requests, context, true).await;
         context.admission.borrow_mut().take_lagging_permit(permit);
     }
 
@@ -122,11 +119,26 @@ impl LargeResponses {
         };
 
         let queue = if lags { &queue.lagging } else { &queue.prompt };
-
-        // Count this request as a future waiter for response memory while it is queued.
-        let _queued = self.memory.queue(self.bytes_last.get(), lags);
-        let permit = queue.acquire(1).await;
+        let permit = self.wait_in(queue, context, lags).await;
         context.admission.borrow_mut().take_build_permit(permit);
+    }
+
+    /// Waits for the permit of `queue`. Meanwhile, the request and its user count as waiting for
+    /// the response memory that `lags` selects. The holder of the permit may be waiting for memory
+    /// that its own user holds, and must not shield that user from eviction.
+    async fn wait_in(
+        &self,
+        queue: &FairSemaphore,
+        context: &RequestContext,
+        lags: bool,
+    ) -> FairPermit {
+        let session = &context.session;
+        let _queued = self.memory.queue(self.bytes_last.get(), lags);
+        let waiting = self.memory.waiting_principals(lags);
+        let principal = session.control.usage.principal();
+        let _entry = principal.map(|principal| waiting.enter(principal));
+
+        queue.acquire(&session.access.queue_owner()).await
     }
 
     /// Creates the memory budget for building a response. The request must hold the large-response

@@ -5,20 +5,16 @@
 //! matches it on the shard, and yields after each slice of work. A shard has at most [`ACTIVE_MAX`]
 //! expressions at once, which bounds their memory and their share of the helper threads.
 //!
-//! Further requests wait, at most one per connection. A request first waits behind the other
-//! requests of its own principal, and only then joins the *shared queue* of all principals. A
-//! principal with many connections therefore cannot starve the others.
+//! Further requests wait, at most one per connection. Their principals are served in turn, so a
+//! principal with many connections cannot starve the others.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::task::Poll;
 
 use tailwater_group::{GroupError, Matcher};
 use tailwater_security::Principal;
-use tailwater_shards::sync::{Permit, Semaphore};
 use tailwater_shards::{spawn_blocking, yield_now};
+
+use crate::fair_queue::{FairPermit, FairSemaphore};
 
 /// The most expressions that a shard compiles or matches at once. Each takes up to a few MiB.
 const ACTIVE_MAX: u64 = 2;
@@ -29,41 +25,20 @@ const ACL_CHECK_WORK: usize = 128;
 
 /// One shard's queue of regular expressions.
 pub(crate) struct RegexQueue {
-    /// The shared queue, with [`ACTIVE_MAX`] permits.
-    active: Semaphore,
-    /// A one-permit semaphore for each principal that has an active or queued regular expression.
-    principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
-}
-
-/// A request's reference to its principal's semaphore in the queue. Dropping the last reference
-/// removes the semaphore.
-struct PrincipalEntry<'a> {
-    queue: &'a RegexQueue,
-    name: Arc<str>,
-    semaphore: Rc<Semaphore>,
-}
-
-impl Drop for PrincipalEntry<'_> {
-    fn drop(&mut self) {
-        // The two references are this entry's and the map's.
-        if Rc::strong_count(&self.semaphore) == 2 {
-            self.queue.principals.borrow_mut().remove(&self.name);
-        }
-    }
+    /// The [`ACTIVE_MAX`] permits, of which a principal may hold one.
+    active: FairSemaphore,
 }
 
 /// A compiled expression. Dropping it admits the next request.
-pub(crate) struct ActiveRegex<'a> {
+pub(crate) struct ActiveRegex {
     matcher: Box<Matcher>,
-    _permits: [Permit; 2],
-    _entry: PrincipalEntry<'a>,
+    _permit: FairPermit,
 }
 
 impl RegexQueue {
     pub(crate) fn new() -> Self {
         Self {
-            active: Semaphore::new(ACTIVE_MAX),
-            principals: RefCell::default(),
+            active: FairSemaphore::new(ACTIVE_MAX, 1),
         }
     }
 
@@ -75,37 +50,19 @@ impl RegexQueue {
         &self,
         principal: &Principal,
         expression: &str,
-    ) -> Result<ActiveRegex<'_>, GroupError> {
-        // Wait behind the principal's other requests first, and only then in the shared queue.
-        let entry = self.entry(principal.full());
-        let permits = [
-            entry.semaphore.acquire(1).await,
-            self.active.acquire(1).await,
-        ];
+    ) -> Result<ActiveRegex, GroupError> {
+        let permit = self.active.acquire(principal.full()).await;
 
         let expression = expression.to_owned();
         let matcher = spawn_blocking(move || Matcher::compile(&expression).map(Box::new)).await?;
         Ok(ActiveRegex {
             matcher,
-            _permits: permits,
-            _entry: entry,
+            _permit: permit,
         })
-    }
-
-    /// Returns a reference to the principal's semaphore, creating the semaphore if necessary.
-    fn entry(&self, name: &Arc<str>) -> PrincipalEntry<'_> {
-        let mut principals = self.principals.borrow_mut();
-        let semaphore = principals.entry(Arc::clone(name));
-        let semaphore = semaphore.or_insert_with(|| Rc::new(Semaphore::new(1)));
-        PrincipalEntry {
-            queue: self,
-            name: Arc::clone(name),
-            semaphore: Rc::clone(semaphore),
-        }
     }
 }
 
-impl ActiveRegex<'_> {
+impl ActiveRegex {
     /// Returns the items whose name is visible to the requester and matches the expression,
     /// yielding periodically.
     ///
@@ -190,8 +147,7 @@ mod tests {
                 assert!(is_pending(again.as_mut()));
             }
             assert!(queue.compile(&alice, "(").await.is_err());
-            assert!(queue.principals.borrow().is_empty());
-            assert_eq!(queue.active.available(), ACTIVE_MAX);
+            assert!(queue.compile(&alice, "a").await.is_ok());
         });
     }
 

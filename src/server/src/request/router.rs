@@ -33,7 +33,7 @@ use tailwater_wire::{
 };
 
 use super::{RequestContext, Session};
-use crate::constants::INLINE_DECODE_BYTES_MAX;
+use crate::constants::{INLINE_DECODE_BYTES_MAX, UNAUTHENTICATED_WORKING_FACTOR};
 use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
 use crate::memory::admission::Admission;
 use crate::net::connection::{
@@ -253,8 +253,12 @@ impl Router {
     ) -> Result<Box<UndecodedBody>, WireError> {
         let shard = &self.shard;
         let header = &context.header;
-        let partitions = shard.broker.image().partition_count();
-        let limit = shard.request_memory.working_bytes_max(partitions);
+        let limit = if self.session.control.usage.is_unauthenticated() {
+            bytes.len() * UNAUTHENTICATED_WORKING_FACTOR
+        } else {
+            let partitions = shard.broker.image().partition_count();
+            shard.request_memory.working_bytes_max(partitions)
+        };
         let estimate = prevalidate::working_bytes(header.api, header.version, &bytes, limit);
         if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
             shard.large_responses.warn(context, error);
@@ -301,16 +305,20 @@ impl Router {
     ) -> Result<Request, WireError> {
         let shard = &self.shard;
         let header = context.header;
-        if self.transport.lags() {
-            shard.large_responses.admit_lagging(context).await;
-        }
 
+        // A client that has not authenticated must not take what users may wait for. `check_large`
+        // has limited its request instead.
         let usage = &self.session.control.usage;
-        let working = shard
-            .request_memory
-            .charge_working(body.working_bytes, usage)
-            .await;
-        context.admission.borrow_mut().take_working(working);
+        if !usage.is_unauthenticated() {
+            if self.transport.lags() {
+                shard.large_responses.admit_lagging(context).await;
+            }
+            let working = shard
+                .request_memory
+                .charge_working(body.working_bytes, usage)
+                .await;
+            context.admission.borrow_mut().take_working(working);
+        }
 
         if body.working_bytes > INLINE_DECODE_BYTES_MAX {
             spawn_blocking(move || Request::decode(&header, body.bytes)).await

@@ -22,7 +22,7 @@ use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::unauthenticated::PoolEntry;
 use crate::observability::slow_request::EXPLAINED_CLIENT;
 use crate::security::{Access, QuotaTracker, SaslAuthenticator};
-use crate::shard::Shard;
+use crate::shard::{Shard, address_owner};
 
 /// A note that the client may read all partitions of a fetch session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,12 +99,15 @@ impl Session {
                 .control
                 .auth_deadline
                 .set(Some(now() + AUTH_TIMEOUT));
+            let address = address_owner(session.access.host());
+            session.control.usage.require_authentication(address);
         }
         session
     }
 
     /// Applies the principal after authentication succeeds, or when none is required. Closes the
-    /// connection if the principal already has its share of the connections.
+    /// connection if the principal already has its share of the connections, and no other user
+    /// holds more.
     pub(crate) fn on_authenticated(&self, shard: &Shard) {
         // The cached quotas belong to the previous principal.
         self.quotas.forget();
@@ -120,14 +123,16 @@ impl Session {
             principal: Arc::clone(principal.full()),
             priority,
         };
-        shard.request_memory.assign(&self.control.usage, owner);
+        shard
+            .request_memory
+            .assign(&self.control.usage, owner.clone());
 
         let Some(slot) = &self.slot else {
             return;
         };
         let mut slot = slot.borrow_mut();
         slot.unauthenticated = None;
-        if let Err(rejected) = slot.permit.assign(principal.full(), priority) {
+        if let Err(rejected) = slot.permit.assign(owner) {
             count(rejected.counter());
             let principal = &**principal.full();
             tracing::debug!(principal, reason = %rejected, "connection rejected");

@@ -26,7 +26,7 @@ use tailwater_wire::forwarding::AclHosts;
 use super::{Action, Audit, Change, Event};
 use crate::request::RequestContext;
 use crate::request::api_table::Api;
-use crate::shard::Shard;
+use crate::shard::{Shard, address_owner};
 
 /// The `authorized_operations` value of a response when the client did not request it.
 pub(crate) const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
@@ -62,6 +62,16 @@ impl Access {
             self.principal().full().clone()
         } else {
             self.host.to_string().into()
+        }
+    }
+
+    /// Returns the owner of the connection's requests in a fair queue: the principal, or the
+    /// address of a client that is anonymous or has not authenticated yet.
+    pub(crate) fn queue_owner(&self) -> Arc<str> {
+        if self.is_known() {
+            self.limit_key()
+        } else {
+            address_owner(self.host)
         }
     }
 

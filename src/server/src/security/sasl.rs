@@ -301,7 +301,7 @@ impl SaslAuthenticator {
                     self.complete(access, mechanism, proof.identity, proof.last_message)
                 })
             }
-            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, scram, message).await,
+            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, access, scram, message).await,
             (_, Mechanism::Plain) => self.verify_plain(shard, access, message).await,
         };
         step.unwrap_or_else(|error| Step::Failed(self.failure(mechanism, error.reason())))
@@ -327,6 +327,7 @@ impl SaslAuthenticator {
     async fn begin_scram(
         &self,
         shard: &Shard,
+        access: &Access,
         scram: Scram,
         message: &[u8],
     ) -> Result<Step, SaslError> {
@@ -340,7 +341,7 @@ impl SaslAuthenticator {
             // challenge serves either.
             (account.clone(), CredentialSource::ClusterSecret)
         } else if first.by_token {
-            let account = token_account(shard, name, scram).await;
+            let account = token_account(shard, access, name, scram).await;
             (account, CredentialSource::DelegationToken(Box::from(name)))
         } else {
             let account = shard.broker.image().security().account(name, scram);
@@ -382,9 +383,7 @@ impl SaslAuthenticator {
         let account = image.security().account(user, scram);
         let password = password.to_owned();
         let verify = move || account.verify_password(scram, &password);
-        let principal = shard
-            .security
-            .verify(verify)
+        let principal = run_verification(shard, access, verify)
             .await
             .ok_or(SaslError::InvalidCredentials)?;
 
@@ -409,7 +408,7 @@ impl SaslAuthenticator {
         let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
         let now_ms = wall_clock_ms();
         let verify = move || validator.verify(&bearer.token, now_ms);
-        let verified = match shard.security.verify(verify).await {
+        let verified = match run_verification(shard, access, verify).await {
             Ok(verified) => verified,
             Err(invalid) => return Ok(Step::TokenRejected(self.failure(mechanism, invalid.0))),
         };
@@ -494,6 +493,16 @@ impl SaslAuthenticator {
     }
 }
 
+/// Runs a password or token verification on a worker thread, when the client has its turn.
+async fn run_verification<T: Send + 'static>(
+    shard: &Shard,
+    access: &Access,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let owner = access.queue_owner();
+    shard.security.verifications.run(&owner, work).await
+}
+
 /// Verifies a SCRAM proof, and returns the client's identity and the server's last message. Also
 /// checks that the credential is still valid, because the client can delay the exchange until after
 /// the credential has changed.
@@ -555,7 +564,7 @@ fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
 /// Looks up the account of a delegation token. The users' credentials are never consulted. An
 /// invalid token gets a *decoy*, an account with a made-up salt that no proof matches. The
 /// challenge therefore does not reveal that the token is invalid.
-async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
+async fn token_account(shard: &Shard, access: &Access, id: &str, scram: Scram) -> Account {
     let Some(secret) = shard.security.token_secret.clone() else {
         return Account::Unknown(Token::decoy(id, ""));
     };
@@ -567,5 +576,5 @@ async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
     owner.by_token = true;
     let id = id.to_owned();
     let hash = move || Token::credential(&id, &secret.0, scram);
-    Account::Known(owner, shard.security.verify(hash).await)
+    Account::Known(owner, run_verification(shard, access, hash).await)
 }

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use tailwater_security::Buckets;
 use tailwater_security::tls::Secret;
-use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Instant, now, spawn_blocking};
+use tailwater_shards::{Instant, now};
 
 use super::{Audit, AuditSink, ListenerSecurity};
 use crate::config::SecurityConfig;
-use crate::constants::{AUTH_WARNING_INTERVAL, CONCURRENT_AUTHS_MAX};
+use crate::constants::AUTH_WARNING_INTERVAL;
+use crate::fair_queue::AuthQueue;
 use crate::net::tls::TlsShared;
 
 /// Authentication, quota and audit state shared by a shard's connections.
@@ -30,10 +30,10 @@ pub(crate) struct ShardSecurity {
     pub(crate) audit: Option<Rc<Audit>>,
     /// The security state of all listeners.
     pub(crate) listener_securities: Vec<Arc<ListenerSecurity>>,
-    /// The handshake permits and buffers of the shard's TLS connections.
+    /// The handshake queue and buffers of the shard's TLS connections.
     pub(crate) handshakes: Rc<TlsShared>,
-    /// Limits the concurrent password and token verifications.
-    verification_permits: Semaphore,
+    /// The queue of password and token verifications.
+    pub(crate) verifications: AuthQueue,
     /// When a failed authentication or TLS handshake was last logged as a warning.
     warned_at: Cell<Option<Instant>>,
 }
@@ -53,7 +53,7 @@ impl ShardSecurity {
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
             listener_securities,
             handshakes: Rc::default(),
-            verification_permits: Semaphore::new(CONCURRENT_AUTHS_MAX),
+            verifications: AuthQueue::new(),
             warned_at: Cell::new(None),
         }
     }
@@ -65,15 +65,6 @@ impl ShardSecurity {
             audit: self.audit.clone(),
             ..Self::new(&SecurityConfig::default(), Vec::new(), Arc::default(), None)
         }
-    }
-
-    /// Runs a password or token verification on a worker thread, with limited concurrency.
-    pub(crate) async fn verify<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        let _permit = self.verification_permits.acquire(1).await;
-        spawn_blocking(work).await
     }
 
     /// Logs a failed authentication.

@@ -121,7 +121,8 @@ impl Client {
         self.stream.shutdown().unwrap();
     }
 
-    async fn exactly(&self, count: usize) -> Option<Bytes> {
+    /// Reads `count` bytes. Returns `None` if the connection has closed.
+    pub(crate) async fn exactly(&self, count: usize) -> Option<Bytes> {
         let mut bytes = BytesMut::zeroed(count);
         let mut filled = 0;
         while filled < count {

@@ -20,8 +20,8 @@
 //!
 //! A frame is charged in full: a small frame once it is complete, and a larger frame once
 //! [`LARGE_FRAME_HEAD_BYTES`] have arrived. Read-ahead bytes are charged too, except up to
-//! [`READ_STEP_UNCHARGED_BYTES`] or while the connection waits for memory. A connection holds no
-//! other uncharged input.
+//! [`READ_STEP_UNCHARGED_BYTES`] or while the connection waits for memory. A connection that has
+//! authenticated holds no other uncharged input.
 //!
 //! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. An
 //! uncharged frame's buffer is never larger than [`FRAME_FIRST_STEP_BYTES`] or
