@@ -20,8 +20,15 @@ def say(line):
     os.write(1, f"{NAME} {line}\n".encode())
 
 
-def reporter(sign):
-    return lambda _, partitions: say(" ".join([sign, *(str(each.partition) for each in partitions)]))
+def on_assign(_, partitions):
+    say(" ".join(["+", *(str(each.partition) for each in partitions)]))
+
+
+def on_revoke(_, partitions):
+    # A later commit for a revoked partition could overwrite a higher offset of its next owner.
+    for each in partitions:
+        uncommitted.pop(each.partition, None)
+    say(" ".join(["-", *(str(each.partition) for each in partitions)]))
 
 
 def config():
@@ -61,14 +68,21 @@ def commit(consumer, ends):
 
 signal.signal(signal.SIGTERM, leave)
 members = Consumer(config())
-members.subscribe([TOPIC], on_assign=reporter("+"), on_revoke=reporter("-"), on_lost=reporter("-"))
+# The offset after the last record that was received, for each partition that needs a commit.
+uncommitted = {}
+members.subscribe([TOPIC], on_assign=on_assign, on_revoke=on_revoke, on_lost=on_revoke)
 while not leaving:
-    next_ones = {}
-    for message in members.consume(num_messages=200, timeout=0.1):
+    # Poll single records. `consume` runs the callbacks while it collects a batch, so that batch could have records
+    # of a partition whose revocation was already reported.
+    for index in range(200):
+        message = members.poll(0.1 if index == 0 else 0)
+        if message is None:
+            break
         if message.error():
             say(f"E poll: {message.error()}")
             continue
         say(f"R {message.partition()} {message.offset()} {message.value().decode()}")
-        next_ones[message.partition()] = message.offset() + 1
-    commit(members, next_ones)
+        uncommitted[message.partition()] = message.offset() + 1
+    commit(members, uncommitted)
+    uncommitted.clear()
 members.close()
