@@ -3,7 +3,7 @@
 //! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read
 //! from the kernel. A busy-polling shard always uses its CPU, so it sums the durations of its task
 //! polls instead, excluding polls that found nothing to do. Only those shards pay for the extra
-//! accounting.
+//! accounting. A simulated shard sums the work that it declares with [`crate::sim::work_for`].
 //!
 //! Each shard also advances a *heartbeat* counter here, which shows other threads that it is not
 //! stuck.

@@ -26,13 +26,16 @@ use crate::time::Instant;
 const RUN_MAX: Duration = Duration::from_secs(3600);
 
 /// Simulates CPU work by advancing the clock by `time` while nothing else runs. Otherwise,
-/// simulated code takes no time.
+/// simulated code takes no time. The work counts as the shard's [`BusyTime`](crate::BusyTime).
 ///
 /// # Panics
 /// Outside a simulated shard or client task.
 pub fn work_for(time: Duration) {
     let shared = Shard::current().shared;
     shared.world(|world| world.pass(time));
+
+    let worked_nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    context::with(|context| context.metrics.busy_time.add(context.id, worked_nanos));
 }
 
 /// Returns the machine on which the caller runs, or `None` in a client task and outside a simulated

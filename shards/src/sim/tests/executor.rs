@@ -253,3 +253,13 @@ fn on_step_runs_after_each_step() {
     sim.run(async { sleep(Duration::from_millis(1)).await });
     assert_eq!(steps.get(), 3, "two polls and a timer");
 }
+
+#[test]
+fn declared_work_is_busy_time_and_sleeping_is_not() {
+    let busy_time = Simulation::new(1).run(async {
+        crate::sim::work_for(Duration::from_millis(3));
+        sleep(Duration::from_secs(1)).await;
+        crate::metrics().busy_time.of_shard(shard())
+    });
+    assert_eq!(busy_time, Duration::from_millis(3));
+}
