@@ -114,6 +114,7 @@ fn register(id: i32, generation: u64) -> Step {
         listeners: vec![endpoint("PLAINTEXT", 9092)],
         rack: Some((id / 2).to_string()),
         shards: 2,
+        log_shards: 2,
         features: supported_features(&Default::default()),
     };
     request(RegisterBrokerRequest {

@@ -417,6 +417,7 @@ fn identity(params: &NodeParams, quorum: &Quorum) -> BrokerIdentity {
         listeners: params.listeners.clone(),
         rack: rack.map(str::to_owned),
         shards: shard_count(),
+        log_shards: shard_count(),
         features: supported_features(&params.settings),
     }
 }

@@ -106,6 +106,8 @@ pub struct BrokerIdentity {
     pub rack: Option<String>,
     /// The number of shards.
     pub shards: u16,
+    /// The number of shards that have a WAL and partitions, from 1 to `shards`.
+    pub log_shards: u16,
     /// The lowest and highest supported level of each feature, by name (KIP-584).
     pub features: BTreeMap<String, (i16, i16)>,
 }
@@ -250,12 +252,13 @@ impl ClusterImage {
         }
     }
 
-    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    /// Decodes the image. See [`BrokerRegistration::decode`] for `has_log_shards`.
+    pub(crate) fn decode(from: &mut Reader<'_>, has_log_shards: bool) -> Result<Self, DecodeError> {
         let mut cluster = Self::new(from.uuid()?);
 
         // The argument of each `count` is the smallest encoded size of an element, in bytes.
         for _ in 0..from.count(1)? {
-            let broker = BrokerRegistration::decode(from)?;
+            let broker = BrokerRegistration::decode(from, has_log_shards)?;
             cluster.brokers.insert_mut(broker.identity.id, broker);
         }
 
@@ -316,14 +319,17 @@ impl BrokerRegistration {
             out.i16(*min);
             out.i16(*max);
         }
+        out.u16(identity.log_shards);
 
         out.i64(self.epoch);
         out.u8(self.is_fenced.into());
         out.u8(self.is_shutting_down.into());
     }
 
-    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let identity = BrokerIdentity {
+    /// Decodes a registration. Without `has_log_shards`, it is in the format of the builds in which
+    /// every shard had a WAL.
+    pub(crate) fn decode(from: &mut Reader<'_>, has_log_shards: bool) -> Result<Self, DecodeError> {
+        let mut identity = BrokerIdentity {
             id: from.i32()?,
             incarnation: from.uuid()?,
             directory: from.uuid()?,
@@ -338,7 +344,14 @@ impl BrokerRegistration {
             features: (0..from.count(8)?)
                 .map(|_| Ok((from.str()?.to_owned(), (from.i16()?, from.i16()?))))
                 .collect::<Result<_, DecodeError>>()?,
+            log_shards: 0,
         };
+        identity.log_shards = if has_log_shards {
+            from.u16()?
+        } else {
+            identity.shards
+        };
+
         Ok(Self {
             identity: Arc::new(identity),
             epoch: from.i64()?,

@@ -13,9 +13,10 @@ use uuid::Uuid;
 use crate::config::BrokerScope;
 use crate::security::{SECRET_BYTES, SecurityRecord};
 use crate::{Handover, Item, MetadataRecord, MetadataState, Origin, Phase};
+use crate::{Placement, PlacementCause, PlacementReason, Saturation};
 
 /// One line of hexadecimal for each of [`records`], and a last one for the snapshot of the state
-/// that they produce.
+/// that they produce, in format version 1.
 const GOLDEN: &str = include_str!("golden.txt");
 
 fn security_records() -> Vec<SecurityRecord> {
@@ -125,40 +126,104 @@ fn records() -> Vec<MetadataRecord> {
     records
 }
 
-#[test]
-fn record_and_snapshot_formats_are_stable() {
-    let mut encoded: Vec<_> = records().iter().map(MetadataRecord::encode).collect();
-    for (bytes, record) in encoded.iter().zip(records()) {
-        assert_eq!(MetadataRecord::decode(bytes).unwrap(), record);
+/// The owned item of [`owner_record`], as the record and a snapshot have it.
+const OWNED_ITEM: &str = "010000000000000000000000000000000106000000557365723a61";
+
+fn owner_record() -> MetadataRecord {
+    MetadataRecord::SetOwner {
+        item: Item::Partitions(Uuid::from_u128(1)),
+        owner: "User:a".into(),
     }
-    let state = MetadataState::replay(Arc::default(), None, &encoded).unwrap();
-    let snapshot = state.snapshot();
-    let restored = MetadataState::replay(Arc::default(), Some(&snapshot), [b""; 0]).unwrap();
-    assert_eq!(restored.snapshot(), snapshot);
-    encoded.push(snapshot);
-    let hex: Vec<String> = encoded.iter().map(|bytes| format!("{bytes:x}")).collect();
-    assert_eq!(hex, GOLDEN.lines().collect::<Vec<_>>());
+}
+
+fn replay(records: impl IntoIterator<Item = MetadataRecord>) -> MetadataState {
+    let log = records.into_iter().map(|record| record.encode());
+    MetadataState::replay(Arc::default(), None, log).unwrap()
+}
+
+/// Returns the golden snapshot after its version. Later versions append to it.
+fn snapshot_body() -> &'static str {
+    GOLDEN.lines().last().unwrap().strip_prefix("01").unwrap()
+}
+
+fn from_hex(hex: &str) -> Vec<u8> {
+    let byte_at = |index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte_at).collect()
+}
+
+fn load_snapshot(hex: &str) -> MetadataState {
+    MetadataState::replay(Arc::default(), Some(&from_hex(hex)), [b""; 0]).unwrap()
 }
 
 #[test]
-fn formats_of_owners_are_stable() {
-    let record = MetadataRecord::SetOwner {
-        item: Item::Partitions(Uuid::from_u128(1)),
-        owner: "User:a".into(),
-    };
-    let owned_item = "010000000000000000000000000000000106000000557365723a61";
+fn record_formats_are_stable() {
+    assert_eq!(records().len() + 1, GOLDEN.lines().count());
+    for (record, hex) in records().into_iter().zip(GOLDEN.lines()) {
+        assert_eq!(format!("{:x}", record.encode()), hex);
+        assert_eq!(MetadataRecord::decode(&from_hex(hex)).unwrap(), record);
+    }
     assert_eq!(
-        format!("{:x}", record.encode()),
-        format!("0113{owned_item}")
+        format!("{:x}", owner_record().encode()),
+        format!("0113{OWNED_ITEM}")
     );
+}
 
-    // The snapshot has the next version, and ends with the list of owners.
-    let log = records().into_iter().chain([record]);
-    let log = log.map(|record| record.encode());
-    let state = MetadataState::replay(Arc::default(), None, log).unwrap();
-    let without_owners = GOLDEN.lines().last().unwrap().strip_prefix("01").unwrap();
+#[test]
+fn snapshots_of_older_versions_are_read() {
+    let body = snapshot_body();
+    let first = load_snapshot(&format!("01{body}"));
+    assert_eq!(first.snapshot(), replay(records()).snapshot());
+
+    let with_owners = load_snapshot(&format!("02{body}01000000{OWNED_ITEM}"));
+    let expected = replay(records().into_iter().chain([owner_record()]));
+    assert_eq!(with_owners.snapshot(), expected.snapshot());
+}
+
+#[test]
+fn formats_of_placements_are_stable() {
+    let widened = MetadataRecord::SetPlacement {
+        id: Uuid::from_u128(1),
+        placement: Placement { first: 5, width: 2 },
+        cause: PlacementCause {
+            reason: PlacementReason::Widened(Saturation {
+                broker: 3,
+                shard: 4,
+                load_percent: 96,
+                topic_percent: 80,
+            }),
+            time_ms: 7,
+        },
+    };
+    let widened_hex = "050002000700000000000000020300000004006050";
     assert_eq!(
-        format!("{:x}", state.snapshot()),
-        format!("02{without_owners}01000000{owned_item}")
+        format!("{:x}", widened.encode()),
+        format!("011400000000000000000000000000000001{widened_hex}")
     );
+    let created = MetadataRecord::SetPlacement {
+        id: Uuid::from_u128(2),
+        placement: Placement { first: 6, width: 1 },
+        cause: PlacementCause::default(),
+    };
+    let created_hex = "06000100000000000000000000";
+
+    // The snapshot ends with the owners, and then the placements by topic name.
+    let added = [owner_record(), widened, created];
+    let snapshot = replay(records().into_iter().chain(added)).snapshot();
+    let hex = format!(
+        "03{}01000000{OWNED_ITEM}{created_hex}{widened_hex}",
+        snapshot_body()
+    );
+    assert_eq!(format!("{snapshot:x}"), hex);
+    assert_eq!(load_snapshot(&hex).snapshot(), snapshot);
+}
+
+#[test]
+fn registration_without_log_shards_has_a_wal_on_every_shard() {
+    // Broker 1 has 12 shards, and all its other fields are zero or empty.
+    let zeros = |bytes: usize| "00".repeat(bytes);
+    let hex = format!("010a01000000{}0c00{}", zeros(74), zeros(14));
+    let MetadataRecord::SetBroker(broker) = MetadataRecord::decode(&from_hex(&hex)).unwrap() else {
+        panic!("the record is not a registration");
+    };
+    assert_eq!(broker.identity.log_shards, 12);
 }

@@ -23,7 +23,8 @@ use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTar
 use crate::config::{BrokerSettings, ConfigResource, Overrides, ResourceKind, TopicConfig};
 use crate::journal_mark::JournalMarks;
 use crate::link::{FROZEN_CONFIG, LinkConfig};
-use crate::{ClusterImage, MetadataRecord, PartitionState};
+use crate::placement::SlotUsage;
+use crate::{ClusterImage, MetadataRecord, PartitionState, Placement, PlacementCause};
 use crate::{METADATA_FORMAT_FEATURE, MetadataError};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
@@ -53,6 +54,10 @@ pub struct Topic {
     pub origin: Option<Arc<Origin>>,
     /// In a cluster, the state of each partition, by index. Empty on a standalone broker.
     pub states: VectorSync<PartitionState>,
+    /// The slots of the topic's partitions. See [`Self::placed_shard`].
+    pub placement: Placement,
+    /// Why and when the topic got that placement.
+    pub placement_cause: PlacementCause,
 }
 
 impl Topic {
@@ -166,6 +171,9 @@ pub struct MetadataImage {
     links: RedBlackTreeMapSync<String, Arc<LinkConfig>>,
     /// The usage of the shared budgets, which every setter keeps up to date.
     pub(crate) ledger: Ledger,
+    /// The topics in each slot. Only a controller needs the counts, so they are kept up to date
+    /// from the first call of [`Self::slot_usage`] on.
+    slot_usage: Option<Arc<SlotUsage>>,
 }
 
 impl MetadataImage {
@@ -185,6 +193,7 @@ impl MetadataImage {
             journal_marks: JournalMarks::default(),
             resources: RedBlackTreeMapSync::new_sync(),
             ledger: Ledger::default(),
+            slot_usage: None,
             links: RedBlackTreeMapSync::new_sync(),
         }
     }
@@ -460,8 +469,19 @@ impl MetadataImage {
     /// Inserts a topic, replacing any with the same ID.
     pub(crate) fn insert(&mut self, topic: Topic) {
         let topic = Arc::new(topic);
-        if let Some(old) = self.by_id.get(&topic.id) {
+        let old = self.by_id.get(&topic.id);
+        if let Some(old) = old {
             assert_eq!(old.name, topic.name, "a topic keeps its name");
+        }
+
+        if let Some(usage) = &mut self.slot_usage
+            && old.is_none_or(|old| usage.counted_window(old) != usage.counted_window(&topic))
+        {
+            let usage = Arc::make_mut(usage);
+            if let Some(old) = old {
+                usage.remove(old);
+            }
+            usage.add(&topic);
         }
 
         self.resize(
@@ -481,11 +501,23 @@ impl MetadataImage {
         let topic = self.by_id.get(&id)?.clone();
         self.resize(&Item::Partitions(id), Usage::NONE);
         self.resize(&Item::TopicConfigs(id), Usage::NONE);
+        if let Some(usage) = &mut self.slot_usage {
+            Arc::make_mut(usage).remove(&topic);
+        }
 
         self.by_id.remove_mut(&id);
         self.journal_marks.remove_mut(&id);
         self.by_name.remove_mut(&topic.name);
         Some(topic)
+    }
+
+    /// Returns the number of topics in each of `slots`. Visits the topics only if the previous call
+    /// had another number of slots.
+    pub(crate) fn slot_usage(&mut self, slots: u16) -> &SlotUsage {
+        self.slot_usage.take_if(|usage| usage.slots() != slots);
+        let topics = self.by_id.values().map(Arc::as_ref);
+        self.slot_usage
+            .get_or_insert_with(|| Arc::new(SlotUsage::new(slots, topics)))
     }
 
     /// Replaces the broker's settings and recomputes every topic's effective configuration.
@@ -538,6 +570,11 @@ impl MetadataImage {
                 .get(&topic.id)
                 .expect("each topic is in both indexes");
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
+        }
+
+        if let Some(usage) = &self.slot_usage {
+            let counted = SlotUsage::new(usage.slots(), self.topics().map(Arc::as_ref));
+            assert_eq!(**usage, counted, "the slots' counts match the topics");
         }
 
         self.check_ledger();

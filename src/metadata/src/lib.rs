@@ -67,6 +67,7 @@ pub mod link;
 mod nodes;
 mod origin;
 mod partition_state;
+mod placement;
 pub mod planner;
 mod record;
 pub mod request;
@@ -97,6 +98,7 @@ pub use ledger::{
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};
+pub use placement::{Placement, PlacementCause, PlacementReason, SLOTS_MAX, Saturation};
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};
 pub use state::MetadataState;

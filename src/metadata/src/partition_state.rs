@@ -231,6 +231,8 @@ mod tests {
             config: TopicConfig::resolve(&BrokerSettings::default(), &BTreeMap::new()),
             origin: origin.map(Arc::new),
             states: rpds::VectorSync::new_sync(),
+            placement: crate::Placement { first: 0, width: 1 },
+            placement_cause: crate::PlacementCause::default(),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::config::{BrokerScope, ConfigResource, Overrides};
 use crate::journal_mark::{JournalMark, decode_marks, encode_marks};
 use crate::partition_state::STATE_BYTES_MIN;
 use crate::{BrokerRegistration, Item, MetadataError, PartitionState};
+use crate::{Placement, PlacementCause, placement};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ mod tag {
     pub(super) const SECURE: u8 = 7;
     pub(super) const CREATE_MIRROR: u8 = 8;
     pub(super) const SET_ORIGIN: u8 = 9;
-    pub(super) const SET_BROKER: u8 = 10;
+    /// A registration without the number of log shards. It is only read.
+    pub(super) const SET_BROKER_WITHOUT_LOG_SHARDS: u8 = 10;
     pub(super) const REMOVE_BROKER: u8 = 11;
     pub(super) const SET_BROKER_CONFIGS: u8 = 12;
     pub(super) const SET_PARTITION_STATES: u8 = 13;
@@ -41,6 +43,8 @@ mod tag {
     pub(super) const SET_RESOURCE_CONFIGS: u8 = 17;
     pub(super) const SET_JOURNAL_MARKS: u8 = 18;
     pub(super) const SET_OWNER: u8 = 19;
+    pub(super) const SET_PLACEMENT: u8 = 20;
+    pub(super) const SET_BROKER: u8 = 21;
 }
 
 /// One entry of the metadata log.
@@ -171,6 +175,15 @@ pub enum MetadataRecord {
         /// The principal, as `User:NAME`.
         owner: Arc<str>,
     },
+    /// Sets the slots of a topic's partitions. It also follows the records that create a topic.
+    SetPlacement {
+        /// The topic's ID.
+        id: Uuid,
+        /// The new placement.
+        placement: Placement,
+        /// The reason and the time of the change.
+        cause: PlacementCause,
+    },
 }
 
 impl MetadataRecord {
@@ -274,6 +287,15 @@ impl MetadataRecord {
                 item.encode(&mut out);
                 out.str(owner);
             }
+            Self::SetPlacement {
+                id,
+                placement,
+                cause,
+            } => {
+                out.u8(tag::SET_PLACEMENT);
+                out.uuid(*id);
+                placement::encode(*placement, *cause, &mut out);
+            }
             Self::SetFeatureLevel { name, level } => {
                 out.u8(tag::SET_FEATURE_LEVEL);
                 out.str(name);
@@ -337,7 +359,19 @@ impl MetadataRecord {
                 id: from.uuid()?,
                 origin: Origin::decode(&mut from)?,
             },
-            tag::SET_BROKER => Self::SetBroker(BrokerRegistration::decode(&mut from)?),
+            kind @ (tag::SET_BROKER | tag::SET_BROKER_WITHOUT_LOG_SHARDS) => {
+                let has_log_shards = kind == tag::SET_BROKER;
+                Self::SetBroker(BrokerRegistration::decode(&mut from, has_log_shards)?)
+            }
+            tag::SET_PLACEMENT => {
+                let id = from.uuid()?;
+                let (placement, cause) = placement::decode(&mut from)?;
+                Self::SetPlacement {
+                    id,
+                    placement,
+                    cause,
+                }
+            }
             tag::REMOVE_BROKER => Self::RemoveBroker { id: from.i32()? },
             tag::SET_BROKER_CONFIGS => Self::SetBrokerConfigs {
                 id: from.i32()?,
@@ -455,6 +489,14 @@ mod tests {
             MetadataRecord::SetOwner {
                 item: Item::Partitions(id),
                 owner: "User:a".into(),
+            },
+            MetadataRecord::SetPlacement {
+                id,
+                placement: Placement { first: 9, width: 2 },
+                cause: PlacementCause {
+                    reason: crate::PlacementReason::Narrowed { quiet_s: 300 },
+                    time_ms: 5,
+                },
             },
             MetadataRecord::SetJournalMarks {
                 id,

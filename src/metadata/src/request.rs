@@ -25,8 +25,8 @@ use crate::config::{ConfigChange, ConfigResource};
 use crate::link::LinkAction;
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
-    JournalMarkUpdate, MetadataError, MetadataImage, QuotaAlteration, Requester, SecurityResult,
-    SourceEpoch, SourceTopic, TopicKey, Upsertion,
+    JournalMarkUpdate, MetadataError, MetadataImage, Placement, PlacementReason, QuotaAlteration,
+    Requester, SecurityResult, SourceEpoch, SourceTopic, TopicKey, Upsertion,
 };
 
 /// The number of journal marks (progress reports of diskless partitions) that count as one item in
@@ -128,6 +128,7 @@ controller_calls! {
     FinishRemoteDeletions(FinishRemoteDeletionsRequest) -> ();
     ReportBucketConflict(ReportBucketConflictRequest) -> bool;
     SetJournalMarks(SetJournalMarksRequest) -> Vec<bool>;
+    PlaceTopic(PlaceTopicRequest) -> Result<(), MetadataError>;
 }
 
 impl ControllerResponse {
@@ -221,6 +222,7 @@ impl ControllerRequest {
             | Self::UnregisterBroker(_)
             | Self::ReportBucketConflict(_)
             | Self::UpdateFeatures(_)
+            | Self::PlaceTopic(_)
             | Self::DescribeQuorum(_)
             | Self::AddVoter(_)
             | Self::RemoveVoter(_)
@@ -274,6 +276,22 @@ pub struct FinishRemoteDeletionsRequest {
 pub struct SetJournalMarksRequest {
     /// The new marks. If a partition has several updates, the last accepted update counts.
     pub updates: Vec<JournalMarkUpdate>,
+}
+
+/// A request to change the slots of a topic's partitions. It fails with `InvalidRequest` if the
+/// topic is pinned or has a fixed `shard.width`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlaceTopicRequest {
+    /// The topic's ID.
+    pub id: Uuid,
+    /// The placement on which the decision is based. The request fails if the topic has another.
+    pub expected: Placement,
+    /// The new placement. Its width must not exceed the [number of slots](MetadataImage::slots).
+    pub placement: Placement,
+    /// The reason for the change, which must not be `Created`.
+    pub reason: PlacementReason,
+    /// The current Unix time.
+    pub now_ms: i64,
 }
 
 /// A request to add partitions to topics.

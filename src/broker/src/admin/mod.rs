@@ -24,14 +24,15 @@ use tailwater_metadata::config::{
 };
 use tailwater_metadata::request::{
     AlterConfigsRequest, CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
-    ItemResults,
+    ItemResults, PlaceTopicRequest,
 };
 use tailwater_metadata::{
     ControllerCall, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, MetadataError,
-    Requester, Topic, TopicKey, broker_scope, check_topic_name, unexpected_broker_id,
-    unknown_resource,
+    Placement, PlacementReason, Requester, Topic, TopicKey, broker_scope, check_topic_name,
+    unexpected_broker_id, unknown_resource,
 };
-use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
+use tailwater_shards::{YieldBudget, YieldingIterator, timeout, wall_clock_ms};
+use uuid::Uuid;
 
 /// Waits at most `wait_max` for the controller. A change that has started still completes after the
 /// timeout.
@@ -83,6 +84,30 @@ impl Broker {
         wait_max: Duration,
     ) -> Result<C::Response, BrokerError> {
         with_request_timeout(wait_max, self.inner.send_to_controller(request)).await
+    }
+
+    /// Changes the placement of topic `id` from `expected` to `placement`. Returns once the change
+    /// is durable. The partitions move afterwards.
+    ///
+    /// # Errors
+    /// `InvalidRequest` if the topic is pinned, has a fixed `shard.width` or has another placement
+    /// than `expected`, or if the width exceeds the number of slots. `RequestTimedOut` if no
+    /// controller responded, in which case the change may still take effect.
+    pub async fn place_topic(
+        &self,
+        id: Uuid,
+        expected: Placement,
+        placement: Placement,
+        reason: PlacementReason,
+    ) -> Result<(), BrokerError> {
+        let request = PlaceTopicRequest {
+            id,
+            expected,
+            placement,
+            reason,
+            now_ms: wall_clock_ms(),
+        };
+        Ok(self.inner.send_to_controller(request).await??)
     }
 
     /// Returns the path of the broker's only log directory.

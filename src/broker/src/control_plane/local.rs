@@ -46,7 +46,8 @@ impl LocalControlPlane {
     /// 0's `broker`.
     pub(crate) fn start(broker: &Rc<BrokerShard>, metadata: MetadataState) {
         let controller = Controller::new(metadata, broker.generation.0, broker.nodes.clone())
-            .with_cluster_id(broker.cluster_id);
+            .with_cluster_id(broker.cluster_id)
+            .with_log_shards(broker.shards);
         let controller = Rc::new(RefCell::new(controller));
         broker.set_control_plane(Rc::new(Self {
             broker: Rc::downgrade(broker),
@@ -149,6 +150,7 @@ fn affects_shards(change: &MetadataRecord) -> bool {
 /// is a deliberate bug (a [`Mutant`]), which only tests enable to prove that they detect it.
 fn responds_early(change: &MetadataRecord) -> bool {
     mutant::is_injected(match change {
+        MetadataRecord::SetPlacement { .. } => return false,
         MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateMirror { .. } => {
             Mutant::CreateAckedEarly
         }

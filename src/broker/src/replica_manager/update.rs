@@ -77,6 +77,7 @@ impl MetadataUpdate {
                 | MetadataRecord::SetJournalMarks { .. }
                 | MetadataRecord::Secure(_)
                 | MetadataRecord::SetOwner { .. }
+                | MetadataRecord::SetPlacement { .. }
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}

@@ -277,6 +277,7 @@ fn records_of_topic(image: &MetadataImage, topic: Uuid) -> Vec<Bytes> {
             overrides.retain(|key, _| key != STORAGE_MODE_CONFIG && !key.starts_with("remote."));
             *id == topic || &**name == OFFSETS_TOPIC
         }
+        MetadataRecord::SetPlacement { id, .. } => *id == topic,
         MetadataRecord::SetRemoteDeletion { .. } => false,
         _ => true,
     });

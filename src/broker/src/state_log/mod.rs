@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
 use tailwater_metadata::config::{BrokerSettings, Overrides};
 use tailwater_metadata::security::SecurityRecord;
-use tailwater_metadata::{MetadataImage, MetadataRecord, Phase};
+use tailwater_metadata::{MetadataImage, MetadataRecord, Phase, PlacementReason};
 use tracing::{Level, info};
 use uuid::Uuid;
 
@@ -132,6 +132,20 @@ fn log_record<'a>(
             };
             info!(target: STATE_TARGET, topic = name_of(id), phase, "mirror topic changed");
         }
+        MetadataRecord::SetPlacement {
+            id,
+            placement,
+            cause,
+        } if cause.reason != PlacementReason::Created => {
+            info!(
+                target: STATE_TARGET,
+                topic = name_of(id),
+                first = placement.first,
+                width = placement.width,
+                reason = %cause.reason,
+                "topic placement changed"
+            );
+        }
         MetadataRecord::SetFeatureLevel { name, level } => {
             info!(target: STATE_TARGET, feature = name, to = level, "feature level changed");
         }
@@ -147,6 +161,7 @@ fn log_record<'a>(
         | MetadataRecord::GrantProducerIds { .. }
         | MetadataRecord::SetJournalMarks { .. }
         | MetadataRecord::SetOwner { .. }
+        | MetadataRecord::SetPlacement { .. }
         | MetadataRecord::SetBroker(_)
         | MetadataRecord::RemoveBroker { .. } => {}
     }

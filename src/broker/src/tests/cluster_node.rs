@@ -273,6 +273,7 @@ pub(super) fn registration(id: i32, epoch: i64, is_fenced: bool) -> MetadataReco
         listeners: Vec::new(),
         rack: None,
         shards: SHARDS,
+        log_shards: SHARDS,
         features: BTreeMap::new(),
     };
     MetadataRecord::SetBroker(BrokerRegistration {

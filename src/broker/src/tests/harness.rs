@@ -87,6 +87,9 @@ impl SimMachine {
     /// Starts a broker that advertises `nodes`.
     pub(super) fn with_nodes(seed: u64, shards: u16, nodes: Nodes) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
+        if nodes.are_shards() {
+            return Self::made(seed, shards, settings.with_pinned_topics(), nodes);
+        }
         Self::made(seed, shards, settings, nodes)
     }
 

@@ -67,6 +67,7 @@ fn registration(id: i32) -> MetadataRecord {
         listeners: Vec::new(),
         rack: Some(format!("rack-{id}")),
         shards: SHARDS,
+        log_shards: SHARDS,
         features: BTreeMap::new(),
     };
     MetadataRecord::SetBroker(BrokerRegistration {

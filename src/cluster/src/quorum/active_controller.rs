@@ -350,7 +350,7 @@ fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
 ///
 /// A decision that is split is not atomic. To keep every state valid, a record that creates or
 /// grows a topic stays in one batch with the partition states that follow it. A new owner stays
-/// with the change that it is charged for.
+/// with the change that it is charged for, and a new topic's placement with the topic.
 fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
     let continues = |first: &MetadataRecord, second: &MetadataRecord| {
         let adds_partitions = matches!(
@@ -361,7 +361,7 @@ fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
         );
         match second {
             MetadataRecord::SetPartitionStates { .. } => adds_partitions,
-            MetadataRecord::SetOwner { .. } => true,
+            MetadataRecord::SetOwner { .. } | MetadataRecord::SetPlacement { .. } => true,
             _ => false,
         }
     };

@@ -48,6 +48,8 @@ pub struct BrokerSettings {
     /// Whether these are the settings of a cluster's node, which ignores its static
     /// [`MIN_ISR_CONFIG`].
     is_clustered: bool,
+    /// Whether all topics are pinned. See [`Self::with_pinned_topics`].
+    pub(super) pins_topics: bool,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
     /// `delete.topic.enable`.
@@ -159,6 +161,17 @@ impl BrokerSettings {
     pub fn with_batches_up_to(self, bytes_max: usize) -> Self {
         Self {
             batch_bytes_max: i32::try_from(bytes_max).unwrap_or(i32::MAX),
+            ..self
+        }
+    }
+
+    /// Returns the same settings for a broker that advertises each shard as a broker. Its clients
+    /// connect to the shards of their partitions, so all topics are
+    /// [pinned](crate::Topic::is_pinned).
+    #[must_use]
+    pub fn with_pinned_topics(self) -> Self {
+        Self {
+            pins_topics: true,
             ..self
         }
     }
@@ -283,6 +296,7 @@ impl BrokerSettings {
         }
         Self {
             is_clustered: self.is_clustered,
+            pins_topics: self.pins_topics,
             ..Self::new(self.statics.clone(), all, this, self.batch_bytes_max)
         }
     }
@@ -400,6 +414,7 @@ impl BrokerSettings {
             dynamic_default,
             dynamic_broker,
             is_clustered: false,
+            pins_topics: false,
             auto_create_topics: false,
             delete_topics: false,
             num_partitions: 0,

@@ -56,6 +56,9 @@ pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 /// The topic key for the size at which a partition rejects records.
 pub const PARTITION_LIMIT_CONFIG: &str = "max.partition.bytes";
 
+/// The topic key that fixes the number of shards over which the partitions are spread.
+pub const SHARD_WIDTH_CONFIG: &str = "shard.width";
+
 /// A read-only broker config that says whether the responding broker is an optimized build.
 /// DescribeConfigs returns it only if it is the only key requested.
 pub const OPTIMIZED_CONFIG: &str = "build.optimized";

@@ -70,6 +70,8 @@ fn every_broker_key_is_defined_once() {
 fn default_topic_config_matches_kafka() {
     let config = TopicConfig::resolve(&BrokerSettings::default(), &BTreeMap::new());
     let expected = TopicConfig {
+        shard_width: None,
+        is_pinned: false,
         min_insync_replicas: 1,
         unclean_leader_election: false,
         delete: true,

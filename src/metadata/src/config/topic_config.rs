@@ -109,6 +109,10 @@ pub struct TopicConfig {
     /// `unclean.leader.election.enable`: a replica that may lack committed records can become the
     /// leader.
     pub unclean_leader_election: bool,
+    /// `shard.width`, or `None` if it is 0 and the shard balancer chooses the width.
+    pub shard_width: Option<u16>,
+    /// Whether the configuration alone makes the topic [pinned](crate::Topic::is_pinned).
+    pub(crate) is_pinned: bool,
 }
 
 /// The parts of a produced record that must have a registered schema ID.
@@ -204,6 +208,8 @@ impl TopicConfig {
             follower_throttled: throttled("follower.replication.throttled.replicas"),
             min_insync_replicas: resolver.int("min.insync.replicas"),
             unclean_leader_election: resolver.text("unclean.leader.election.enable") == "true",
+            shard_width: resolver.shard_width(),
+            is_pinned: settings.pins_topics || resolver.is_diskless(),
         }
     }
 }
@@ -259,6 +265,11 @@ impl Resolver<'_> {
 
     fn is_diskless(&self) -> bool {
         super::tiering::is_diskless(self.overrides)
+    }
+
+    fn shard_width(&self) -> Option<u16> {
+        let width = self.number(super::SHARD_WIDTH_CONFIG);
+        u16::try_from(width).ok().filter(|width| *width > 0)
     }
 
     fn segment_bytes(&self) -> i32 {

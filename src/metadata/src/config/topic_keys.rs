@@ -472,6 +472,16 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
          log.roll.hours.",
     ),
     Key::works(
+        super::SHARD_WIDTH_CONFIG,
+        INT,
+        "0",
+        between(0, 1024),
+        "The number of shards over which each broker spreads the topic's partitions. With 0, the \
+         topic starts on one shard and gets more when it saturates them. A value above the number \
+         of shards that have a WAL means all of those. Not a Kafka configuration.",
+    )
+    .default_from("log.shard.width"),
+    Key::works(
         "storage.mode",
         STRING,
         "local",

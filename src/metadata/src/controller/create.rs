@@ -16,7 +16,7 @@ use crate::config::{Overrides, tiering, topic_overrides};
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::{can_collide, check_topic_name, collision_key};
-use crate::{CreateTopic, CreatedTopic, Requester};
+use crate::{CreateTopic, CreatedTopic, OFFSETS_TOPIC, Requester, TRANSACTIONS_TOPIC};
 use std::collections::{BTreeMap, BTreeSet};
 use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
@@ -125,6 +125,10 @@ impl Controller {
             id = Uuid::from_slice(&bytes).unwrap_or(id);
         }
 
+        // The coordinators' topics use all slots, and do not take a turn among the other topics.
+        let is_internal = matches!(&*topic.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC);
+        let placement = (!is_internal).then(|| self.first_placement(id, partitions));
+
         let created = created(id);
         let record = MetadataRecord::CreateTopic {
             id,
@@ -137,6 +141,9 @@ impl Controller {
         self.write_new_states(id, states, records);
         self.write_owner(partitions_owner, records);
         self.write_owner(configs_owner, records);
+        if let Some(placement) = placement {
+            self.write(placement, records);
+        }
         Ok(created)
     }
 

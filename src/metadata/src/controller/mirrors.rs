@@ -275,6 +275,7 @@ impl Controller {
             );
         }
 
+        let placement = self.first_placement(id, partition_count(&origin));
         self.write(
             MetadataRecord::CreateMirror {
                 id,
@@ -285,6 +286,7 @@ impl Controller {
             records,
         );
         self.write_new_states(id, states, records);
+        self.write(placement, records);
         Ok(())
     }
 

@@ -23,6 +23,7 @@ mod mirrors;
 mod partitions;
 mod read_only;
 mod security;
+mod shard_placement;
 #[cfg(test)]
 mod tests;
 mod tiering;
@@ -79,6 +80,10 @@ pub struct Controller {
     /// The cluster ID, which selects where producer IDs start. See [`Self::with_cluster_id`].
     cluster_id: Uuid,
     nodes: Nodes,
+    /// The number of log shards of a standalone broker. See [`Self::with_log_shards`].
+    log_shards: u16,
+    /// The value at which the search for the next topic's `Placement::first` starts.
+    next_first: u16,
     /// The state that only a cluster's controller has, such as broker sessions. `None` on a
     /// standalone broker.
     control: Option<Box<cluster::ClusterControl>>,
@@ -91,7 +96,11 @@ impl Controller {
     /// run of the process and must increase with each restart.
     pub fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
         let cluster = state.image().cluster();
+        let topics = state.image().topics().filter(|topic| !topic.is_internal());
+        let first_max = topics.map(|topic| topic.placement.first).max();
         Self {
+            log_shards: 1,
+            next_first: first_max.map_or(0, |first| first.wrapping_add(1)),
             cluster_id: cluster.map_or(Uuid::nil(), |cluster| cluster.id()),
             state,
             generation,
@@ -106,6 +115,13 @@ impl Controller {
     #[must_use]
     pub fn with_cluster_id(self, cluster_id: Uuid) -> Self {
         Self { cluster_id, ..self }
+    }
+
+    /// Sets the number of a standalone broker's shards that have a WAL, over which new topics are
+    /// spread. The default is 1. The brokers of a cluster register their numbers instead.
+    #[must_use]
+    pub fn with_log_shards(self, log_shards: u16) -> Self {
+        Self { log_shards, ..self }
     }
 
     /// Returns the state, including all changes decided so far.
@@ -133,6 +149,9 @@ impl Controller {
             Request::SetJournalMarks(request) => self
                 .decide(|this, records| this.set_journal_marks(&request.updates, records))
                 .map(Response::SetJournalMarks),
+            Request::PlaceTopic(request) => self
+                .decide(|this, records| this.set_placement(&request, records))
+                .map(Response::PlaceTopic),
             Request::CreatePartitions(request) => self
                 .create_partitions(&request.topics, request.validate_only, &request.requester)
                 .map(Response::CreatePartitions),
@@ -326,7 +345,7 @@ impl Controller {
                 brokers.len()
             )),
             // Each shard (one thread per core) is advertised as a broker here. A partition's shard
-            // is derived from its topic ID and cannot be chosen.
+            // follows from its topic's placement and cannot be chosen.
             _ if self.nodes.count() > 1 => reject(
                 "A manual partition assignment cannot be followed: the brokers are shards of one \
                  process, which places partitions itself."

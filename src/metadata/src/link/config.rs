@@ -97,12 +97,13 @@ impl LinkConfig {
 /// Returns whether a topic key describes how one cluster stores or places the topic. A link does
 /// not copy such a key, and it can be set on a mirror.
 pub fn is_local_config(name: &str) -> bool {
-    const PREFIXES: [&str; 6] = [
+    const PREFIXES: [&str; 7] = [
         "follower.",
         "leader.",
         "link.",
         "local.retention.",
         "remote.",
+        "shard.",
         "storage.",
     ];
 

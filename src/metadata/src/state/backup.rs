@@ -14,6 +14,7 @@ use crate::config::{
 };
 use crate::limits::PARTITIONS;
 use crate::{Item, MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
+use crate::{Placement, PlacementCause};
 
 /// The topic keys that decide which records are deleted, each with the broker key of its default.
 const RETENTION_KEYS: [(&str, &str); 5] = [
@@ -97,6 +98,20 @@ impl MetadataImage {
             });
         }
 
+        // The restored topics start narrow, and take the slots in turn. The current placements
+        // reflect the load of other nodes, and each of their changes would need a new backup.
+        let placed_topics = self.backup_topics().filter(|topic| !topic.is_internal());
+        for (topic, first) in placed_topics.zip((0..=u16::MAX).cycle()) {
+            records.push(MetadataRecord::SetPlacement {
+                id: topic.id,
+                placement: Placement {
+                    first,
+                    width: Placement::initial_width(topic.partitions),
+                },
+                cause: PlacementCause::default(),
+            });
+        }
+
         records.extend(
             self.security()
                 .changes()
@@ -143,6 +158,7 @@ impl MetadataState {
                 MetadataRecord::Secure(_)
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetOwner { .. }
+                | MetadataRecord::SetPlacement { .. }
                 | MetadataRecord::SetRemoteDeletion { .. } => {}
                 _ => return invalid("unexpected record type in a backup"),
             }

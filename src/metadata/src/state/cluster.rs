@@ -195,14 +195,18 @@ impl MetadataState {
         }
     }
 
-    pub(super) fn decode_cluster(&mut self, from: &mut Reader<'_>) -> Result<(), MetadataError> {
+    pub(super) fn decode_cluster(
+        &mut self,
+        from: &mut Reader<'_>,
+        has_log_shards: bool,
+    ) -> Result<(), MetadataError> {
         let version = from.u64()?;
         if version > VERSION_MAX {
             let message = format!("metadata version {version} is out of range");
             return Err(MetadataError::StoredMetadata(message));
         }
 
-        let cluster = ClusterImage::decode(from)?;
+        let cluster = ClusterImage::decode(from, has_log_shards)?;
         for values in cluster.broker_configs.values() {
             check_stored_broker(values)?;
         }

@@ -16,16 +16,20 @@ use super::security::SecurityRecord;
 use crate::config::{
     BrokerScope, BrokerSettings, Overrides, TopicConfig, check_stored_broker, check_stored_topic,
 };
-use crate::{Item, MetadataError};
+use crate::placement::{self, SlotUsage};
+use crate::{Item, MetadataError, Placement, PlacementCause};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-/// The format version of a snapshot without owners.
-const SNAPSHOT_VERSION: u8 = 1;
-/// The format version of a snapshot that ends with the owners of items.
+/// The oldest format version of a snapshot.
+const FIRST_SNAPSHOT_VERSION: u8 = 1;
+/// The format version that adds the owners of items.
 const OWNERS_SNAPSHOT_VERSION: u8 = 2;
+/// The format version that adds the topics' placements and the brokers' log shards. All snapshots
+/// are written in it.
+const PLACEMENT_SNAPSHOT_VERSION: u8 = 3;
 
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
@@ -130,6 +134,11 @@ impl MetadataState {
                 self.image.set_journal_marks(*id, marks)
             }
             MetadataRecord::SetOwner { item, owner } => self.image.set_owner(item, owner),
+            MetadataRecord::SetPlacement {
+                id,
+                placement,
+                cause,
+            } => self.set_placement(*id, *placement, *cause),
             MetadataRecord::Secure(change) => self.image.apply_security_record(change),
             MetadataRecord::CreateMirror {
                 id,
@@ -167,6 +176,22 @@ impl MetadataState {
         }
         self.image.raise_version(change);
         Ok(())
+    }
+
+    /// Returns the number of topics in each of `slots`.
+    pub(crate) fn slot_usage(&mut self, slots: u16) -> &SlotUsage {
+        self.image.slot_usage(slots)
+    }
+
+    /// Sets a topic's placement. Does nothing if the topic does not exist.
+    fn set_placement(&mut self, id: Uuid, placement: Placement, cause: PlacementCause) {
+        if let Some(topic) = self.image.topic_by_id(id) {
+            self.image.insert(Topic {
+                placement,
+                placement_cause: cause,
+                ..Topic::clone(topic)
+            });
+        }
     }
 
     /// Sets a topic's origin, and adds partitions if the origin has more. Does nothing if the topic
@@ -223,6 +248,8 @@ impl MetadataState {
             overrides: overrides.clone(),
             origin: None,
             states: rpds::VectorSync::new_sync(),
+            placement: Placement::unrecorded(id, partitions),
+            placement_cause: PlacementCause::default(),
         });
         Ok(())
     }
@@ -232,13 +259,7 @@ impl MetadataState {
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
-        let owners = self.image.ledger.owners();
-        let has_owners = owners.len() > 0;
-        out.u8(if has_owners {
-            OWNERS_SNAPSHOT_VERSION
-        } else {
-            SNAPSHOT_VERSION
-        });
+        out.u8(PLACEMENT_SNAPSHOT_VERSION);
         out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
 
@@ -294,12 +315,15 @@ impl MetadataState {
 
         self.image.encode_journal_marks(&mut out);
 
-        if has_owners {
-            out.count(owners.len());
-            for (item, owner) in owners {
-                item.encode(&mut out);
-                out.str(owner);
-            }
+        let owners = self.image.ledger.owners();
+        out.count(owners.len());
+        for (item, owner) in owners {
+            item.encode(&mut out);
+            out.str(owner);
+        }
+
+        for topic in self.image.topics() {
+            placement::encode(topic.placement, topic.placement_cause, &mut out);
         }
         out.into_vec().into()
     }
@@ -309,7 +333,7 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        if !matches!(version, SNAPSHOT_VERSION | OWNERS_SNAPSHOT_VERSION) {
+        if !(FIRST_SNAPSHOT_VERSION..=PLACEMENT_SNAPSHOT_VERSION).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
@@ -356,7 +380,7 @@ impl MetadataState {
         }
 
         if is_cluster {
-            state.decode_cluster(&mut from)?;
+            state.decode_cluster(&mut from, version >= PLACEMENT_SNAPSHOT_VERSION)?;
         }
 
         for _ in 0..from.count(16)? {
@@ -368,15 +392,29 @@ impl MetadataState {
         }
         state.image.decode_journal_marks(&mut from)?;
 
-        if version == OWNERS_SNAPSHOT_VERSION {
+        if version >= OWNERS_SNAPSHOT_VERSION {
             for _ in 0..from.count(1)? {
                 let item = Item::decode(&mut from)?;
                 state.image.set_owner(&item, &from.str()?.into());
             }
         }
 
+        if version >= PLACEMENT_SNAPSHOT_VERSION {
+            state.decode_placements(&mut from)?;
+        }
+
         from.finish()?;
         Ok(state)
+    }
+
+    /// Decodes the placement of every topic, in name order.
+    fn decode_placements(&mut self, from: &mut Reader<'_>) -> Result<(), MetadataError> {
+        let ids: Vec<Uuid> = self.image.topics().map(|topic| topic.id).collect();
+        for id in ids {
+            let (placement, cause) = placement::decode(from)?;
+            self.set_placement(id, placement, cause);
+        }
+        Ok(())
     }
 }
 

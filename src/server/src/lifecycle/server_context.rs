@@ -105,8 +105,11 @@ impl ServerContext {
         let settings =
             BrokerSettings::from_pairs(&config.broker_pairs()).map_err(StartError::config)?;
         let storable_bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
-        let settings =
+        let mut settings =
             settings.with_batches_up_to(storable_bytes_max.min(config.batch_bytes_max()));
+        if config.has_shard_ports() {
+            settings = settings.with_pinned_topics();
+        }
 
         // Load the certificates and secrets, so that an invalid file fails startup.
         let listener_securities = config.listeners.iter().map(ListenerSecurity::new);

@@ -69,6 +69,7 @@ fn registration(id: i32) -> MetadataRecord {
         listeners: Vec::new(),
         rack: None,
         shards: 1,
+        log_shards: 1,
         features: BTreeMap::new(),
     };
     MetadataRecord::SetBroker(BrokerRegistration {

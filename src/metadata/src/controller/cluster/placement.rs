@@ -239,7 +239,7 @@ impl Controller {
             .filter(|broker| !self.is_cordoned(broker.identity.id))
         {
             let next_rack = racks.len();
-            shards = shards.max(usize::from(broker.identity.shards));
+            shards = shards.max(usize::from(broker.identity.log_shards));
             candidates.push(Candidate {
                 id: broker.identity.id,
                 rack: *racks.entry(&broker.identity.rack).or_insert(next_rack),

@@ -175,6 +175,9 @@ impl Controller {
         if id < 0 || identity.shards == 0 {
             return reject("the node ID is negative or the shard count is zero");
         }
+        if !(1..=identity.shards.min(crate::SLOTS_MAX)).contains(&identity.log_shards) {
+            return reject("the number of log shards is zero or too large");
+        }
         if identity.listeners.len().max(identity.features.len()) > ENTRIES_MAX {
             return reject(&format!(
                 "it has more than {ENTRIES_MAX} listeners or features"

@@ -53,9 +53,11 @@ fn other_process_is_duplicate_until_session_expires() {
 
 #[test]
 fn malformed_or_unsupported_registration_is_rejected() {
-    let edits: [fn(&mut BrokerIdentity); 5] = [
+    let edits: [fn(&mut BrokerIdentity); 7] = [
         |identity| identity.id = NO_LEADER,
         |identity| identity.shards = 0,
+        |identity| identity.log_shards = 0,
+        |identity| identity.log_shards = identity.shards + 1,
         |identity| identity.rack = Some("r".repeat(256)),
         |identity| identity.listeners = vec![identity.cluster_endpoint.clone(); 65],
         |identity| identity.features.clear(),

@@ -49,6 +49,7 @@ fn identity(id: i32) -> BrokerIdentity {
         listeners: Vec::new(),
         rack: None,
         shards: 6,
+        log_shards: 6,
         features: supported_features(&BrokerSettings::default()),
     }
 }
