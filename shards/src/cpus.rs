@@ -1,4 +1,4 @@
-//! Determines the available CPUs and the default shard count.
+//! Determines the available CPUs, the default shard count, and the limits of the process's cgroup.
 //!
 //! The kernel keeps a process's affinity within its cgroup's cpuset, so reading the affinity is
 //! enough. A CPU quota limits only the default shard count, because a user may want more shards and
@@ -32,14 +32,33 @@ pub fn default_shards() -> io::Result<u16> {
 /// `None` if there is no quota. Unreadable files are ignored.
 fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
     let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
-    cgroup_dirs(root, &membership)
+    cgroup_dirs(root, &membership, "cpu")
         .iter()
         .filter_map(|dir| read_v2(dir).or_else(|| read_v1(dir)))
         .min()
 }
 
-/// Returns the cgroup directories whose quotas apply, given the contents of /proc/self/cgroup.
-fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if there
+/// is no limit. Unreadable files are ignored.
+pub fn cgroup_memory_bytes() -> Option<u64> {
+    memory_limit(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"))
+}
+
+fn memory_limit(root: &Path, proc_cgroup: &Path) -> Option<u64> {
+    // The first two files are those of cgroup v2, in which "max" means no limit.
+    const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+
+    let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
+    cgroup_dirs(root, &membership, "memory")
+        .iter()
+        .flat_map(|dir| LIMIT_FILES.map(|name| dir.join(name)))
+        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+        .min()
+}
+
+/// Returns the cgroup directories whose limits on `controller` apply, given the contents of
+/// /proc/self/cgroup.
+fn cgroup_dirs(root: &Path, membership: &str, controller: &str) -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for line in membership.lines() {
         // A line is "ID:CONTROLLERS:PATH". The controller list is empty for cgroup v2.
@@ -53,14 +72,14 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
 
         let mount = if controllers.is_empty() {
             root.to_owned()
-        } else if controllers.split(',').any(|name| name == "cpu") {
+        } else if controllers.split(',').any(|name| name == controller) {
             // A v1 hierarchy is mounted under its controller list, usually with a symlink for each
             // controller.
             let listed = root.join(controllers);
             if listed.is_dir() {
                 listed
             } else {
-                root.join("cpu")
+                root.join(controller)
             }
         } else {
             continue;
@@ -150,6 +169,26 @@ mod tests {
             ],
         );
         assert_eq!(groups.quota(), Some(2));
+    }
+
+    #[test]
+    fn uses_lowest_memory_limit_of_own_cgroup_and_ancestors() {
+        let limit = |membership, files: &[(&str, &str)]| {
+            let groups = Cgroups::new(membership, files);
+            memory_limit(groups.root.path(), &groups.root.path().join("self"))
+        };
+
+        let service = [
+            ("slice/memory.max", "9000\n"),
+            ("slice/service/memory.max", "max\n"),
+            ("slice/service/memory.high", "7000\n"),
+        ];
+        assert_eq!(limit("0::/slice/service\n", &service), Some(7000));
+        assert_eq!(limit("0::/slice/other\n", &service), Some(9000));
+        assert_eq!(limit("0::/\n", &service), None);
+
+        let v1_container = [("memory/memory.limit_in_bytes", "5000\n")];
+        assert_eq!(limit("12:memory:/docker/x\n", &v1_container), Some(5000));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or
 //! password hashing.
 //!
-//! A task awaits [`spawn_blocking`] or [`offload`], each of which has its own small pool, or
+//! A task awaits [`spawn_blocking`] or [`offload`], each of which has its own pool, or
 //! [`spawn_blocking_io`], which starts a thread per job. The shards of a process share the pools.
 //! *Embedded* shards, which run inside another program, have their own.
 //!
@@ -9,7 +9,9 @@
 //! its future has been dropped by the time it would start.
 
 use std::future::poll_fn;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
@@ -21,17 +23,87 @@ use crate::context;
 use crate::embedded::Embedded;
 use crate::engine::EngineHandle;
 
-/// Threads per pool. More threads would take CPU time away from the shards.
-const THREADS_MAX: usize = 2;
+/// The thread limit of a small broker's [`spawn_blocking`] pool.
+const WORKER_THREADS_MIN: usize = 2;
+
+/// The number of shards for each thread of a larger broker's [`spawn_blocking`] pool.
+const SHARDS_PER_WORKER_THREAD: usize = 2;
+
+/// The thread limit of the [`offload`] pool. It does not grow with the shards, because each job may
+/// use much memory that no budget counts.
+const OFFLOAD_THREADS_MAX: usize = 2;
 
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// The job queues of a set of shards. A pool's threads start on first use, and exit when its queue
-/// is dropped.
+/// The receiving end of a job queue, which the queue's threads share.
+type Jobs = Arc<Mutex<Receiver<Job>>>;
+
+/// The pools of a set of shards.
 #[derive(Default)]
 pub(crate) struct WorkerPools {
-    worker: OnceLock<Sender<Job>>,
-    offload: OnceLock<Sender<Job>>,
+    worker: OnceLock<Pool>,
+    offload: OnceLock<Pool>,
+}
+
+/// A job queue with low-priority threads. A thread starts when a job finds all others occupied, and
+/// exits when the pool is dropped.
+struct Pool {
+    name: &'static str,
+    sender: Sender<Job>,
+    jobs: Jobs,
+    cpus: Option<CpuSet>,
+    threads_max: usize,
+    threads: Mutex<usize>,
+    /// The number of jobs that are queued or running.
+    unfinished: Arc<AtomicUsize>,
+}
+
+impl Pool {
+    /// Creates a pool of up to `threads_max` threads, and at most one per CPU.
+    fn new(name: &'static str, threads_max: usize) -> Pool {
+        // Let the workers use the main thread's CPUs. They would otherwise inherit the affinity of
+        // the caller, which is pinned to its shard's CPU.
+        let cpus = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok();
+        let cpu_count = cpus.map_or(1, |cpus| cpus.count() as usize);
+
+        let (sender, jobs) = channel();
+        Pool {
+            name,
+            sender,
+            jobs: Arc::new(Mutex::new(jobs)),
+            cpus,
+            threads_max: threads_max.min(cpu_count),
+            threads: Mutex::new(0),
+            unfinished: Arc::default(),
+        }
+    }
+
+    /// Queues `job`, and starts a thread for it if none is free and the limit allows.
+    fn submit(&self, job: Job) {
+        let jobs = self.unfinished.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        if *threads < jobs.min(self.threads_max) {
+            let name = format!("{}-{threads}", self.name);
+            match start_thread(name, Arc::clone(&self.jobs), self.cpus, Priority::Low) {
+                Ok(()) => *threads += 1,
+                // The job can wait for an existing thread.
+                Err(error) => assert!(*threads > 0, "failed to spawn a worker thread: {error}"),
+            }
+        }
+        drop(threads);
+
+        let unfinished = Arc::clone(&self.unfinished);
+        let sent = self.sender.send(Box::new(move || {
+            job();
+            unfinished.fetch_sub(1, Ordering::Relaxed);
+        }));
+        sent.unwrap_or_else(|_| unreachable!("the pool holds the receiver"));
+    }
+}
+
+/// Returns the thread limit of the [`spawn_blocking`] pool.
+fn worker_threads_max(shards: u16) -> usize {
+    (usize::from(shards) / SHARDS_PER_WORKER_THREAD).max(WORKER_THREADS_MIN)
 }
 
 /// Calls `f` with the current shard's pools: those of the process, unless the shard is embedded.
@@ -53,7 +125,8 @@ struct Slot<T> {
 /// In a simulation, `work` runs in a task named `worker thread`.
 pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_job(work, |job| {
-        with_pools(|pools| submit(&pools.worker, "worker", job))
+        let create = || Pool::new("worker", worker_threads_max(context::shard_count()));
+        with_pools(|pools| pools.worker.get_or_init(create).submit(job));
     })
     .await
 }
@@ -63,7 +136,8 @@ pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send +
 /// authentication.
 pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_job(work, |job| {
-        with_pools(|pools| submit(&pools.offload, "offload", job))
+        let create = || Pool::new("offload", OFFLOAD_THREADS_MAX);
+        with_pools(|pools| pools.offload.get_or_init(create).submit(job));
     })
     .await
 }
@@ -127,19 +201,6 @@ pub(crate) async fn run_job<T: Send + 'static>(
     done.await.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Queues `job` in `pool`, whose threads start on first use.
-fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
-    let sender = pool.get_or_init(|| {
-        // Let the workers use the main thread's CPUs. They would otherwise inherit the affinity of
-        // the caller, which is pinned to its shard's CPU.
-        let cpus = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok();
-        let threads = cpus.map_or(1, |cpus| (cpus.count() as usize).min(THREADS_MAX));
-        start_threads(name, threads, cpus, Priority::Low)
-    });
-    let sent = sender.send(job);
-    sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
-}
-
 /// The scheduling priority of a pool's threads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
@@ -157,31 +218,75 @@ pub(crate) fn start_threads(
     priority: Priority,
 ) -> Sender<Job> {
     let (sender, jobs) = channel();
-    let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
+    let jobs = Arc::new(Mutex::new(jobs));
     for index in 0..threads {
-        let jobs = Arc::clone(&jobs);
-        let work = move || {
-            if priority == Priority::Low {
-                let _ = crate::lower_thread_priority();
-            }
-            if let Some(cpus) = cpus {
-                let _ = rustix::thread::sched_setaffinity(None, &cpus);
-            }
-
-            // Run jobs until the queue's sender is dropped. The lock is released before a job runs.
-            loop {
-                let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
-                match job {
-                    Ok(job) => job(),
-                    Err(_) => return,
-                }
-            }
-        };
-
-        let spawned = thread::Builder::new()
-            .name(format!("{name}-{index}"))
-            .spawn(work);
-        spawned.expect("failed to spawn a worker thread");
+        let started = start_thread(format!("{name}-{index}"), Arc::clone(&jobs), cpus, priority);
+        started.expect("failed to spawn a worker thread");
     }
     sender
+}
+
+/// Starts a thread that runs `jobs` until their sender is dropped.
+fn start_thread(
+    name: String,
+    jobs: Jobs,
+    cpus: Option<CpuSet>,
+    priority: Priority,
+) -> io::Result<()> {
+    let work = move || {
+        if priority == Priority::Low {
+            let _ = crate::lower_thread_priority();
+        }
+        if let Some(cpus) = cpus {
+            let _ = rustix::thread::sched_setaffinity(None, &cpus);
+        }
+
+        // The lock is released before a job runs.
+        loop {
+            let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            match job {
+                Ok(job) => job(),
+                Err(_) => return,
+            }
+        }
+    };
+    thread::Builder::new().name(name).spawn(work).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::RwLock;
+
+    use super::*;
+
+    #[test]
+    fn thread_limit_grows_with_the_shards() {
+        assert_eq!([1, 4, 16, 64].map(worker_threads_max), [2, 2, 8, 32]);
+    }
+
+    #[test]
+    fn starts_a_thread_only_if_all_others_are_occupied() {
+        let pool = Pool {
+            threads_max: 3,
+            ..Pool::new("test", 3)
+        };
+        let threads = || *pool.threads.lock().unwrap();
+        assert_eq!(threads(), 0);
+
+        for _ in 0..5 {
+            pool.submit(Box::new(|| {}));
+            while pool.unfinished.load(Ordering::Relaxed) > 0 {
+                thread::yield_now();
+            }
+        }
+        assert_eq!(threads(), 1);
+
+        let gate = Arc::new(RwLock::new(()));
+        let _closed = gate.write().unwrap();
+        for expected in [1, 2, 3, 3] {
+            let gate = Arc::clone(&gate);
+            pool.submit(Box::new(move || drop(gate.read())));
+            assert_eq!(threads(), expected);
+        }
+    }
 }

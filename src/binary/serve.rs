@@ -41,6 +41,9 @@ pub(super) fn serve(
 
     // Stop a playground when its terminal closes, so that its directory is deleted.
     node.stops_on_hangup = is_playground;
+    if is_playground {
+        node.share_machine();
+    }
 
     // Start the broker first, because the services are its clients.
     let running = node.start()?;

@@ -41,6 +41,7 @@ mod restore;
 mod restore_topic;
 mod secure;
 mod serve;
+mod topology;
 mod tune;
 mod verify;
 mod verify_bucket;

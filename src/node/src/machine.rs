@@ -6,8 +6,10 @@
 
 use tailwater_shards as shards;
 
-/// The upper bound of the default memory budget, unless the shards need more.
-const MEMORY_BYTES_MAX: u64 = 4 << 30;
+use crate::topology::Topology;
+
+/// The upper bound of the default memory budget on a shared machine, unless the shards need more.
+const SHARED_MEMORY_BYTES_MAX: u64 = 4 << 30;
 /// The memory that a shard of a cluster node needs to accept a request of the default
 /// `socket.request.max.bytes`.
 const SHARD_MEMORY_BYTES: u64 = 640 << 20;
@@ -31,33 +33,42 @@ pub(crate) fn host_name() -> String {
     }
 }
 
-/// Returns the default shard count: one per CPU, within the cgroup's quota.
+/// Returns the default shard count: one per CPU that `topology` offers, within the cgroup's quota.
 ///
 /// `spinning` means that idle shards busy-poll instead of sleeping. One CPU is then left free,
 /// because the shards would otherwise starve the kernel's interrupt handling and worker threads.
-pub(crate) fn shards_default(spinning: bool) -> u16 {
-    let shards = shards::default_shards().unwrap_or(1);
-    if spinning {
-        (shards - 1).max(1)
-    } else {
-        shards
+pub(crate) fn shards_default(topology: &Topology, spinning: bool) -> u16 {
+    let cpus = shards::default_shards().unwrap_or(1);
+    let shards = if spinning { (cpus - 1).max(1) } else { cpus };
+    shards.min(u16::try_from(topology.default_shards_max()).unwrap_or(u16::MAX))
+}
+
+/// Whether the broker may assume that the machine, or its cgroup, is there for it alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tenancy {
+    Dedicated,
+    Shared,
+}
+
+/// Returns the default memory budget, from the host's or the cgroup's memory.
+pub(crate) fn memory_bytes_default(shards: usize, tenancy: Tenancy) -> u64 {
+    let limits = [machine_memory_bytes(), shards::cgroup_memory_bytes()];
+    match limits.into_iter().flatten().min() {
+        Some(available_bytes) => memory_budget(available_bytes, shards, tenancy),
+        None => MEMORY_BYTES_UNKNOWN,
     }
 }
 
-/// Returns the default memory budget: half of the host's or cgroup's memory, up to a cap. The cap
-/// is the larger of 4 GiB and 640 MiB per shard. For example, a 64 GiB host gives 4 GiB with 4
-/// shards, and 10 GiB with 16.
-pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
-    let least = [machine_memory_bytes(), cgroup_memory_bytes()]
-        .into_iter()
-        .flatten()
-        .min();
-    let Some(available_bytes) = least else {
-        return MEMORY_BYTES_UNKNOWN;
-    };
-
-    let budget_bytes_max = MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64);
-    (available_bytes / 2).min(budget_bytes_max)
+/// Returns half of `available_bytes`. On a shared machine, the result is at most the larger of
+/// 4 GiB and 640 MiB per shard.
+fn memory_budget(available_bytes: u64, shards: usize, tenancy: Tenancy) -> u64 {
+    let half = available_bytes / 2;
+    match tenancy {
+        Tenancy::Dedicated => half,
+        Tenancy::Shared => {
+            half.min(SHARED_MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64))
+        }
+    }
 }
 
 /// File descriptors reserved for the broker as a whole, such as for io_uring rings and the data
@@ -102,16 +113,19 @@ fn machine_memory_bytes() -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Returns the cgroup v2 or v1 memory limit, or `None` if there is none.
-fn cgroup_memory_bytes() -> Option<u64> {
-    let limit = read("/sys/fs/cgroup/memory.max")
-        .or_else(|| read("/sys/fs/cgroup/memory/memory.limit_in_bytes"))?;
-    limit.trim().parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_budget_is_capped_only_on_a_shared_machine() {
+        const GIB: u64 = 1 << 30;
+        assert_eq!(memory_budget(512 * GIB, 32, Tenancy::Dedicated), 256 * GIB);
+        assert_eq!(memory_budget(512 * GIB, 32, Tenancy::Shared), 20 * GIB);
+        assert_eq!(memory_budget(512 * GIB, 2, Tenancy::Shared), 4 * GIB);
+        assert_eq!(memory_budget(2 * GIB, 32, Tenancy::Dedicated), GIB);
+        assert_eq!(memory_budget(2 * GIB, 32, Tenancy::Shared), GIB);
+    }
 
     #[test]
     fn connection_limit_reserves_descriptors_for_shards() {

@@ -26,6 +26,7 @@ use tailwater_storage::{StorageConfig, is_standalone_directory};
 use tailwater_terminal::{ServiceLink, print_banner};
 
 use crate::diagnostics::{self, ProcessLoggers};
+use crate::machine::{self, Tenancy};
 use crate::monitoring::Monitoring;
 use crate::offline::run_on_shard;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
@@ -94,6 +95,15 @@ fn check_root_file(settings: &Settings) -> anyhow::Result<()> {
 }
 
 impl Node {
+    /// Lowers the default memory budget to that of a broker that shares its machine. Does nothing
+    /// if `memory` is set.
+    pub fn share_machine(&mut self) {
+        if self.settings.value("memory").is_none() {
+            let shards = self.config.cpus.len();
+            self.config.memory_bytes = machine::memory_bytes_default(shards, Tenancy::Shared);
+        }
+    }
+
     /// Loads and validates the settings. With `secure`, the first call generates certificates and
     /// an admin user.
     ///

@@ -255,8 +255,8 @@ pub(crate) const SASL_MESSAGE_BYTES_MAX: usize = 4096;
 /// connected.
 pub(crate) const AUTH_JOBS_MAX: u64 = 16;
 
-/// The part of [`AUTH_JOBS_MAX`] that one client address or user may take: enough to keep both
-/// worker threads busy.
+/// The part of [`AUTH_JOBS_MAX`] that one client address or user may take: enough for the
+/// connections of one shard to keep two worker threads busy.
 pub(crate) const AUTH_JOBS_PER_OWNER_MAX: u64 = 2;
 
 /// The maximum time that shutdown waits for the last audit log entries before it logs an error.

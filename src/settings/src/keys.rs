@@ -507,7 +507,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "shards",
         shape: "N",
         default: None,
-        doc: "Number of shards, each a thread pinned to a CPU. It may change between restarts. Default: the number of CPUs available to this process.",
+        doc: "Number of shards, each a thread pinned to a CPU. It may change between restarts. Default: the number of CPUs available to this process, without shard 0's sibling hyperthread if there are four or more physical cores.",
     },
     Key {
         name: "shard-direct",
@@ -531,7 +531,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "cpus",
         shape: "LIST",
         default: None,
-        doc: "CPUs to pin shards to, such as 0,2-3. Default: the CPUs available to this process, in order.",
+        doc: "CPUs to pin shards to, such as 0,2-3. Default: the CPUs available to this process, with one hyperthread of each physical core first.",
     },
     Key {
         name: "no-cpu-pinning",
@@ -585,6 +585,6 @@ const TRAILING_KEYS: &[Key] = &[
         name: "memory",
         shape: "SIZE",
         default: None,
-        doc: "Total memory for buffers and caches across all shards. Default: half of the host's or cgroup's memory, at most 4 GiB or 640 MiB per shard, whichever is more.",
+        doc: "Total memory for buffers and caches across all shards. It is allocated on demand. Default: half of the host's or cgroup's memory. If shards or cpus is set, the default is at most 4 GiB or 640 MiB per shard, whichever is more.",
     },
 ];

@@ -45,8 +45,9 @@ pub(crate) use cluster::voters;
 use error::InvalidValue;
 pub(crate) use otlp::otlp_config;
 
-use crate::machine;
+use crate::machine::{self, Tenancy};
 use crate::secure::services;
+use crate::topology::Topology;
 use tailwater_settings::{
     BrokerKeyDoc, BrokerKeys, BrokerPair, CommandLine, Settings, SettingsError, Source, cpu_list,
     duration, keyword, number, parse_listen_address, size,
@@ -230,7 +231,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         })?,
         memory_bytes: settings
             .parse("memory", |text| size_at_least(text, MEMORY_BYTES_MIN))?
-            .unwrap_or_else(|| machine::memory_bytes_default(shards)),
+            .unwrap_or_else(|| machine::memory_bytes_default(shards, tenancy(settings))),
         encryption,
         link_secrets: settings
             .parse("link-secrets-dir", directory)?
@@ -505,8 +506,18 @@ fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
     Ok(is_pinned)
 }
 
+/// Returns whether the broker has the machine. A broker that is limited to some shards or CPUs does
+/// not. Embedded and in-memory brokers always have such a limit.
+fn tenancy(settings: &Settings) -> Tenancy {
+    if settings.value("shards").is_some() || settings.value("cpus").is_some() {
+        Tenancy::Shared
+    } else {
+        Tenancy::Dedicated
+    }
+}
+
 /// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this
-/// process.
+/// process in the order of their [`Topology`].
 fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError> {
     let shards = settings.parse("shards", |text| number(text, 1, SHARDS_MAX))?;
     let usable = machine::usable_cpus();
@@ -521,13 +532,18 @@ fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError
         }
     })?;
 
-    let cores = named.as_ref().unwrap_or(&usable);
+    let topology = Topology::read(&usable);
+    let shard_order = topology.shard_order();
+    let cores = named.as_ref().unwrap_or(&shard_order);
 
     // Without `shards`, run one shard on each named CPU, or the host's default number of shards.
     let Some(shards) = shards else {
         return Ok(match named {
             Some(cpus) => cpus,
-            None => round_robin(&usable, machine::shards_default(poll == PollMode::Spin)),
+            None => {
+                let shards = machine::shards_default(&topology, poll == PollMode::Spin);
+                round_robin(&shard_order, shards)
+            }
         });
     };
 
