@@ -117,6 +117,8 @@ counters! {
     RejectedMaxConnections => "connections_rejected_max_connections",
     /// Connections rejected because the limit for their IP address was reached.
     RejectedMaxConnectionsPerIp => "connections_rejected_max_connections_per_ip",
+    /// Client connections that migrated to this shard from a saturated one.
+    ConnectionsMigrated => "connections_migrated",
     /// Connections closed after the idle timeout.
     ClosedIdle => "connections_closed_idle",
     /// Connections closed because the client stopped reading responses.

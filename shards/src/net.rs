@@ -2,8 +2,8 @@
 //! glommio, our native executor on io_uring or epoll, or the simulator.
 //!
 //! A [`Listener`] returns [`Accepted`] sockets. An `Accepted` socket belongs to no shard and may be
-//! sent to any. Once converted into a [`Stream`], it stays on that shard. Invariant: dropping a
-//! socket closes it.
+//! sent to any. Once converted into a [`Stream`], it stays on that shard until it is
+//! [detached](Stream::detach). Invariant: dropping a socket closes it.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -124,6 +124,9 @@ impl Accepted {
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if nothing has arrived. There is no notification of new data
     /// before [`Accepted::into_stream`].
+    ///
+    /// # Panics
+    /// May panic if the socket comes from [`Stream::detach`].
     pub fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.inner {
             AcceptedInner::Glommio(accepted) => accepted.try_read(buf),
@@ -323,6 +326,23 @@ impl Stream {
     /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         dispatch!(self, stream => stream.descriptor().local_addr())
+    }
+
+    /// Takes the connection out of this stream, with any bytes that have not been read, so that it
+    /// can be sent to another shard. The stream must then be dropped without further use, which
+    /// leaves the connection open.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::WouldBlock`] if the engine has an operation in flight. That cannot be the
+    /// case if the last read and a [flush](Stream::poll_flush) have succeeded. The process may also
+    /// be out of file descriptors. After an error, the stream remains usable.
+    pub fn detach(&self) -> io::Result<Accepted> {
+        let inner = match &self.inner {
+            StreamInner::Glommio(stream) => AcceptedInner::Glommio(stream.detach()?),
+            StreamInner::Native(stream) => AcceptedInner::Native(stream.detach()?),
+            StreamInner::Sim(stream) => AcceptedInner::Sim(stream.detach()),
+        };
+        Ok(Accepted { inner })
     }
 
     /// Shuts down both directions. A pending read returns 0, and a pending write fails.

@@ -32,6 +32,34 @@ async fn read_exact(stream: &Stream, mut buf: &mut [u8]) {
     }
 }
 
+#[test]
+fn detached_stream_stays_open_and_keeps_its_unread_bytes() {
+    on_shards(1, |_| async {
+        let (client, mut server) = pair().await;
+        for _ in 0..20 {
+            // Wait for the bytes, so that the engine receives all of them at once.
+            let mut first = [0; 2];
+            let sending = [Bytes::from_static(b"abcdef")];
+            let reading = read_exact(&server, &mut first);
+            let (_, sent) =
+                futures_util::future::join(reading, client.write_vectored_all(&sending)).await;
+            sent.unwrap();
+
+            let detached = server.detach().unwrap();
+            drop(server);
+            server = detached.into_stream().unwrap();
+            let mut rest = [0; 4];
+            read_exact(&server, &mut rest).await;
+            assert_eq!((&first, &rest), (b"ab", b"cdef"));
+        }
+
+        drop(server.detach().unwrap());
+        drop(server);
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+    })
+    .unwrap();
+}
+
 /// Returns slices of various sizes, including empty ones, filled with position-dependent bytes.
 fn slices(count: usize) -> Vec<Bytes> {
     let mut next = 0u32;

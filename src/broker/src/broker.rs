@@ -337,6 +337,14 @@ impl Broker {
         }
     }
 
+    /// Returns the shard of this node that serves a partition, or `None` if there is no such
+    /// partition.
+    pub fn partition_shard(&self, topic_id: Uuid, partition: i32) -> Option<ShardId> {
+        let partitions = self.image().topic_by_id(topic_id)?.partitions;
+        let exists = (0..partitions).contains(&partition);
+        exists.then(|| self.inner.owner(TopicPartition::new(topic_id, partition)))
+    }
+
     /// Returns the principal on whose behalf this handle acts.
     pub(crate) fn requester(&self) -> Option<Owner> {
         self.requester.clone()

@@ -333,3 +333,11 @@ pub fn cluster_file_descriptors(shards: usize) -> usize {
 /// The shortest time that a request can be measured to have waited unread in its socket. The
 /// kernel's clock is too coarse for shorter waits.
 pub(crate) const SOCKET_WAIT_MIN: Duration = Duration::from_millis(20);
+
+/// The longest time for which a connection holds its next request back in order to migrate. If its
+/// earlier requests take longer, it stays on its shard.
+pub(crate) const MIGRATION_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The largest request that a connection takes along to another shard. The request is not charged
+/// on the way. A connection with a larger next request tries again with the one after it.
+pub(crate) const MIGRATION_FRAME_BYTES_MAX: usize = 2 << 20;

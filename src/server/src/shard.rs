@@ -7,7 +7,10 @@
 //! cluster (*peers*) connect, gets separate connections and budgets ([`Shard::for_peers`]).
 //!
 //! [`Shard::serve`] is the entry point for an accepted socket: it spawns a task that performs the
-//! TLS handshake and then serves requests until the connection closes.
+//! TLS handshake and then serves requests until the connection closes, or migrates to another
+//! shard ([`Shard::adopt`]).
+
+mod migration;
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,13 +26,15 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, count, now, timeout};
 use tailwater_wire::cluster_rpc;
 
+pub(crate) use self::migration::{MigratingConnection, MigrationRoute};
 use crate::config::advertised_brokers::Identity;
 use crate::config::{ConnectionLimits, ProcessHandles, ServerConfig};
 use crate::constants::{AUTH_TIMEOUT, FORWARDED_CLUSTER_RPCS_MAX, SMALL_FRAME_BYTES_MAX};
 use crate::memory::plan::ClusterMemory;
 use crate::memory::request_memory::RequestMemory;
 use crate::net::connection::{
-    self, CloseReason, ConnectionControl, FrameError, PauseDetector, Resources, Scratch, Transport,
+    self, CloseReason, ConnectionControl, FrameError, PauseDetector, ReadAhead, Resources, Scratch,
+    Transport,
 };
 use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
@@ -90,6 +95,8 @@ pub(crate) struct Shard {
     /// Notices when this thread did not run for a while, for the latency metrics.
     pauses: Rc<PauseDetector>,
     limits: ConnectionLimits,
+    /// Set if this view's connections may migrate to other shards.
+    migration: Option<Rc<MigrationRoute>>,
 }
 
 impl Shard {
@@ -130,6 +137,7 @@ impl Shard {
             pauses: Rc::default(),
             client_metrics: Rc::default(),
             limits,
+            migration: None,
         })
     }
 
@@ -180,6 +188,7 @@ impl Shard {
                 idle_max: None,
                 ..self.limits.clone()
             },
+            migration: None,
             ..self.clone()
         };
         peers.spawn_connection_monitors();
@@ -268,8 +277,8 @@ impl Shard {
         };
 
         let connection = async move {
-            let _registered = registered;
-            shard.run_connection(stream, control, Some(slot)).await;
+            let migrating = shard.run_connection(stream, control, Some(slot)).await;
+            shard.finish_connection(registered, migrating).await;
         };
 
         // Spawn the task under the client's address. An overloaded shard gives each address equal
@@ -305,13 +314,14 @@ impl Shard {
         tailwater_shards::spawn("peer connection", connection).detach();
     }
 
-    /// Serves a connection from its TLS handshake until it closes, and logs why it closed.
+    /// Serves a connection from its TLS handshake until it closes. Returns the connection if it
+    /// migrates instead.
     async fn run_connection(
         self: &Rc<Self>,
         stream: Stream,
         control: Rc<ConnectionControl>,
         slot: Option<ConnectionSlot>,
-    ) {
+    ) -> Option<Box<MigratingConnection>> {
         let peer = control.peer();
         let (transport, principal) = match self.open_transport(stream, &control).await {
             Ok(open) => open,
@@ -320,10 +330,9 @@ impl Shard {
                 if !matches!(error, HandshakeError::Disconnected) {
                     self.report_failed_handshake(peer, host_of(peer), &error);
                 }
-                return;
+                return None;
             }
         };
-        let transport = Rc::new(transport);
 
         // A client certificate may already have authenticated the client.
         let access = Access::new(principal, host_of(peer));
@@ -349,15 +358,41 @@ impl Shard {
         };
         session.limit_frame_size(unauthenticated_frame_bytes_max);
 
+        let router = Router::new(Rc::clone(self), session, Rc::new(transport));
+        self.serve_requests(router, None).await
+    }
+
+    /// Serves a connection's requests until it closes, and logs why it closed. Returns the
+    /// connection if it migrates instead.
+    async fn serve_requests(
+        &self,
+        router: Router,
+        read_ahead: Option<Box<ReadAhead>>,
+    ) -> Option<Box<MigratingConnection>> {
+        if let Some(route) = &self.migration {
+            router.control().load.allow_migration(&route.detector);
+        }
+
         let resources = Resources {
             request_memory: self.request_memory.clone(),
             scratch: Rc::clone(&self.scratch),
             request_bytes_max: self.limits.request_bytes_max,
         };
-        let router = Router::new(Rc::clone(self), session, Rc::clone(&transport));
-        let pauses = Rc::clone(&self.pauses);
-        let reason = connection::serve(transport, control, resources, pauses, &router).await;
-        self.log_close(peer, reason);
+        let reason = connection::serve(
+            router.transport(),
+            router.control(),
+            resources,
+            Rc::clone(&self.pauses),
+            read_ahead,
+            &router,
+        )
+        .await;
+
+        if let CloseReason::Migrated(departure) = reason {
+            return Some(MigratingConnection::detach(*departure, router));
+        }
+        self.log_close(router.control().peer(), reason);
+        None
     }
 
     /// Logs why a connection closed. Security failures are more prominent than other reasons.

@@ -11,7 +11,7 @@
 //! Invariant: the `RefCell` around the stream is borrowed only within one poll, so a read and a
 //! write may be in progress at once (glommio keeps separate state for each).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -174,6 +174,8 @@ pub(crate) struct Stream {
     stream: RefCell<TcpStream>,
     /// The timer of a write that waits for a half-closed peer.
     retry_timer: RefCell<Option<Sleep>>,
+    /// Whether the connection continues on another descriptor.
+    is_detached: Cell<bool>,
 }
 
 impl Stream {
@@ -183,6 +185,7 @@ impl Stream {
         Stream {
             stream: RefCell::new(stream),
             retry_timer: RefCell::new(None),
+            is_detached: Cell::new(false),
         }
     }
 
@@ -242,6 +245,14 @@ impl Stream {
         Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
     }
 
+    /// Returns a duplicate of the descriptor, because glommio does not give its own up. glommio
+    /// only waits for readiness, so it holds none of the connection's bytes.
+    pub(crate) fn detach(&self) -> io::Result<Accepted> {
+        let socket = self.descriptor().0.try_clone_to_owned()?;
+        self.is_detached.set(true);
+        Ok(Accepted { socket })
+    }
+
     pub(crate) fn shutdown(&self) -> io::Result<()> {
         Ok(rustix::net::shutdown(self.descriptor().0, Shutdown::Both)?)
     }
@@ -251,7 +262,9 @@ impl Drop for Stream {
     fn drop(&mut self) {
         // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it
         // down so that the peer does not have to wait. This fails if the peer closed first.
-        drop(self.shutdown());
+        if !self.is_detached.get() {
+            drop(self.shutdown());
+        }
         // glommio cancels the waits that are pending.
         parker::note_request();
     }

@@ -17,6 +17,7 @@ pub(super) mod epoll;
 mod provided;
 pub(super) mod uring;
 
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use super::op::Op;
@@ -61,6 +62,13 @@ impl Kernel {
     pub(super) fn abandon(&self, number: u64, op: &Op) {
         if matches!(op, Op::Wait { .. } | Op::Watch { .. }) {
             dispatch!(self, kernel => kernel.cancel(number, op));
+        }
+    }
+
+    /// Stops reporting the events of a socket that stays open through another descriptor.
+    pub(super) fn deregister(&self, socket: &OwnedFd) {
+        if let Kernel::Epoll(epoll) = self {
+            epoll.deregister(socket);
         }
     }
 

@@ -196,7 +196,10 @@ impl Listener {
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         loop {
             match rustix::net::accept_with(&self.socket.fd, SocketFlags::CLOEXEC) {
-                Ok(socket) => return Ok(Accepted { socket }),
+                Ok(socket) => {
+                    let received = Vec::new();
+                    return Ok(Accepted { socket, received });
+                }
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => self.socket.wait_until_ready(READABLE).await?,
                 Err(errno) => return Err(errno.into()),
@@ -207,6 +210,8 @@ impl Listener {
 
 pub(crate) struct Accepted {
     socket: OwnedFd,
+    /// The bytes that a detached stream had received, and that were not read from it.
+    received: Vec<u8>,
 }
 
 impl Accepted {
@@ -215,6 +220,7 @@ impl Accepted {
     }
 
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        assert!(self.received.is_empty(), "the socket was not detached");
         Descriptor(self.socket.as_fd()).try_read(buf)
     }
 
@@ -224,7 +230,9 @@ impl Accepted {
             _ => unreachable!("the shards of a process have one engine"),
         });
         let fd = Rc::new(self.socket);
-        Stream::new(Socket { fd, operations })
+        let stream = Stream::new(Socket { fd, operations })?;
+        stream.arrivals.borrow_mut().received = self.received;
+        Ok(stream)
     }
 }
 
@@ -236,6 +244,8 @@ pub(crate) struct Stream {
     in_ring: Option<Rc<RingSocket>>,
     /// Whether the last write was large, so that the socket buffer may be full.
     last_write_was_large: Cell<bool>,
+    /// Whether the connection continues on another descriptor.
+    is_detached: Cell<bool>,
 }
 
 impl Stream {
@@ -247,6 +257,7 @@ impl Stream {
             arrivals: RefCell::default(),
             writes: WritableWait::default(),
             last_write_was_large: Cell::new(false),
+            is_detached: Cell::new(false),
         })
     }
 
@@ -381,6 +392,27 @@ impl Stream {
         Descriptor(self.socket.fd.as_fd())
     }
 
+    /// Returns a duplicate of the descriptor, because a cancelled poll holds the original until it
+    /// completes.
+    pub(crate) fn detach(&self) -> io::Result<Accepted> {
+        let in_ring = self.in_ring.as_ref();
+        if in_ring.is_some_and(|in_ring| !in_ring.is_idle()) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let socket = self.socket.fd.try_clone()?;
+
+        // Cancel the polls, so that the connection does not wake this shard any more.
+        let Arrivals {
+            watch, received, ..
+        } = self.arrivals.take();
+        drop(watch);
+        drop(self.writes.operation.take());
+        self.socket.operations.kernel().deregister(&self.socket.fd);
+
+        self.is_detached.set(true);
+        Ok(Accepted { socket, received })
+    }
+
     pub(crate) fn shutdown(&self) -> io::Result<()> {
         // Submit a queued send first, because it would fail after the shutdown.
         if let Some(in_ring) = &self.in_ring {
@@ -394,6 +426,8 @@ impl Drop for Stream {
     fn drop(&mut self) {
         // An in-flight operation keeps the socket alive after the stream is dropped. Shut it down
         // so that the peer does not have to wait. This fails if the peer closed first.
-        drop(self.shutdown());
+        if !self.is_detached.get() {
+            drop(self.shutdown());
+        }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! A connection has two *sides*, `CONNECTING` (0) and `ACCEPTING` (1), so `1 - side` is the peer.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -46,6 +47,7 @@ impl Listener {
                 shared: Arc::clone(&self.shared),
                 conn,
                 side: ACCEPTING,
+                is_detached: Cell::new(false),
             },
         })
     }
@@ -62,12 +64,16 @@ struct Socket {
     shared: Arc<Shared>,
     conn: ConnId,
     side: Side,
+    /// Whether another `Socket` has taken this end over.
+    is_detached: Cell<bool>,
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.shared
-            .world(|world| world.net_close(self.conn, self.side));
+        if !self.is_detached.get() {
+            self.shared
+                .world(|world| world.net_close(self.conn, self.side));
+        }
     }
 }
 
@@ -87,7 +93,9 @@ impl Accepted {
     }
 
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        let Socket { shared, conn, side } = &self.socket;
+        let Socket {
+            shared, conn, side, ..
+        } = &self.socket;
         match shared.world(|world| world.net_read(*conn, *side, std::task::Waker::noop(), buf)) {
             Poll::Ready(read) => read,
             Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
@@ -144,6 +152,7 @@ impl Stream {
                 shared: Arc::clone(&shard.shared),
                 conn,
                 side: CONNECTING,
+                is_detached: Cell::new(false),
             },
         })
     }
@@ -153,7 +162,9 @@ impl Stream {
         cx: &mut Context<'_>,
         buf: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let Socket { shared, conn, side } = &self.socket;
+        let Socket {
+            shared, conn, side, ..
+        } = &self.socket;
         shared.world(|world| world.net_read(*conn, *side, cx.waker(), buf))
     }
 
@@ -167,7 +178,9 @@ impl Stream {
         cx: &mut Context<'_>,
         bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
-        let Socket { shared, conn, side } = &self.socket;
+        let Socket {
+            shared, conn, side, ..
+        } = &self.socket;
 
         // Write only from the first non-empty buffer. The caller must handle a short write anyway.
         let mut non_empty = bufs.iter().filter(|buf| !buf.is_empty());
@@ -179,12 +192,16 @@ impl Stream {
     }
 
     pub(crate) fn unsent_bytes(&self) -> io::Result<usize> {
-        let Socket { shared, conn, side } = &self.socket;
+        let Socket {
+            shared, conn, side, ..
+        } = &self.socket;
         Ok(shared.world(|world| world.net_unread(*conn, *side)))
     }
 
     pub(crate) fn peer_has_closed(&self) -> io::Result<bool> {
-        let Socket { shared, conn, side } = &self.socket;
+        let Socket {
+            shared, conn, side, ..
+        } = &self.socket;
         Ok(shared.world(|world| world.net_has_ended(*conn, *side)))
     }
 
@@ -194,6 +211,18 @@ impl Stream {
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket.addr(self.socket.side)
+    }
+
+    pub(crate) fn detach(&self) -> Accepted {
+        self.socket.is_detached.set(true);
+        Accepted {
+            socket: Socket {
+                shared: Arc::clone(&self.socket.shared),
+                conn: self.socket.conn,
+                side: self.socket.side,
+                is_detached: Cell::new(false),
+            },
+        }
     }
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {

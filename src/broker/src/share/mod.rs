@@ -41,7 +41,7 @@ pub use self::dead_letters::encode_owner;
 pub use self::held_records::HELD_RECORDS_MAX;
 use self::partition::SharePartition;
 pub use self::peer::{ShareChannel, ShareLane, ShareMessageError};
-pub use self::session::{ShareOutcome, ShareSessions};
+pub use self::session::{DetachedShareSessions, ShareOutcome, ShareSessions};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::coordinator::MemoryReservation;

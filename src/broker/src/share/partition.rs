@@ -225,8 +225,17 @@ impl SharePartition {
         marker: ReadyMarker,
         is_added: bool,
     ) -> Result<bool, ShareError> {
+        // The marker of a session is dead if its connection has migrated to another shard.
+        let mut has_migrated = false;
+        if let Some(holder) = self.holders.borrow_mut().get_mut(&id)
+            && holder.marker.is_dead()
+        {
+            holder.marker = marker.clone();
+            has_migrated = true;
+        }
+
         let is_new = !self.holders.borrow().contains_key(&id);
-        if is_new {
+        if is_new || has_migrated {
             // Have new records wake the session. A session's watch replaces its earlier watch.
             let in_session = true;
             self.log.watch(id.0, marker.clone(), in_session);

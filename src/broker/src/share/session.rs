@@ -18,6 +18,8 @@
 //! delivery attempts. It can also ask to stop at a *gap*, a range of records that were deleted
 //! before the group consumed them.
 
+mod migration;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -37,6 +39,7 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
+pub use self::migration::DetachedShareSessions;
 use super::acknowledge::acknowledge_local;
 use super::acquire::{AcquireRequest, Acquired, GapCheck, Readiness, acquire, new_acquisition};
 use super::held_records::HeldRecords;
@@ -277,16 +280,23 @@ impl ShareSession {
         principal: &Arc<str>,
     ) -> Result<Box<Self>, GroupError> {
         let shard = &broker.inner;
-        let memory = ShareMemory::new(shard, broker.requester());
-        memory.check_room(SESSION_BYTES)?;
-        let mut counts = shard.shares.session_counts.borrow_mut();
-        if counts.held_by(principal) >= shard.settings().number("group.share.max.share.sessions") {
+        ShareMemory::new(shard, broker.requester()).check_room(SESSION_BYTES)?;
+        let sessions = shard.shares.session_counts.borrow().held_by(principal);
+        if sessions >= shard.settings().number("group.share.max.share.sessions") {
             return Err(GroupError::ShareSessionLimitReached);
         }
+        Ok(Self::admitted(broker, group, principal))
+    }
 
-        counts.charge(principal, 1);
+    /// Creates a session without partitions, and charges it to the principal.
+    fn admitted(broker: &Broker, group: &Arc<str>, principal: &Arc<str>) -> Box<Self> {
+        let shard = &broker.inner;
+        let counts = &shard.shares.session_counts;
+        counts.borrow_mut().charge(principal, 1);
+        let memory = ShareMemory::new(shard, broker.requester());
         memory.set(SESSION_BYTES);
-        Ok(Box::new(Self {
+
+        Box::new(Self {
             broker: broker.clone(),
             group: group.clone(),
             principal: principal.clone(),
@@ -303,7 +313,7 @@ impl ShareSession {
             held: HeldRecords::default(),
             settings: SettingsCache::default(),
             memory,
-        }))
+        })
     }
 
     /// Adds and forgets partitions as `request` says. A request that opens the session replaces all

@@ -111,6 +111,9 @@ pub(crate) async fn handle(
                 fetch_session_id: outcome.session_id,
             }));
     }
+    if context.session.control.load.is_sampled() {
+        record_partition_uses(shard, context, &outcome.partitions);
+    }
     outcome.partitions.extend(denied);
     work.spend(outcome.partitions.len()).await;
 
@@ -127,6 +130,25 @@ pub(crate) async fn handle(
 
     let response = encode_response(shard, header, isolation, outcome, throttle_ms);
     context.reply(encoded(header, response), reservation)
+}
+
+/// Tells the connection balancer which partitions have returned records.
+#[cold]
+fn record_partition_uses(shard: &Shard, context: &RequestContext, partitions: &[FetchedPartition]) {
+    let image = shard.broker.image();
+    for fetched in partitions
+        .iter()
+        .filter(|fetched| !fetched.records.is_empty())
+    {
+        let topic = match &fetched.topic {
+            TopicKey::Name(name) => image.topic(name),
+            TopicKey::Id(id) => image.topic_by_id(*id),
+        };
+        if let Some(topic) = topic {
+            let session = &context.session;
+            session.record_partition_use(shard, topic.id, fetched.partition);
+        }
+    }
 }
 
 /// Handles a follower's fetch, to which no ACLs or quotas apply. The fetch stops waiting when the

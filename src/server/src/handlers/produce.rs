@@ -75,12 +75,21 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
 
     // Move each partition's records out of the request. The broker reports an unknown or denied
     // topic as the outcome of the topic's partitions.
+    let session = &incoming.context.session;
     for topic in &mut request.topics {
         let target = if is_denied {
             TopicTarget::DeniedTransaction
         } else {
             authorizer.topic(Operation::Write, &topic.topic)
         };
+        if session.control.load.is_sampled()
+            && let TopicTarget::Known(topic_id) = target
+        {
+            for partition in &topic.partitions {
+                session.record_partition_use(shard, topic_id, partition.index);
+            }
+        }
+
         for partition in &mut topic.partitions {
             let records = partition.records.take().unwrap_or_default();
             produce.add(target, partition.index, records);

@@ -10,6 +10,7 @@
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_broker::{Broker, BrokerMeshEnds};
@@ -28,6 +29,7 @@ use crate::config::ServerConfig;
 use crate::config::advertised_brokers::Identity;
 use crate::constants::MESH_CAPACITY;
 use crate::error::StartError;
+use crate::net::balancer::MigrationTargets;
 use crate::net::user_connections::UserConnections;
 use crate::observability::metrics_collector::MetricsQueries;
 use crate::observability::shard_query::ShardQueries;
@@ -70,6 +72,10 @@ pub struct ServerContext {
     pub(super) buckets: Arc<Buckets>,
     /// The number of connections that each user holds.
     pub(super) user_connections: Arc<UserConnections>,
+    /// The shards that are receiving connections from another shard.
+    pub(super) migration_targets: MigrationTargets,
+    /// If set, connections migrate at this interval instead of following the load.
+    pub(super) random_migration_interval: OnceLock<Duration>,
     /// The audit log's destination, if configured.
     pub(super) audit: Option<Arc<AuditSink>>,
     /// The state of the links, which mirror topics from other Kafka clusters.
@@ -131,6 +137,8 @@ impl ServerContext {
             links: Links::new(config.link_secrets.clone(), shards, fetched_bytes),
             buckets: Arc::default(),
             user_connections: Arc::new(UserConnections::new(shards, config.limits.connections_max)),
+            migration_targets: MigrationTargets::new(shards),
+            random_migration_interval: OnceLock::new(),
             audit: audit.map(Arc::new),
             config,
             settings: Arc::new(settings),
@@ -173,6 +181,13 @@ impl ServerContext {
     #[doc(hidden)]
     pub fn on_broker_started(&self, hook: fn(&Broker)) {
         self.broker_hook.get_or_init(|| hook);
+    }
+
+    /// Makes client connections migrate to random shards at every `interval`, so that a test can
+    /// check that clients notice nothing.
+    #[doc(hidden)]
+    pub fn migrate_connections_every(&self, interval: Duration) {
+        self.random_migration_interval.get_or_init(|| interval);
     }
 
     /// Runs the main task of shard `me`.

@@ -16,7 +16,7 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
@@ -38,12 +38,13 @@ use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
+use crate::net::balancer::{ConnectionBalancer, SaturationDetector};
 use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
 use crate::observability::consumer_lag::LagCollector;
 use crate::observability::latency_target;
 use crate::observability::shard_report::ShardReport;
 use crate::security::{ShardSecurity, refresh};
-use crate::shard::{Shard, ShardListener};
+use crate::shard::{MigratingConnection, MigrationRoute, Shard, ShardListener};
 
 /// An index into the configured listeners.
 pub(crate) type ListenerIndex = usize;
@@ -54,6 +55,8 @@ pub(crate) enum Message {
     Boot(Box<ShardBootState>),
     /// A connection to serve.
     Accepted(Accepted, ConnectionPermit, ListenerIndex),
+    /// A connection that the sender has served so far.
+    Migrated(Box<MigratingConnection>, ListenerIndex),
     /// A connection from another node of the cluster.
     AcceptedPeer(Accepted),
     /// Bind the shard's own ports, one per listener. Sent before `Boot`.
@@ -79,6 +82,9 @@ pub(crate) enum ShardResponse {
 /// The state of one shard's main task.
 pub(crate) struct ShardMain {
     pub(super) context: Arc<ServerContext>,
+    /// The mesh for [`Message`]s. The reference is weak, because the mesh's handler holds this
+    /// state.
+    mesh: Weak<Mesh<Message, ShardResponse>>,
     broker_mesh: BrokerMesh,
     pub(crate) acceptor: Acceptor,
     /// The shard's storage, broker and servers. `None` before startup and after shutdown.
@@ -117,10 +123,11 @@ pub(super) struct StartedShards {
 impl ShardMain {
     /// Runs the main task of shard `me`, from startup until shutdown.
     pub(super) async fn run(context: Arc<ServerContext>, me: ShardId) {
-        let mesh = context.mesh.take(me).expect("a shard runs once").attach();
+        let mesh = Rc::new(context.mesh.take(me).expect("a shard runs once").attach());
         let ends = context.broker_mesh.take(me).expect("a shard runs once");
         let this = Rc::new(ShardMain {
             context: Arc::clone(&context),
+            mesh: Rc::downgrade(&mesh),
             broker_mesh: ends.attach(),
             acceptor: Acceptor::new(ConnectionQuotas::new(
                 context.shards,
@@ -136,7 +143,7 @@ impl ShardMain {
             move |from, message| this.handle(from, message)
         });
         if context.config.has_shard_ports() {
-            let accepting = Rc::clone(&this).accept_direct(mesh.clone());
+            let accepting = Rc::clone(&this).accept_direct(Mesh::clone(&mesh));
             spawn("own port", accepting).detach();
         }
         let links_task = spawn("links", Rc::clone(&this).run_links());
@@ -186,6 +193,12 @@ impl ShardMain {
             .boxed_local(),
             Message::Accepted(accepted, permit, listener) => {
                 this.serve(accepted, permit, listener);
+                std::future::ready(ShardResponse::Taken).boxed_local()
+            }
+            Message::Migrated(connection, listener) => {
+                if let Some(servers) = this.servers(listener) {
+                    servers.bootstrap.adopt(*connection);
+                }
                 std::future::ready(ShardResponse::Taken).boxed_local()
             }
             Message::AcceptedPeer(accepted) => {
@@ -541,11 +554,64 @@ impl ShardMain {
             Arc::clone(&self.context.user_connections),
         );
 
-        let servers = |endpoint: ShardListener| Servers {
-            direct: Rc::new(shard.at(endpoint.clone()).direct()),
-            bootstrap: Rc::new(shard.at(endpoint)),
+        // Only the connections of bootstrap ports migrate. A client chooses a shard's own port in
+        // order to reach that shard.
+        let detector = self.spawn_connection_balancer(&shard);
+        let servers = listeners.into_iter().enumerate().map(|(index, endpoint)| {
+            let route = detector
+                .clone()
+                .map(|detector| self.migration_route(detector, index));
+            Servers {
+                direct: Rc::new(shard.at(endpoint.clone()).direct()),
+                bootstrap: Rc::new(shard.at(endpoint).with_migration(route)),
+            }
+        });
+        servers.collect()
+    }
+
+    /// Spawns the connection balancer and returns the detector that wakes it, unless this is the
+    /// only shard.
+    fn spawn_connection_balancer(&self, shard: &Shard) -> Option<Rc<SaturationDetector>> {
+        if self.context.shards == 1 {
+            return None;
+        }
+
+        let detector = Rc::<SaturationDetector>::default();
+        let balancer = ConnectionBalancer {
+            registry: Rc::clone(&shard.registry),
+            detector: Rc::clone(&detector),
+            targets: self.context.migration_targets.clone(),
         };
-        listeners.into_iter().map(servers).collect()
+        let balancing = match self.context.random_migration_interval.get() {
+            Some(&interval) => balancer.run_randomly(interval).boxed_local(),
+            None => balancer.run().boxed_local(),
+        };
+        spawn("connection balancer", balancing).detach();
+        Some(detector)
+    }
+
+    /// Returns the route on which the connections of `listener` leave this shard.
+    fn migration_route(
+        &self,
+        detector: Rc<SaturationDetector>,
+        listener: ListenerIndex,
+    ) -> MigrationRoute {
+        let mesh = Weak::clone(&self.mesh);
+        let send = move |target, connection| {
+            let mesh = mesh.upgrade();
+            let sending = async move {
+                // Without a mesh the server has stopped, and the connection closes.
+                if let Some(mesh) = mesh {
+                    let message = Message::Migrated(connection, listener);
+                    drop(mesh.send(target, message).await);
+                }
+            };
+            sending.boxed_local()
+        };
+        MigrationRoute {
+            detector,
+            send: Box::new(send),
+        }
     }
 
     /// Stops this shard. `node` is the control plane (the Raft quorum and the controller), which

@@ -55,7 +55,7 @@ impl ConnectionRejected {
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     total: Arc<AtomicUsize>,
-    of_shard: Arc<AtomicUsize>,
+    shards: Arc<[AtomicUsize]>,
     of_address: Arc<AtomicUsize>,
     users: Arc<UserConnections>,
     /// The shard that serves the connection.
@@ -81,6 +81,27 @@ impl ConnectionPermit {
         Ok(())
     }
 
+    /// Counts the connection on `target` from now on. Returns `false` if the connection has been
+    /// evicted, and must be closed.
+    pub(crate) fn migrate_to(&mut self, target: ShardId) -> bool {
+        if let Some(owner) = &self.owner
+            && !self.users.transfer(owner, self.shard, target)
+        {
+            return false;
+        }
+
+        self.of_shard().fetch_sub(1, Ordering::Relaxed);
+        self.shard = target;
+        self.of_shard().fetch_add(1, Ordering::Relaxed);
+        true
+    }
+
+    /// Returns the connection count of the shard that serves the connection.
+    fn of_shard(&self) -> &AtomicUsize {
+        let count = self.shards.get(usize::from(self.shard.0));
+        count.expect("the shard exists")
+    }
+
     /// Returns the part of `max.connections` that authenticated connections leave free.
     pub(crate) fn unassigned(&self) -> usize {
         self.users.free()
@@ -93,7 +114,7 @@ impl Drop for ConnectionPermit {
             self.users.release(owner, self.shard);
         }
         self.total.fetch_sub(1, Ordering::Relaxed);
-        self.of_shard.fetch_sub(1, Ordering::Relaxed);
+        self.of_shard().fetch_sub(1, Ordering::Relaxed);
         self.of_address.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -115,12 +136,12 @@ struct AddressState {
     rate_bucket: Bucket,
 }
 
-/// Connection counts and limits. Other shards only decrement the counts, by dropping permits.
+/// Connection counts and limits. Other shards change the counts only through their permits.
 pub(crate) struct ConnectionQuotas {
     connections_max: usize,
     per_address_max: usize,
     total: Arc<AtomicUsize>,
-    shards: Vec<Arc<AtomicUsize>>,
+    shards: Arc<[AtomicUsize]>,
     addresses: BTreeMap<IpAddr, AddressState>,
     users: Arc<UserConnections>,
     rate_bucket: Bucket,
@@ -132,7 +153,7 @@ impl ConnectionQuotas {
             connections_max: limits.connections_max,
             per_address_max: limits.connections_per_ip_max,
             total: Arc::default(),
-            shards: (0..shards).map(|_| Arc::default()).collect(),
+            shards: (0..shards).map(|_| AtomicUsize::new(0)).collect(),
             addresses: BTreeMap::new(),
             users,
             rate_bucket: Bucket::default(),
@@ -219,7 +240,7 @@ impl ConnectionQuotas {
         of_address.fetch_add(1, Ordering::Relaxed);
         Ok(ConnectionPermit {
             total: Arc::clone(&self.total),
-            of_shard: Arc::clone(of_shard),
+            shards: Arc::clone(&self.shards),
             of_address: Arc::clone(of_address),
             users: Arc::clone(&self.users),
             shard,
@@ -268,6 +289,17 @@ mod tests {
         let shards: Vec<_> = taken.iter().map(|(shard, _)| shard.0).collect();
         assert_eq!(shards, [0, 1, 2, 0, 1, 2]);
         taken.remove(4);
+        assert_eq!(connection_quotas.admit(address(1)).unwrap().0, ShardId(1));
+    }
+
+    #[test]
+    fn migrated_connection_counts_on_its_new_shard() {
+        let mut connection_quotas = quotas(2, 100, 100);
+        let (_, mut permit) = connection_quotas.admit(address(1)).unwrap();
+        assert!(permit.migrate_to(ShardId(1)));
+        let (shard, _second) = connection_quotas.admit(address(1)).unwrap();
+        assert_eq!(shard, ShardId(0));
+        drop(permit);
         assert_eq!(connection_quotas.admit(address(1)).unwrap().0, ShardId(1));
     }
 

@@ -54,10 +54,15 @@ impl Drop for Registered {
 }
 
 impl ConnectionRegistry {
-    /// Registers a connection. During a drain it receives the drain command immediately.
+    /// Registers a new connection.
     pub(crate) fn register(self: &Rc<Self>, peer: Option<SocketAddr>) -> Registered {
+        self.insert(ConnectionControl::new(peer))
+    }
+
+    /// Registers a connection. During a drain it receives the drain command immediately.
+    pub(crate) fn insert(self: &Rc<Self>, control: ConnectionControl) -> Registered {
         let id = self.next_id.replace(self.next_id.get() + 1);
-        let control = Rc::new(ConnectionControl::new(peer));
+        let control = Rc::new(control);
         if self.draining.get() {
             control.send_command(ConnectionCommand::Drain);
         }

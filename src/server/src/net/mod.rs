@@ -4,6 +4,7 @@
 //! connection, and closing idle or stalled connections belong here. The meaning of a request does
 //! not: a connection passes its frames to a [`Service`](connection::Service).
 
+pub(crate) mod balancer;
 pub(crate) mod connection;
 pub(crate) mod connection_quotas;
 pub(crate) mod connection_registry;

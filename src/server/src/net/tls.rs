@@ -110,6 +110,31 @@ impl Default for TlsShared {
 pub(crate) struct Tls {
     shared: Rc<TlsShared>,
     inner: RefCell<Inner>,
+    large_step: LargeStep,
+}
+
+/// An established TLS session that is between two shards.
+pub(crate) struct DetachedTls(Inner);
+
+/// Whether a connection's unsent ciphertext counts towards its shard's [`LARGE_STEPS_MAX`]. It stops
+/// counting on drop.
+struct LargeStep {
+    shared: Rc<TlsShared>,
+    is_counted: Cell<bool>,
+}
+
+impl LargeStep {
+    fn set(&self, is_counted: bool) {
+        let was_counted = self.is_counted.replace(is_counted);
+        let steps = &self.shared.large_steps;
+        steps.set(steps.get() + usize::from(is_counted) - usize::from(was_counted));
+    }
+}
+
+impl Drop for LargeStep {
+    fn drop(&mut self) {
+        self.set(false);
+    }
 }
 
 /// The mutable state of a [`Tls`] session.
@@ -122,8 +147,6 @@ struct Inner {
     /// The plaintext bytes that are encrypted but not yet reported as written. The caller of
     /// `poll_write` passes these bytes again, and they must not be encrypted a second time.
     unreported_bytes: usize,
-    /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
-    has_large_step: bool,
 }
 
 /// The rustls connection and any incomplete record.
@@ -447,16 +470,30 @@ impl Tls {
             }
         }
 
-        Ok(Self {
-            inner: RefCell::new(Inner {
-                records,
-                unread_plaintext: Bytes::from(plaintext),
-                unsent: Bytes::new(),
-                unreported_bytes: 0,
-                has_large_step: false,
-            }),
+        let inner = Inner {
+            records,
+            unread_plaintext: Bytes::from(plaintext),
+            unsent: Bytes::new(),
+            unreported_bytes: 0,
+        };
+        Ok(Self::attach(DetachedTls(inner), shared))
+    }
+
+    /// Returns the session with its buffered bytes, in a form that can be sent to another shard.
+    pub(crate) fn detach(self) -> DetachedTls {
+        DetachedTls(self.inner.into_inner())
+    }
+
+    /// Continues a session on the shard to which `shared` belongs.
+    pub(crate) fn attach(DetachedTls(inner): DetachedTls, shared: Rc<TlsShared>) -> Self {
+        Self {
+            inner: RefCell::new(inner),
+            large_step: LargeStep {
+                shared: Rc::clone(&shared),
+                is_counted: Cell::new(false),
+            },
             shared,
-        })
+        }
     }
 
     /// Returns the client's certificate, if it presented one.
@@ -602,8 +639,8 @@ impl Tls {
         stream: &Stream,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        let was_large =
-            inner.has_large_step || inner.unsent.len() > SMALL_STEP_BYTES + SMALL_STEP_OVERHEAD;
+        let was_large = self.large_step.is_counted.get()
+            || inner.unsent.len() > SMALL_STEP_BYTES + SMALL_STEP_OVERHEAD;
         let polled = loop {
             if inner.unsent.is_empty() {
                 break Poll::Ready(Ok(()));
@@ -616,16 +653,7 @@ impl Tls {
         };
 
         // A large buffer stays allocated until its last byte is sent.
-        let is_large = !inner.unsent.is_empty() && was_large;
-        if is_large != inner.has_large_step {
-            inner.has_large_step = is_large;
-            let steps = &self.shared.large_steps;
-            steps.set(if is_large {
-                steps.get() + 1
-            } else {
-                steps.get() - 1
-            });
-        }
+        self.large_step.set(!inner.unsent.is_empty() && was_large);
 
         if inner.unsent.is_empty() {
             // Free the buffer.
@@ -637,15 +665,5 @@ impl Tls {
     /// Returns the ciphertext bytes that the socket has not accepted yet.
     pub(crate) fn unsent_bytes(&self) -> usize {
         self.inner.borrow().unsent.len()
-    }
-}
-
-impl Drop for Tls {
-    fn drop(&mut self) {
-        if self.inner.get_mut().has_large_step {
-            self.shared
-                .large_steps
-                .set(self.shared.large_steps.get() - 1);
-        }
     }
 }

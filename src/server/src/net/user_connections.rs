@@ -22,8 +22,8 @@ use tailwater_shards::{Counter, ShardId, count, yield_now};
 
 use super::connection_registry::ConnectionRegistry;
 
-/// The authenticated connections of all shards. Shards take the lock only when a connection opens
-/// or closes.
+/// The authenticated connections of all shards. Shards take the lock only when a connection opens,
+/// migrates or closes.
 #[derive(Debug)]
 pub(crate) struct UserConnections {
     /// `max.connections`.
@@ -136,6 +136,23 @@ impl UserConnections {
         }
     }
 
+    /// Records that a connection of `owner` has migrated. Returns `false`, and changes nothing, if
+    /// all of the owner's connections on `source` have been evicted, which includes this one.
+    pub(super) fn transfer(&self, owner: &Owner, source: ShardId, target: ShardId) -> bool {
+        if owner.priority == Priority::Reserved {
+            return true;
+        }
+
+        let mut table = self.lock();
+        let by_shard = table.by_user.get_mut(&owner.principal);
+        let Some(by_shard) = by_shard.filter(|by_shard| by_shard.held_by(&source) > 0) else {
+            return false;
+        };
+        by_shard.release(&source, 1);
+        by_shard.charge(&target, 1);
+        true
+    }
+
     /// Closes one connection in `registry` for each eviction on `shard`. Never returns.
     pub(crate) async fn close_evicted(
         self: Arc<Self>,
@@ -201,6 +218,23 @@ mod tests {
     use super::*;
 
     const SHARDS: u16 = 64;
+
+    #[test]
+    fn eviction_follows_a_migrated_connection_and_prevents_its_next_migration() {
+        let connections = UserConnections::new(SHARDS, 1000);
+        let owner = Owner {
+            principal: "alice".into(),
+            priority: Priority::Normal,
+        };
+        connections.charge(&owner, ShardId(0)).unwrap();
+        assert!(connections.transfer(&owner, ShardId(0), ShardId(1)));
+
+        connections.lock().evict(Arc::clone(&owner.principal));
+        assert_eq!(connections.lock().evictions[1].requested.len(), 1);
+        assert!(!connections.transfer(&owner, ShardId(1), ShardId(2)));
+        connections.release(&owner, ShardId(1));
+        assert_eq!(connections.free(), 1000);
+    }
 
     #[test]
     fn logins_that_outrun_the_evictions_leave_the_reserve_and_administrators_alone() {

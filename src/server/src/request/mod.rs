@@ -11,4 +11,4 @@ pub(crate) mod router;
 mod session;
 
 pub(crate) use context::RequestContext;
-pub(crate) use session::{ConnectionSlot, FetchAuthorization, Session};
+pub(crate) use session::{ConnectionSlot, DetachedSession, FetchAuthorization, Session};

@@ -37,7 +37,8 @@ use crate::constants::{INLINE_DECODE_BYTES_MAX, UNAUTHENTICATED_WORKING_FACTOR};
 use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
 use crate::memory::admission::Admission;
 use crate::net::connection::{
-    CloseReason, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering, Service, Transport,
+    CloseReason, ConnectionControl, Frame, InFlightRequest, OrderedStage, Reply, RequestOrdering,
+    Service, Transport,
 };
 use crate::observability::request_stages::Stages;
 use crate::request::api_table::{Api, PEER_APIS, ResponseClass, dispatch};
@@ -79,6 +80,19 @@ impl Router {
             session: Rc::new(session),
             transport,
         }
+    }
+
+    pub(crate) fn control(&self) -> Rc<ConnectionControl> {
+        Rc::clone(&self.session.control)
+    }
+
+    pub(crate) fn transport(&self) -> Rc<Transport> {
+        Rc::clone(&self.transport)
+    }
+
+    /// Returns the session of a connection whose requests have all been dropped.
+    pub(crate) fn into_session(self) -> Session {
+        Rc::into_inner(self.session).expect("only requests share the session")
     }
 }
 

@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use tailwater_broker::Owner;
 use tailwater_broker::fetch::ReplicaSession;
-use tailwater_broker::share::ShareSessions;
+use tailwater_broker::share::{DetachedShareSessions, ShareSessions};
 use tailwater_fair_share::Priority;
 use tailwater_shards::{Instant, count, now};
+use uuid::Uuid;
 
 use crate::constants::AUTH_TIMEOUT;
 use crate::handlers::telemetry::TelemetrySession;
@@ -68,16 +69,30 @@ pub(crate) struct Session {
     slot: Option<RefCell<ConnectionSlot>>,
 }
 
+/// The [`Session`] of an authenticated client connection that is between two shards.
+pub(crate) struct DetachedSession {
+    owner: Owner,
+    permit: ConnectionPermit,
+    opened_at: Instant,
+    client_id: RefCell<Option<Arc<str>>>,
+    explains: Cell<bool>,
+    fetch_authorization: Cell<Option<FetchAuthorization>>,
+    share_sessions: DetachedShareSessions,
+    telemetry: TelemetrySession,
+    access: Access,
+    sasl: SaslAuthenticator,
+    quotas: QuotaTracker,
+}
+
 impl Session {
-    /// Creates the session of a new connection.
-    pub(crate) fn new(
+    /// Creates a session that has seen no request, without charging it to anyone.
+    fn unused(
         control: Rc<ConnectionControl>,
         access: Access,
         sasl: SaslAuthenticator,
         slot: Option<ConnectionSlot>,
-        shard: &Shard,
     ) -> Self {
-        let session = Self {
+        Self {
             control,
             opened_at: now(),
             client_id: RefCell::default(),
@@ -90,8 +105,18 @@ impl Session {
             sasl,
             quotas: QuotaTracker::default(),
             slot: slot.map(RefCell::new),
-        };
+        }
+    }
 
+    /// Creates the session of a new connection.
+    pub(crate) fn new(
+        control: Rc<ConnectionControl>,
+        access: Access,
+        sasl: SaslAuthenticator,
+        slot: Option<ConnectionSlot>,
+        shard: &Shard,
+    ) -> Self {
+        let session = Self::unused(control, access, sasl, slot);
         if session.sasl.is_authenticated() {
             session.on_authenticated(shard);
         } else {
@@ -103,6 +128,64 @@ impl Session {
             session.control.usage.require_authentication(address);
         }
         session
+    }
+
+    /// Returns the state that an authenticated client takes to another shard. The other fields are
+    /// caches, which the next request fills again.
+    pub(crate) fn detach(self) -> DetachedSession {
+        let owner = self.control.usage.owner().cloned();
+        let slot = self.slot.expect("only client connections migrate");
+        DetachedSession {
+            owner: owner.expect("only authenticated connections migrate"),
+            permit: slot.into_inner().permit,
+            opened_at: self.opened_at,
+            client_id: self.client_id,
+            explains: self.explains,
+            fetch_authorization: self.fetch_authorization,
+            share_sessions: self.share_sessions.detach(),
+            telemetry: self.telemetry,
+            access: self.access,
+            sasl: self.sasl,
+            quotas: self.quotas,
+        }
+    }
+
+    /// Continues a session from another shard. Returns `None` if the connection has been evicted
+    /// on the way.
+    pub(crate) fn attach(
+        mut detached: DetachedSession,
+        control: Rc<ConnectionControl>,
+        shard: &Shard,
+    ) -> Option<Self> {
+        let share_sessions = detached.share_sessions.attach(&shard.broker);
+        if !detached.permit.migrate_to(tailwater_shards::shard()) {
+            return None;
+        }
+        shard.request_memory.assign(&control.usage, detached.owner);
+
+        let slot = ConnectionSlot {
+            permit: detached.permit,
+            unauthenticated: None,
+        };
+        Some(Self {
+            opened_at: detached.opened_at,
+            client_id: detached.client_id,
+            explains: detached.explains,
+            fetch_authorization: detached.fetch_authorization,
+            share_sessions,
+            telemetry: detached.telemetry,
+            quotas: detached.quotas,
+            ..Self::unused(control, detached.access, detached.sasl, Some(slot))
+        })
+    }
+
+    /// Tells the balancer that a request has written or read a partition. Call this only while the
+    /// connection is sampled.
+    #[cold]
+    pub(crate) fn record_partition_use(&self, shard: &Shard, topic_id: Uuid, partition: i32) {
+        if let Some(owner) = shard.broker.partition_shard(topic_id, partition) {
+            self.control.load.record_partition_use(owner);
+        }
     }
 
     /// Applies the principal after authentication succeeds, or when none is required. Closes the

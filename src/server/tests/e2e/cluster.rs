@@ -82,9 +82,19 @@ impl Cluster {
     }
 
     /// Boots a server without waiting for startup to succeed.
-    pub(crate) fn boot(mut simulation: Simulation, config: ServerConfig) -> Self {
+    pub(crate) fn boot(simulation: Simulation, config: ServerConfig) -> Self {
+        Self::boot_with(simulation, config, |_| {})
+    }
+
+    /// Like [`Cluster::boot`], but calls `prepare` before the shards start.
+    pub(crate) fn boot_with(
+        mut simulation: Simulation,
+        config: ServerConfig,
+        prepare: impl FnOnce(&ServerContext),
+    ) -> Self {
         let shards = u16::try_from(config.cpus.len()).unwrap();
         let (program, started) = ServerContext::new(config).unwrap();
+        prepare(&program);
         let shutdown = program.shutdown();
         let process = simulation.boot(shards, move |me| Arc::clone(&program).run(me));
         Self {

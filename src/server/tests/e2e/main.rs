@@ -7,6 +7,7 @@ mod batch_sizes;
 mod client;
 mod cluster;
 mod cluster_node;
+mod connection_migration;
 mod groups;
 mod hostile;
 mod lifecycle;

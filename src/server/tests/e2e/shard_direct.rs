@@ -32,7 +32,7 @@ fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-fn direct(shards: usize) -> ServerConfig {
+pub(crate) fn direct(shards: usize) -> ServerConfig {
     let mut config = config(shards);
     config.listeners[0].shard_direct = Some(ShardDirect {
         port_base: BASE,
@@ -43,7 +43,7 @@ fn direct(shards: usize) -> ServerConfig {
     config
 }
 
-fn port(shard: i32) -> u16 {
+pub(crate) fn port(shard: i32) -> u16 {
     BASE + u16::try_from(shard).unwrap()
 }
 

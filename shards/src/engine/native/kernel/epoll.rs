@@ -5,9 +5,10 @@
 //! and `take_completions` returns them. A one-shot wait completes once, and a *multishot* watch
 //! reports events until it is cancelled.
 //!
-//! A socket is registered on its first wait and stays registered until it is closed. Registration
-//! is edge-triggered: an event is reported again only when more data arrives or a new wait rearms
-//! it. So starting a wait costs a system call, but repeated events of a multishot watch cost none.
+//! A socket is registered on its first wait and stays registered until it is closed or detached.
+//! Registration is edge-triggered: an event is reported again only when more data arrives or a new
+//! wait rearms it. So starting a wait costs a system call, but repeated events of a multishot watch
+//! cost none.
 //!
 //! Limits: one interest per socket operation, and [`EVENTS_MAX`] events per poll; further events
 //! are returned by the next poll.
@@ -130,6 +131,12 @@ impl Epoll {
 
         interests.push(interest);
         Ok(())
+    }
+
+    /// Removes a socket's registration, which would last until its last descriptor is closed.
+    pub(super) fn deregister(&self, socket: &OwnedFd) {
+        // This fails if the socket has never waited.
+        let _removed = epoll::delete(&self.epoll, socket);
     }
 
     fn complete(&self, number: u64, result: i32) {

@@ -101,6 +101,17 @@ impl RingSocket {
         self.socket.fd.as_raw_fd()
     }
 
+    /// Returns whether no operation is in flight, and no result waits to be taken.
+    pub(super) fn is_idle(&self) -> bool {
+        let arrived = self.arrived.take();
+        let has_arrived = arrived.is_some();
+        self.arrived.set(arrived);
+
+        !has_arrived
+            && self.receive.state.get() == DirectionState::Idle
+            && self.send.state.get() == DirectionState::Idle
+    }
+
     /// Returns the next received bytes. They are empty at end of stream or if no provided buffer
     /// was free; the caller then reads the socket directly.
     #[inline]

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tailwater_shards::{Instant, now, poll_began};
 
 use crate::memory::connection_usage::ConnectionUsage;
+use crate::net::balancer::ConnectionLoad;
 use crate::observability::shard_query::ConnectionInfo;
 
 /// A command to a connection, in increasing severity.
@@ -73,6 +74,22 @@ pub(crate) struct ConnectionControl {
     user: RefCell<Arc<str>>,
     /// The connection's memory usage and I/O progress.
     pub(crate) usage: Rc<ConnectionUsage>,
+    /// The connection's load on its shard, and any request to migrate.
+    pub(crate) load: ConnectionLoad,
+}
+
+/// The fields of a [`ConnectionControl`] that an authenticated connection takes to another shard.
+pub(crate) struct DetachedControl {
+    opened: Instant,
+    peer: Option<SocketAddr>,
+    client: Arc<str>,
+    user: Arc<str>,
+    requests: u64,
+    received: u64,
+    sent: u64,
+    muted_until: Option<Instant>,
+    is_timed: bool,
+    spent: Duration,
 }
 
 impl ConnectionControl {
@@ -99,7 +116,42 @@ impl ConnectionControl {
             spent: Cell::default(),
             user: RefCell::default(),
             usage: Rc::default(),
+            load: ConnectionLoad::default(),
         }
+    }
+
+    /// Returns the state that the connection takes to another shard.
+    pub(crate) fn detach(&self) -> DetachedControl {
+        DetachedControl {
+            opened: self.opened,
+            peer: self.peer,
+            client: Arc::clone(&self.client.borrow()),
+            user: Arc::clone(&self.user.borrow()),
+            requests: self.requests.get(),
+            received: self.received.get(),
+            sent: self.sent.get(),
+            muted_until: self.muted_until.get(),
+            is_timed: self.is_timed.get(),
+            spent: self.spent.get(),
+        }
+    }
+
+    /// Creates the state of a connection that has just arrived from another shard.
+    pub(crate) fn attach(detached: DetachedControl) -> Self {
+        let control = Self {
+            opened: detached.opened,
+            client: RefCell::new(detached.client),
+            user: RefCell::new(detached.user),
+            requests: Cell::new(detached.requests),
+            received: Cell::new(detached.received),
+            sent: Cell::new(detached.sent),
+            muted_until: Cell::new(detached.muted_until),
+            is_timed: Cell::new(detached.is_timed),
+            spent: Cell::new(detached.spent),
+            ..Self::new(detached.peer)
+        };
+        control.load.migrated_at.set(Some(now()));
+        control
     }
 
     /// Returns the current command.
@@ -214,12 +266,20 @@ impl ConnectionControl {
         }
     }
 
-    /// Runs `work`, and measures its duration if the client has a request quota.
+    /// Runs `work`, which is one poll of the connection. Measures its duration if the client has a
+    /// request quota, or if the balancer is taking a sample.
     pub(crate) fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
-        let began = self.is_timed.get().then(now);
+        self.load.record_poll();
+        let has_quota = self.is_timed.get();
+        let began = (has_quota || self.load.is_sampled()).then(now);
         let done = work();
+
         if let Some(began) = began {
-            self.spent.set(self.spent.get() + (now() - began));
+            let cpu_time = now() - began;
+            self.load.record_cpu_time(cpu_time);
+            if has_quota {
+                self.spent.set(self.spent.get() + cpu_time);
+            }
         }
         done
     }

@@ -218,6 +218,23 @@ impl<R: ByteSource> FrameReader<R> {
         self.ahead.bytes.len() - self.ahead.used
     }
 
+    /// Removes the bytes that have been read beyond the last frame, which must be complete.
+    pub(super) fn take_ahead(&mut self) -> Vec<u8> {
+        assert!(self.arriving.is_none(), "no frame is in progress");
+        let mut ahead = std::mem::take(&mut self.ahead);
+        ahead.bytes.split_off(ahead.used)
+    }
+
+    /// Gives a new reader the result of [`Self::take_ahead`]. The bytes stay uncharged if memory is
+    /// short, as they do while a connection waits for memory.
+    pub(super) fn put_ahead(&mut self, bytes: Vec<u8>) {
+        if bytes.len() > READ_STEP_UNCHARGED_BYTES {
+            let memory = &self.resources.request_memory;
+            self.ahead.charge = memory.try_charge_ahead(bytes.len(), &self.control.usage);
+        }
+        self.ahead.bytes = bytes;
+    }
+
     /// Releases all buffers and memory. Called when no more frames will be read.
     pub(crate) fn forget(&mut self) {
         self.arriving = None;

@@ -31,6 +31,7 @@
 mod control;
 mod frame_reader;
 mod in_flight;
+mod migration;
 mod request;
 mod send;
 mod socket_wait;
@@ -48,17 +49,19 @@ use tailwater_shards::{
 };
 use tailwater_wire::WireError;
 
-pub(crate) use control::{ConnectionCommand, ConnectionControl};
+pub(crate) use control::{ConnectionCommand, ConnectionControl, DetachedControl};
 #[cfg(feature = "fuzzing")]
 pub(crate) use frame_reader::ByteSource;
 pub(crate) use frame_reader::{Frame, FrameError, FrameReader, Scratch, scratch};
 use in_flight::InFlight;
+use migration::MigrationPause;
+pub(crate) use migration::{Departure, ReadAhead};
 pub(crate) use request::{InFlightRequest, Reply, RequestOrdering};
 pub(crate) use send::SendError;
 use send::Unsent;
 pub(crate) use socket_wait::PauseDetector;
 use socket_wait::SocketWaits;
-pub(crate) use transport::Transport;
+pub(crate) use transport::{DetachedTransport, Transport};
 
 use crate::constants::{
     DISCONNECT_CHECK_INTERVAL, READ_STEP_BYTES, ROUNDS_PER_POLL_MAX, SOCKET_WAIT_MIN,
@@ -102,7 +105,7 @@ pub(crate) trait Service {
 /// returns the request.
 pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<InFlightRequest<R>>>;
 
-/// The reason that a connection closed.
+/// The reason that a connection closed, or ended on this shard.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CloseReason {
     #[error("closed by the client")]
@@ -123,6 +126,8 @@ pub(crate) enum CloseReason {
     Drained,
     #[error("closed by the broker: idle timeout, stalled client or shutdown")]
     Closed,
+    #[error("migrated to another shard")]
+    Migrated(Box<Departure>),
 }
 
 /// A request that is not allowed in the connection's authentication state.
@@ -140,12 +145,14 @@ pub(crate) struct Resources {
     pub(crate) request_bytes_max: usize,
 }
 
-/// Serves a connection until it closes.
+/// Serves a connection until it closes or migrates. `read_ahead` is the input that the connection
+/// has brought along from another shard.
 pub(crate) async fn serve<S: Service>(
     transport: Rc<Transport>,
     control: Rc<ConnectionControl>,
     resources: Resources,
     pauses: Rc<PauseDetector>,
+    read_ahead: Option<Box<ReadAhead>>,
     service: &S,
 ) -> CloseReason {
     let frames = FrameReader::new(Rc::clone(&transport), resources, Rc::clone(&control));
@@ -167,6 +174,9 @@ pub(crate) async fn serve<S: Service>(
         may_read: true,
         may_write: true,
     };
+    if let Some(read_ahead) = read_ahead {
+        connection.resume(*read_ahead);
+    }
     poll_fn(|cx| control.timed(|| connection.poll(cx))).await
 }
 
@@ -213,6 +223,8 @@ enum Ordered<'a, R> {
     Waiting(Box<InFlightRequest<R>>),
     /// A request is executing. The timer schedules the next disconnect check for a long poll.
     Running(OrderedStage<'a, R>, Option<Sleep>),
+    /// The next request is held back, so that the connection can migrate to another shard.
+    Migrating(Box<MigrationPause>),
     /// No more requests will start.
     Ended,
 }
@@ -254,6 +266,12 @@ impl<S: Service> Connection<'_, S> {
             }
 
             self.read(cx);
+
+            if matches!(self.ordered, Ordered::Migrating(_))
+                && let Some(departure) = self.poll_departure(cx)
+            {
+                return Poll::Ready(CloseReason::Migrated(departure));
+            }
 
             // Cancel a long poll that nobody waits for.
             if self.control.is_parked() && self.is_abandoned(cx) {
@@ -364,7 +382,7 @@ impl<S: Service> Connection<'_, S> {
             Ordered::Idle => self.next.is_some() || self.close_reason.is_some(),
             Ordered::Muted(_) => self.close_reason.is_some(),
             Ordered::Waiting(pending) => self.in_flight.admits(pending),
-            Ordered::Running(..) | Ordered::Ended => false,
+            Ordered::Running(..) | Ordered::Migrating(_) | Ordered::Ended => false,
         }
     }
 
@@ -388,6 +406,9 @@ impl<S: Service> Connection<'_, S> {
 
         // Take the next frame, or start the request that was waiting for earlier requests.
         if matches!(self.ordered, Ordered::Idle) {
+            if self.control.load.has_target() && self.pause_for_migration() {
+                return Poll::Pending;
+            }
             self.take_frame();
         } else if self.may_begin()
             && let Ordered::Waiting(mut pending) =

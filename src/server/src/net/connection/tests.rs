@@ -173,6 +173,7 @@ fn run<T: 'static, F: Future<Output = T> + 'static>(
                     held,
                     resources,
                     Rc::default(),
+                    None,
                     &service,
                 )
                 .await;
@@ -599,6 +600,7 @@ fn continuously_sending_client_does_not_starve_shard() {
                 control,
                 resources,
                 Rc::default(),
+                None,
                 &service,
             );
             let mut serving = std::pin::pin!(serving);

@@ -9,13 +9,14 @@
 use std::cell::Cell;
 use std::io;
 use std::ops::Deref;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tailwater_shards::Stream;
+use tailwater_shards::{Accepted, Stream};
 
 use crate::constants::LAG_BYTES;
-use crate::net::tls::Tls;
+use crate::net::tls::{DetachedTls, Tls, TlsShared};
 
 /// The most plaintext bytes in one system call. Writing that many takes about 100 µs.
 const WRITE_BYTES_MAX: usize = 256 << 10;
@@ -44,6 +45,13 @@ pub(crate) struct Transport {
     given: Cell<usize>,
 }
 
+/// The state of a [`Transport`] that is between two shards, without its socket.
+pub(crate) struct DetachedTransport {
+    tls: Option<DetachedTls>,
+    unsent_max: usize,
+    given: usize,
+}
+
 impl Transport {
     /// Wraps a plaintext stream, or one whose TLS handshake is complete.
     pub(crate) fn new(stream: Stream, tls: Option<Tls>) -> Self {
@@ -52,6 +60,35 @@ impl Transport {
             tls,
             unsent_max: Cell::new(0),
             given: Cell::new(0),
+        }
+    }
+
+    /// Takes the socket out of the transport; see [`Stream::detach`]. After a success, only
+    /// [`Self::detach`] may be called.
+    pub(super) fn detach_socket(&self) -> io::Result<Accepted> {
+        self.stream.detach()
+    }
+
+    /// Returns the state that goes to another shard together with the socket.
+    pub(crate) fn detach(self) -> DetachedTransport {
+        DetachedTransport {
+            tls: self.tls.map(Tls::detach),
+            unsent_max: self.unsent_max.get(),
+            given: self.given.get(),
+        }
+    }
+
+    /// Continues a transport from another shard on `stream`.
+    pub(crate) fn attach(
+        detached: DetachedTransport,
+        stream: Stream,
+        shared: &Rc<TlsShared>,
+    ) -> Self {
+        Self {
+            stream,
+            tls: detached.tls.map(|tls| Tls::attach(tls, Rc::clone(shared))),
+            unsent_max: Cell::new(detached.unsent_max),
+            given: Cell::new(detached.given),
         }
     }
 
