@@ -165,6 +165,11 @@ counters! {
     ReplicaTruncations => "replica_truncations",
     /// Followers added to the ISR of a partition that this broker leads.
     IsrExpands => "isr_expands",
+    /// Partitions that were moved to another shard.
+    PartitionMoves => "partition_moves",
+    /// Moves of a partition to another shard that were postponed, for example by an upload or a full
+    /// disk.
+    PartitionMovesPostponed => "partition_moves_postponed",
     /// Followers removed from the ISR of a partition that this broker leads, not counting fast
     /// removals.
     IsrShrinks => "isr_shrinks",

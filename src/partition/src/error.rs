@@ -9,7 +9,8 @@ pub enum PartitionError {
     /// The partition is not on this shard, or its topic was deleted.
     #[error("the partition does not exist")]
     NotFound,
-    /// The replica's role does not allow the operation, or its log is being truncated.
+    /// The replica's role does not allow the operation, or its log is being truncated or is moving
+    /// to another shard.
     #[error("this replica cannot serve the request in its current role")]
     WrongRole,
     /// The named topic is read-only for a switchover.
@@ -137,7 +138,7 @@ impl From<StorageError> for PartitionError {
         match error {
             StorageError::Dropped => Self::NotFound,
             StorageError::ShuttingDown => Self::ShuttingDown,
-            StorageError::Truncating => Self::WrongRole,
+            StorageError::Truncating | StorageError::Moving => Self::WrongRole,
             StorageError::OutOfOrderAppend { .. } => Self::OutOfOrderAppend(error.to_string()),
             StorageError::OffsetOutOfRange {
                 offset,

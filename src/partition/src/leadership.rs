@@ -43,7 +43,7 @@ impl Partition {
     /// for the disk.
     ///
     /// A new leader epoch fails all pending [commit waits](Self::wait_committed). If this replica
-    /// is to lead while its log is being truncated, it does so when the truncation ends, and is
+    /// is to lead while its log is being truncated or moved, it does so afterwards, and is
     /// then listed in [`deferred_leaders`](crate::ReplicaContext::deferred_leaders).
     pub fn apply_state(&self, state: &PartitionState) {
         let Some(mut replica) = self.replica() else {
@@ -112,7 +112,7 @@ impl Partition {
             return false;
         };
         let state = &replica.state;
-        if !replica.is_waiting_to_lead() || self.check_available().is_err() {
+        if !replica.is_waiting_to_lead() || self.check_available().is_err() || self.is_moving() {
             return false;
         }
 
@@ -171,7 +171,7 @@ impl Partition {
         self.advance();
     }
 
-    fn min_isr(&self, state: &PartitionState) -> usize {
+    pub(crate) fn min_isr(&self, state: &PartitionState) -> usize {
         state.effective_min_isr(self.topic().config.min_insync_replicas)
     }
 

@@ -145,6 +145,7 @@ impl Partition {
     /// until it succeeds.
     pub(crate) fn try_take_over_if_promoted(&self) {
         if self.check_available().is_ok()
+            && !self.is_moving()
             && let Err(error) = self.take_over_if_promoted()
         {
             tracing::error!(

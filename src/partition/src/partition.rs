@@ -18,6 +18,8 @@
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
+mod moving;
+
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
@@ -29,6 +31,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, ReadyMarker, count};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
+use self::moving::MoveBlockers;
+pub use self::moving::{MoveBlocker, MovedPartition};
 use crate::acks::DurabilityLevel;
 use crate::diskless::Diskless;
 use crate::producer_state::ProducerStates;
@@ -79,7 +83,7 @@ enum Lifecycle {
     Truncating,
     /// The topic was deleted.
     Deleted,
-    /// The replica was moved to another broker, or is being replaced.
+    /// The replica was moved to another broker or shard, or is being replaced.
     Removed,
     /// The broker is shutting down.
     Stopping,
@@ -137,6 +141,7 @@ pub struct Partition {
     /// Whether a read-only broker, which serves another cluster's bucket, serves this partition.
     /// See [`Self::set_readable`].
     pub(crate) is_readable: Cell<bool>,
+    move_blockers: MoveBlockers,
     appended_bytes: Cell<u64>,
     read_bytes: Cell<u64>,
 }
@@ -174,13 +179,23 @@ impl Partition {
             }
         }
 
+        let partition = Self::new(log, topic, role, producers);
+        partition.observe_source_epoch();
+        partition.start();
+
+        // If the topic is a promoted mirror, abort the transactions that its source left open.
+        partition.try_take_over_if_promoted();
+        Ok(partition)
+    }
+
+    fn new(log: Log, topic: Arc<Topic>, role: Role, producers: ProducerStates) -> Rc<Self> {
         // A replica resumes from its checkpointed high watermark. In the other roles, `advance`
         // derives the high watermark from the local log.
         let high_watermark = match role {
             Role::Replica(_) => log.recovered_high_watermark(),
             Role::SoleLeader | Role::BucketCopy => log.log_start(),
         };
-        let partition = Rc::new(Self {
+        Rc::new(Self {
             tp: log.topic_partition(),
             diskless: (topic.config.is_diskless && !matches!(role, Role::BucketCopy))
                 .then(|| Diskless::new(log.recovered_high_watermark())),
@@ -208,17 +223,16 @@ impl Partition {
             remote_log: RefCell::default(),
             appended_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
+            move_blockers: MoveBlockers::default(),
             log,
-        });
+        })
+    }
 
-        partition.observe_source_epoch();
-        partition.advance();
-        let observer = Observer(Rc::downgrade(&partition));
-        partition.log.set_observer(Rc::new(observer));
-
-        // If the topic is a promoted mirror, abort the transactions that its source left open.
-        partition.try_take_over_if_promoted();
-        Ok(partition)
+    /// Computes the first high watermark, and subscribes to the log's changes.
+    fn start(self: &Rc<Self>) {
+        self.advance();
+        let observer = Observer(Rc::downgrade(self));
+        self.log.set_observer(Rc::new(observer));
     }
 
     /// Applies changed topic metadata, which may promote a mirror. `config` is the topic's
@@ -402,10 +416,11 @@ impl Partition {
     /// Returns whether a record that is appended to `later`, after a record was appended here, can
     /// be committed only if the earlier record is. Call this after the earlier append.
     ///
-    /// The order holds on a standalone broker: a partition cannot leave its thread, so both
-    /// partitions are on this shard and share a WAL, which becomes durable in order. The order does
-    /// not hold:
+    /// The order holds on a standalone broker: both partitions are on this shard and share a WAL,
+    /// which becomes durable in order, and a move to another shard first waits for that WAL. The
+    /// order does not hold:
     ///
+    /// - if `later` is moving already;
     /// - in a cluster, where followers replicate each partition separately;
     /// - while this partition has large appends that have not reached the WAL;
     /// - for a diskless partition, whose journal does not wait for the WAL.
@@ -423,7 +438,7 @@ impl Partition {
         let is_in_wal = is_in_wal || mutant::is_injected(Mutant::WalOrderTrustedWithBypass);
         let is_on_disk = is_on_disk || mutant::is_injected(Mutant::WalOrderTrustedWithJournal);
 
-        is_standalone && is_in_wal && is_on_disk
+        is_standalone && is_in_wal && is_on_disk && !later.is_moving()
     }
 
     /// Returns whether the log is being truncated.

@@ -10,24 +10,26 @@ use tailwater_storage::TopicPartition;
 /// hasher is safe.
 pub struct PartitionTable {
     partitions: HashMap<TopicPartition, Rc<Partition>, FxBuildHasher>,
-    /// Present on a cluster node.
-    context: Option<Rc<ReplicaContext>>,
+    /// The source of the current metadata.
+    context: Rc<ReplicaContext>,
+    is_cluster_node: bool,
 }
 
 impl PartitionTable {
-    /// Creates an empty table. A cluster node passes its `context`.
-    pub fn new(context: Option<Rc<ReplicaContext>>) -> Self {
+    /// Creates an empty table.
+    pub fn new(context: Rc<ReplicaContext>, is_cluster_node: bool) -> Self {
         Self {
             partitions: HashMap::default(),
             context,
+            is_cluster_node,
         }
     }
 
     /// Returns the partition if it is open on this shard.
     ///
     /// # Errors
-    /// Returns [`PartitionError::WrongRole`] if other brokers may have it, and otherwise
-    /// [`PartitionError::NotFound`].
+    /// Returns [`PartitionError::WrongRole`] if another shard or broker may have it, and
+    /// otherwise [`PartitionError::NotFound`].
     #[inline]
     pub fn find(&self, tp: TopicPartition) -> Result<Rc<Partition>, PartitionError> {
         let partition = self.partitions.get(&tp).cloned();
@@ -36,12 +38,15 @@ impl PartitionTable {
 
     #[cold]
     fn error_for_missing(&self, tp: TopicPartition) -> PartitionError {
-        // On a cluster node, the partition may be on another broker if its topic exists, or if the
-        // node has no cluster metadata yet.
-        let may_exist = self.context.as_ref().is_some_and(|context| {
-            let image = context.image();
-            image.cluster().is_none() || image.topic_by_id(tp.topic).is_some()
-        });
+        let image = self.context.image();
+        let topic = image.topic_by_id(tp.topic);
+        let may_exist = if self.is_cluster_node {
+            // The node may have no cluster metadata yet, or lag behind the other nodes.
+            image.cluster().is_none() || topic.is_some()
+        } else {
+            // The partition has moved to another shard since the request was routed.
+            topic.is_some_and(|topic| (0..topic.partitions).contains(&tp.partition))
+        };
         if may_exist {
             PartitionError::WrongRole
         } else {

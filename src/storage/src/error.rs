@@ -125,6 +125,9 @@ pub enum StorageError {
     /// The log is being truncated and rejects changes until the truncation completes.
     #[error("the log is being truncated")]
     Truncating,
+    /// The log is moving to another shard, and rejects changes until it has arrived.
+    #[error("the log is moving to another shard")]
+    Moving,
     /// The shard is shutting down.
     #[error("the shard is shutting down")]
     ShuttingDown,

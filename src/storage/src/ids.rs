@@ -49,7 +49,7 @@ impl fmt::Display for Generation {
 
 /// The identity of a write-ahead log (WAL) and of the checkpoints that belong to it. Each run of
 /// the broker has one WAL per shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WalId {
     /// The run of the broker.
     pub(crate) generation: Generation,
@@ -78,9 +78,9 @@ impl Timeline {
     }
 }
 
-/// Returns the shard that owns a partition. A topic's partitions are assigned round-robin, starting
-/// at a shard derived from the topic ID. The function is pure, so all shards and all runs with the
-/// same shard count agree.
+/// Returns the shard to which recovery gives a partition's log, unless its caller
+/// [places](crate::Recovered::place_logs) the logs. A topic's partitions are assigned round-robin,
+/// starting at a shard derived from the topic ID.
 #[must_use]
 pub fn owner(tp: TopicPartition, shards: u16) -> ShardId {
     assert!(shards > 0, "a broker has at least one shard");

@@ -52,6 +52,7 @@ pub mod fuzzing;
 mod golden;
 mod ids;
 mod log;
+mod log_move;
 mod offsets;
 mod read_retry;
 mod recovery;
@@ -75,6 +76,7 @@ pub use log::{
     EpochStart, LocalRetention, Log, LogObserver, Prefetch, Read, RecoveredProducers,
     RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
 };
+pub use log_move::MovedLog;
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
     MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,

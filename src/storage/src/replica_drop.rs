@@ -20,11 +20,13 @@
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
@@ -58,23 +60,25 @@ pub(crate) struct ReplicaDrops {
     quarantined: RefCell<BTreeSet<(i64, PathBuf)>>,
     /// Notified after each round of drops.
     finished: Notify,
-    new_log_timeline: Cell<Timeline>,
+    /// The timeline in which new logs start. All shards share it, because a partition's next log
+    /// may be on another shard than the log that was dropped.
+    new_log_timeline: Arc<AtomicU32>,
 }
 
 impl ReplicaDrops {
-    pub(crate) fn new(new_log_timeline: Timeline) -> Self {
+    pub(crate) fn new(new_log_timeline: Arc<AtomicU32>) -> Self {
         Self {
             pending: RefCell::default(),
             to_quarantine: RefCell::default(),
             quarantined: RefCell::default(),
             finished: Notify::new(),
-            new_log_timeline: Cell::new(new_log_timeline),
+            new_log_timeline,
         }
     }
 
     /// Returns the timeline in which a cluster node's new logs start.
     pub(crate) fn new_log_timeline(&self) -> Timeline {
-        self.new_log_timeline.get()
+        Timeline(self.new_log_timeline.load(Ordering::Acquire))
     }
 
     /// Deletes moved directories in the background. Directories with a quarantine suffix are kept
@@ -138,7 +142,7 @@ pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) 
         let next = mutant::mutate(Mutant::ReturningReplicaReusesTimeline, next, |_| {
             log.timeline()
         });
-        drops.new_log_timeline.update(|before| before.max(next));
+        drops.new_log_timeline.fetch_max(next.0, Ordering::AcqRel);
         let tombstone = (tp, drops.new_log_timeline());
         shared.checkpoints.dropped.borrow_mut().push(tombstone);
 

@@ -229,6 +229,33 @@ async fn flush_logs(
     }
 }
 
+/// Flushes logs that are about to move to another shard, at full speed and with shared fsyncs. Fails
+/// if the disk is full or the shard shuts down.
+pub(crate) async fn flush_for_move(
+    shared: &Rc<StorageShard>,
+    logs: &[&Log],
+) -> Result<(), StorageError> {
+    shared.is_flushing_for_move.set(true);
+    let flush = async {
+        let due = |log: &&Log| log.next_flush().is_some();
+        let group: Vec<&Log> = logs.iter().copied().filter(due).collect();
+        group::flush_in_groups(shared, &group).await?;
+
+        let mut rest = logs.iter().copied().filter(due);
+        let next = |_: &BTreeSet<TopicPartition>| rest.next().map(Log::topic_partition);
+        flush_logs(shared, next, |_| {}).await
+    };
+    let flushed = flush.await;
+    shared.is_flushing_for_move.set(false);
+
+    match flushed {
+        Err(error) if !error.is_no_space() && !matches!(error, StorageError::ShuttingDown) => {
+            fatal(&format!("segment flush failed: {error}"))
+        }
+        other => other,
+    }
+}
+
 /// Deletes the segments below log start offsets that have become durable.
 async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let wanted = std::mem::take(&mut *shared.trim_wanted.borrow_mut());
@@ -236,6 +263,11 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
         let log = shared.logs.borrow().get(&tp).cloned();
         let Some(log) = log else { continue };
         let _exclusive = shared.lock_all_flushes().await;
+
+        // The shard that has the log after its move deletes the segments.
+        if log.is_moving() {
+            continue;
+        }
         for name in log.trim() {
             remove_segment(shared, &log, name).await?;
         }

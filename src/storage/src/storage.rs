@@ -86,6 +86,8 @@ pub(crate) struct StorageShard {
     pub(crate) root: Option<Box<RootFile>>,
     /// One permit per concurrent segment flush.
     flush_permits: Semaphore,
+    /// Whether a move to another shard is waiting for segment flushes.
+    pub(crate) is_flushing_for_move: Cell<bool>,
     pub(crate) cleaner: Cleaner,
     /// The logs that may be damaged, and await a check.
     pub(crate) suspects: Suspects,
@@ -103,22 +105,38 @@ impl StorageShard {
         logs: Vec<(TopicPartition, RecoveredLog)>,
         old: &[Rc<WalFile>],
     ) {
-        // Nothing may expire until a log is opened with its topic's configuration.
-        let config = Rc::new(LogConfig {
+        let config = Self::unopened_config();
+        for (tp, log) in logs {
+            self.install_log(tp, log, Rc::clone(&config), old);
+        }
+    }
+
+    /// Returns the configuration of a log whose topic is not known yet, under which nothing expires.
+    pub(crate) fn unopened_config() -> Rc<LogConfig> {
+        Rc::new(LogConfig {
             delete: false,
             ..LogConfig::default()
-        });
-        for (tp, log) in logs {
-            let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
+        })
+    }
 
-            // This generation's first checkpoint must list the log. A crash may also have
-            // interrupted the deletion of its old segments.
-            log.mark_changed();
-            if log.local_log_start() > 0 {
-                self.trim_wanted.borrow_mut().insert(tp);
-            }
-            self.logs.borrow_mut().insert(tp, log);
+    /// Installs a log that recovery has found, or that comes from another shard.
+    pub(crate) fn install_log(
+        self: &Rc<Self>,
+        tp: TopicPartition,
+        state: RecoveredLog,
+        config: Rc<LogConfig>,
+        old: &[Rc<WalFile>],
+    ) -> Log {
+        let log = Log::new(tp, Rc::downgrade(self), config, state, old);
+
+        // This shard's next checkpoint must list the log. The deletion of its old segments may also
+        // have been interrupted.
+        log.mark_changed();
+        if log.local_log_start() > 0 {
+            self.trim_wanted.borrow_mut().insert(tp);
         }
+        self.logs.borrow_mut().insert(tp, log.clone());
+        log
     }
 
     /// Creates an empty log.
@@ -150,13 +168,14 @@ impl StorageShard {
     }
 
     /// Returns how fast a segment flush with a backlog of `backlog_bytes` must proceed. Accounts
-    /// for other logs that need a flush, and is urgent if a task is waiting for the flush permits.
+    /// for other logs that need a flush, and is urgent if a task is waiting for the flushes.
     pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
         // Estimate each queued log's backlog as the amount at which a log is queued.
         let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
+        let is_awaited = self.has_flush_waiters() || self.is_flushing_for_move.get();
         match self.pressure() {
-            WalPressure::Low if !self.has_flush_waiters() => {
+            WalPressure::Low if !is_awaited => {
                 let demand = WriteDemand::for_backlog(
                     backlog_bytes + other_logs_bytes,
                     self.wal.left_for_appends(),
@@ -313,6 +332,7 @@ impl Storage {
             drops: ReplicaDrops::new(recovered.new_log_timeline),
             root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
             flush_permits: Semaphore::new(CONCURRENT_FLUSHES_MAX as u64),
+            is_flushing_for_move: Cell::new(false),
             cleaner: Cleaner::new(),
             suspects: Suspects::default(),
             stopping: Cell::new(false),

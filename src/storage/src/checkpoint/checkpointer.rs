@@ -49,6 +49,9 @@ pub(crate) struct Checkpointer {
     /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every
     /// full checkpoint lists these logs until that part of the WAL is freed.
     tombstones: RefCell<BTreeMap<TopicPartition, Tombstone>>,
+    /// The final entries of the logs that are [moving](crate::log_move) to another shard. Every
+    /// checkpoint lists them until that shard has stored the logs.
+    pub(crate) released: RefCell<BTreeMap<TopicPartition, LogCheckpoint>>,
     /// The number of checkpoints that have begun to collect their contents.
     begun: Cell<u64>,
     /// The value of `begun` for the last checkpoint that became durable.
@@ -86,6 +89,7 @@ impl Checkpointer {
             changed: RefCell::default(),
             dropped: RefCell::default(),
             tombstones: RefCell::default(),
+            released: RefCell::default(),
             begun: Cell::new(0),
             completed: Cell::new(0),
             metadata: RefCell::default(),
@@ -304,8 +308,8 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
     }
 }
 
-/// Returns the entries of the dropped and changed logs or, with `full`, of all logs and tombstones.
-/// Clears the changed logs' flags, so that their next change lists them again.
+/// Returns the entries of the dropped, released and changed logs or, with `full`, of all logs and
+/// tombstones. Clears the changed logs' flags, so that their next change lists them again.
 fn take_log_entries(
     shared: &StorageShard,
     changed: &[TopicPartition],
@@ -330,6 +334,7 @@ fn take_log_entries(
     } else {
         entries.extend(changed.map(Log::checkpoint_entry));
     }
+    entries.extend(shared.checkpoints.released.borrow().values().cloned());
     entries
 }
 

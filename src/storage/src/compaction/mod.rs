@@ -68,6 +68,8 @@ pub(crate) struct Cleaner {
     sweeping: Semaphore,
     /// Bytes of the shard's memory that the cleaner currently uses.
     pub(crate) bytes: Cell<usize>,
+    /// The log that the cleaner is working on.
+    pub(crate) current: Cell<Option<TopicPartition>>,
     /// The cleaner task, spawned when the first log needs compaction.
     pub(crate) task: RefCell<Option<Task<()>>>,
 }
@@ -78,6 +80,7 @@ impl Cleaner {
             writing: Semaphore::new(1),
             sweeping: Semaphore::new(1),
             bytes: Cell::new(0),
+            current: Cell::new(None),
             task: RefCell::default(),
         }
     }
@@ -177,10 +180,12 @@ impl YieldBudget<'_> {
         self.check()
     }
 
-    /// Fails with `Stopped` if the shard is shutting down, or the log was dropped or truncated.
+    /// Fails with `Stopped` if the shard is shutting down, or the log was dropped or truncated, or
+    /// is moving to another shard.
     fn check(&self) -> Result<(), CleanerError> {
         let is_truncated = self.log.is_truncating() || self.log.timeline() != self.timeline;
-        let must_stop = self.shared.stopping.get() || self.log.is_dropped() || is_truncated;
+        let is_leaving = self.log.is_dropped() || self.log.is_moving();
+        let must_stop = self.shared.stopping.get() || is_leaving || is_truncated;
         if must_stop {
             Err(CleanerError::Stopped)
         } else {
@@ -209,11 +214,13 @@ pub(crate) async fn run(shared: Rc<StorageShard>) {
         for tp in logs_due(&shared).await {
             let log = shared.logs.borrow().get(&tp).cloned();
             let Some(log) = log else { continue };
-            if shared.stopping.get() {
+            if shared.stopping.get() || log.is_moving() {
                 continue;
             }
 
+            shared.cleaner.current.set(Some(tp));
             let cleaned = Box::pin(clean(&shared, &log, &mut old)).await;
+            shared.cleaner.current.set(None);
             retire_obsolete(&shared, &mut old).await;
             if cleaned.is_ok() {
                 count(Counter::Compactions);

@@ -13,6 +13,7 @@ use crate::error::{Corrupt, ReadError, StorageError};
 /// |---|---|---|---|
 /// | dropped | rejected | rejected | never |
 /// | truncating | allowed | rejected | when the truncation completes or fails |
+/// | moving | allowed | rejected | when the move is durable or abandoned |
 /// | offline | rejected | rejected | never; checkpoints persist it |
 ///
 /// The conditions are independent, so every combination is valid. The first one in the table
@@ -20,8 +21,20 @@ use crate::error::{Corrupt, ReadError, StorageError};
 pub(super) struct Health {
     dropped: Cell<bool>,
     truncating: Cell<bool>,
+    move_stage: Cell<Option<MoveStage>>,
     /// Why the log is offline. Boxed because it is rare and every partition pays for the field.
     corruption: RefCell<Option<Box<Corrupt>>>,
+}
+
+/// The progress of a log's [move](crate::log_move) to another shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MoveStage {
+    /// The log is leaving, and earlier changes may still be in flight.
+    Draining,
+    /// The log is leaving, and no change is in flight.
+    Quiescent,
+    /// The log has arrived, and no checkpoint of this shard has it yet.
+    Adopting,
 }
 
 impl Health {
@@ -30,6 +43,7 @@ impl Health {
         Self {
             dropped: Cell::new(false),
             truncating: Cell::new(false),
+            move_stage: Cell::new(None),
             corruption: RefCell::new(corruption.map(Box::new)),
         }
     }
@@ -42,6 +56,15 @@ impl Health {
     #[inline]
     pub(super) fn is_truncating(&self) -> bool {
         self.truncating.get()
+    }
+
+    #[inline]
+    pub(super) fn move_stage(&self) -> Option<MoveStage> {
+        self.move_stage.get()
+    }
+
+    pub(super) fn set_move_stage(&self, stage: Option<MoveStage>) {
+        self.move_stage.set(stage);
     }
 
     /// Returns whether the log is neither dropped nor offline.
@@ -67,7 +90,7 @@ impl Health {
         self.check_online().map_err(ReadError::Corrupt)
     }
 
-    /// Fails if the log is dropped, being truncated or offline.
+    /// Fails if the log is dropped, being truncated, moving or offline.
     #[inline]
     pub(super) fn check_writable(&self) -> Result<(), StorageError> {
         if self.is_dropped() {
@@ -75,6 +98,9 @@ impl Health {
         }
         if self.is_truncating() {
             return Err(StorageError::Truncating);
+        }
+        if self.move_stage().is_some() {
+            return Err(StorageError::Moving);
         }
         self.check_online().map_err(StorageError::Offline)
     }

@@ -282,6 +282,7 @@ impl Log {
         // because it sees only the local segments.
         let cleaner = &self.inner.cleaner;
         if !self.inner.health.is_available()
+            || self.is_moving()
             || cleaner.is_uncleanable()
             || cleaner.pauses.get() > 0
             || self.has_remote_only_records()
@@ -359,6 +360,7 @@ impl Log {
             .cleaner
             .needs_sweep(&inner.config.borrow(), self.timeline())
             && inner.health.is_available()
+            && !self.is_moving()
     }
 
     /// Marks the log as swept. Returns `true` on the first call only.

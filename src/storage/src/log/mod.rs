@@ -27,12 +27,12 @@
 //! | [`TxnIndex`] | the aborted transactions |
 //! | [`CleanerState`] | the progress of compaction |
 //! | [`RemoteState`] | the local log start offset and the last known manifest of a tiered log |
-//! | [`Health`] | whether the log is dropped, being truncated or offline |
+//! | [`Health`] | whether the log is dropped, being truncated, moving or offline |
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL
 //! completions), `wait`, `read`, `read_ahead`, `scan`, `scrub`, `timestamps`, `truncate`,
-//! `shorten`, `remote` and `maintenance`.
+//! `shorten`, `moving`, `remote` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the
 //! durable part of a segment file, in the tail, or queued for a WAL batch or the bypass.
@@ -47,6 +47,7 @@ mod flush;
 mod health;
 mod listener;
 mod maintenance;
+mod moving;
 mod observer;
 mod offsets;
 mod read;
@@ -282,7 +283,10 @@ impl Log {
     pub fn configure(&self, config: impl Into<Rc<LogConfig>>) {
         let previous = self.inner.config.replace(config.into());
         self.inner.cleaner.config_replaced(&previous);
+        self.start_cleaner_if_needed();
+    }
 
+    fn start_cleaner_if_needed(&self) {
         // The cleaner task also deletes the files that belong to no segment.
         if self.wants_sweep()
             && let Ok(shared) = self.shared()

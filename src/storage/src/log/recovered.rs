@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{Aborted, Epochs, RecoveredProducers, RemoteCheckpoint, SegmentMetadata, WalExtent};
+use super::{Aborted, Epochs, LogCheckpoint, RecoveredProducers, RemoteCheckpoint, SegmentMetadata, WalExtent};
 use crate::error::Corrupt;
 use crate::ids::Timeline;
 use crate::wal::file::WalFile;
@@ -97,6 +97,30 @@ pub(crate) struct RecoveredLog {
     /// Corruption in redundant copies of the log's data, which caused no loss.
     pub(crate) harmless_corruption: Vec<Corrupt>,
     pub(crate) remote: Option<RemoteCheckpoint>,
+    /// The shard that had the log last, in an earlier run of the broker.
+    pub(crate) last_shard: u16,
+}
+
+impl From<LogCheckpoint> for RecoveredLog {
+    /// Returns the log that a checkpoint entry describes, ending where its segment files end.
+    fn from(entry: LogCheckpoint) -> Self {
+        Self {
+            log_start: entry.log_start,
+            end: entry.tail_offset,
+            high_watermark: entry.high_watermark,
+            segments: entry.segments,
+            epochs: Epochs::from_entries(entry.epochs),
+            producers: entry.producers,
+            aborted: entry.aborted,
+            corruption: entry.corruption,
+            cleaned_upto: entry.cleaned_upto,
+            has_gaps: entry.has_gaps,
+            gaps_upto: entry.gaps_upto,
+            timeline: entry.timeline,
+            remote: entry.remote,
+            ..Self::default()
+        }
+    }
 }
 
 impl RecoveredLog {

@@ -13,7 +13,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 
 use tailwater_shards::Shutdown;
 use uuid::Uuid;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 use crate::checkpoint::format::Seal;
 use crate::dir_meta::DataDirMeta;
 use crate::encryption::Keyring;
-use crate::ids::{Generation, Timeline, TopicPartition};
+use crate::ids::{Generation, TopicPartition};
 use crate::log::RecoveredLog;
 use crate::wal::StreamStart;
 use crate::wal::file::WalName;
@@ -126,7 +126,7 @@ pub struct RecoveredShard {
     /// The timeline (truncation count) in which new logs start. It is above that of every dropped
     /// log whose entries may remain in a WAL, so that recovery cannot confuse the two logs'
     /// entries.
-    pub(crate) new_log_timeline: Timeline,
+    pub(crate) new_log_timeline: Arc<AtomicU32>,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,
     /// Location of the memory-mapped file that holds the shard's WAL batches until they are

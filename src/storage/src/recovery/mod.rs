@@ -67,11 +67,12 @@ use self::directories::UnknownTopics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{dir, wall_clock_ms};
+use tailwater_shards::{ShardId, dir, wall_clock_ms};
 use uuid::Uuid;
 
 pub(crate) use self::dir_lock::lock_directory;
@@ -148,6 +149,32 @@ pub struct Recovered {
     pub shard_states: Vec<RecoveredShard>,
     /// Summary of the recovery.
     pub report: RecoveryReport,
+    /// The shard count of the previous run. Only a deliberate bug uses it.
+    shards_before: u16,
+}
+
+impl Recovered {
+    /// Gives each log to the shard that `place` returns for its partition and for the shard that had
+    /// it last. That shard may no longer exist. Without this call, the logs are [striped](owner)
+    /// over all shards.
+    ///
+    /// # Panics
+    /// Panics if `place` returns a shard that does not exist.
+    pub fn place_logs(&mut self, place: impl Fn(TopicPartition, ShardId) -> ShardId) {
+        let states = self.shard_states.iter_mut();
+        let logs: Vec<_> = states
+            .flat_map(|state| std::mem::take(&mut state.logs))
+            .collect();
+
+        for (tp, log) in logs {
+            let shard = place(tp, ShardId(log.last_shard)).0;
+            let shard = mutant::mutate(Mutant::WrongOwnerAfterReshard, shard, |shard| {
+                shard % self.shards_before.max(1)
+            });
+            let state = self.shard_states.get_mut(usize::from(shard));
+            state.expect("the shard exists").logs.push((tp, log));
+        }
+    }
 }
 
 /// Recovers a data directory. This is the first phase of startup, and runs on shard 0 before any
@@ -288,7 +315,6 @@ async fn recover_all(
     let files = Arc::new(previous.files);
     let timeline = state.replay.new_log_timeline;
     let mut shard_states = empty_shard_states(&dir_meta, &files, timeline, &handoff);
-    assign_to_shards(selected.logs, shards_before, &mut shard_states);
 
     // Shard 0 also gets the state that belongs to the whole directory.
     let first = shard_states
@@ -296,6 +322,7 @@ async fn recover_all(
         .expect("there is at least one shard");
     let generation = dir_meta.generation;
     let cluster_id = dir_meta.cluster_id;
+    first.logs = selected.logs;
     first.stream = stream;
     first.root = Some(dir_meta);
     first.metadata_next = selected.metadata_next;
@@ -303,13 +330,16 @@ async fn recover_all(
     first.remove = selected.remove;
     first.discarded = selected.discarded;
 
-    Ok(Recovered {
+    let mut recovered = Recovered {
         generation,
         cluster_id,
         metadata: selected.metadata,
         shard_states,
         report,
-    })
+        shards_before,
+    };
+    recovered.place_logs(|tp, _| owner(tp, shards));
+    Ok(recovered)
 }
 
 /// The result of [`select_logs`]. A cluster node fills only `logs`. For a standalone broker, the
@@ -422,13 +452,14 @@ fn empty_shard_states(
     new_log_timeline: Timeline,
     handoff: &Arc<StartupCoordination>,
 ) -> Vec<RecoveredShard> {
+    let new_log_timeline = Arc::new(AtomicU32::new(new_log_timeline.0));
     let empty_state = |shard| RecoveredShard {
         generation: dir_meta.generation,
         cluster_id: dir_meta.cluster_id,
         shard,
         logs: Vec::new(),
         old_files: Arc::clone(files),
-        new_log_timeline,
+        new_log_timeline: Arc::clone(&new_log_timeline),
         // The shard's WAL starts at LSN 0, in its file number 1.
         stream: StreamStart {
             next_seq: 1,
@@ -444,24 +475,6 @@ fn empty_shard_states(
         handoff: Arc::clone(handoff),
     };
     (0..dir_meta.shards).map(empty_state).collect()
-}
-
-/// Gives each log to the shard that owns its partition. Only the deliberate bug uses
-/// `shards_before`.
-fn assign_to_shards<I>(logs: I, shards_before: u16, shard_states: &mut [RecoveredShard])
-where
-    I: IntoIterator<Item = (TopicPartition, RecoveredLog)>,
-{
-    let mut shards = u16::try_from(shard_states.len()).expect("shard count fits in u16");
-    if mutant::is_injected(Mutant::WrongOwnerAfterReshard) {
-        shards = shards_before.clamp(1, shards);
-    }
-    for (tp, log) in logs {
-        let state = shard_states
-            .get_mut(usize::from(owner(tp, shards).0))
-            .expect("owner is a valid shard index");
-        state.logs.push((tp, log));
-    }
 }
 
 fn is_live_partition(topics: &BTreeMap<Uuid, RecoveryTopicInfo>, tp: TopicPartition) -> bool {

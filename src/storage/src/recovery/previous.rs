@@ -165,7 +165,7 @@ pub(super) fn merge_checkpoints(
             }
 
             for record in checkpoint_record.partitions {
-                replay.take_checkpoint_entry(record);
+                replay.take_checkpoint_entry(record, WalId::new(file.generation, file.shard));
             }
         }
     }
@@ -271,6 +271,7 @@ impl PreviousGenerations {
         // Tell the replay which WAL the entries come from, and scan it. Then let the replay note
         // each log's end offset from the end marker, so that it can detect missing records.
         replay.file_base = self.files.len();
+        replay.wal = key;
         replay.has_metadata = wal.shard == METADATA_SHARD;
         let scanned = wal.scan(known, replay).await;
         replay.apply_end_marker(end_marker, known.from_lsn);

@@ -36,11 +36,12 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use self::timelines::EntryOrigin;
 use super::reconcile::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, ScanSink};
 use crate::error::{Corrupt, StorageError};
-use crate::ids::{Timeline, TopicPartition};
-use crate::log::{BatchSummary, EpochStart, Epochs, LogCheckpoint, RecoveredExtent, RecoveredLog};
+use crate::ids::{Timeline, TopicPartition, WalId};
+use crate::log::{BatchSummary, EpochStart, LogCheckpoint, RecoveredExtent, RecoveredLog};
 use crate::wal::end_marker::{LogEndEntry, WalEndMarker};
 use crate::wal::format::{EntryHeader, EntryKind};
 
@@ -51,6 +52,8 @@ pub(crate) struct Partition {
     pub(crate) record: Option<LogCheckpoint>,
     /// The timeline whose WAL entries belong to the log.
     timeline: Timeline,
+    /// The latest generation and shard that has a checkpoint entry or records of the log.
+    last_writer: WalId,
     extents: Vec<RecoveredExtent>,
     /// For each segment with an external extent, by base offset: the file position and the bytes of
     /// the last such extent's last block. See [`RecoveredLog::last_blocks`].
@@ -93,6 +96,8 @@ pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicPartition, Partition>,
     /// Dropped logs, each with the timeline from its tombstone.
     dropped: BTreeMap<TopicPartition, Timeline>,
+    /// The origin of the checkpoint entry that counts for each partition, dropped or not.
+    entry_origins: BTreeMap<TopicPartition, EntryOrigin>,
     /// A timeline above that of every entry that belongs to no log.
     pub(crate) new_log_timeline: Timeline,
     is_cluster_node: bool,
@@ -119,6 +124,8 @@ pub(crate) struct Replay {
     pub(crate) fallback_location: Option<FileLocation>,
     /// Offset added to file indexes, so that the files of all WALs are numbered consecutively.
     pub(crate) file_base: usize,
+    /// The WAL being scanned.
+    pub(crate) wal: WalId,
     /// Whether the WAL being scanned belongs to the metadata shard.
     pub(crate) has_metadata: bool,
 }
@@ -264,10 +271,9 @@ impl ScanSink for Replay {
 
         match header.kind {
             EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
-                self.partitions
-                    .entry(header.tp)
-                    .or_default()
-                    .add(header, body, file, position);
+                let partition = self.partitions.entry(header.tp).or_default();
+                partition.last_writer = partition.last_writer.max(self.wal);
+                partition.add(header, body, file, position);
             }
             EntryKind::LogStart => {
                 let partition = self.partitions.entry(header.tp).or_default();
@@ -381,28 +387,13 @@ impl Partition {
     ) -> RecoveredLog {
         // Start from the checkpoint entry, with the log ending where its segment files end.
         let record = self.record.take();
+        let expected_end = record.as_ref().map_or(0, |record| record.end);
         let mut log = RecoveredLog {
             timeline: self.timeline,
             last_blocks: std::mem::take(&mut self.last_blocks),
-            ..RecoveredLog::default()
+            last_shard: self.last_writer.shard,
+            ..record.map(RecoveredLog::from).unwrap_or_default()
         };
-        let mut expected_end = 0;
-        let mut epochs = Vec::new();
-        if let Some(record) = record {
-            log.log_start = record.log_start;
-            log.remote = record.remote;
-            log.end = record.tail_offset;
-            log.segments = record.segments;
-            log.producers = record.producers;
-            log.aborted = record.aborted;
-            log.corruption = record.corruption;
-            log.cleaned_upto = record.cleaned_upto;
-            log.has_gaps = record.has_gaps;
-            log.gaps_upto = record.gaps_upto;
-            log.high_watermark = record.high_watermark;
-            expected_end = record.end;
-            epochs = record.epochs;
-        }
 
         // Join the extents in offset order. Among duplicates prefer the longer extent, then the
         // newer one, whose file is freed last.
@@ -417,7 +408,7 @@ impl Partition {
         for segment in &mut log.segments {
             segment.set_default_append_time(now_ms);
         }
-        self.add_epochs_and_producers(&mut log, epochs);
+        self.add_epochs_and_producers(&mut log);
 
         // Check that nothing durable is missing. A log that is offline already keeps its reason.
         if log.corruption.is_none() {
@@ -491,11 +482,9 @@ impl Partition {
     }
 
     /// Gives the log its leader epochs and producer batches: those of its checkpoint, followed by
-    /// those from the WAL that lie within the recovered offsets. `known` are the checkpoint's
-    /// epochs.
-    fn add_epochs_and_producers(&mut self, log: &mut RecoveredLog, known: Vec<EpochStart>) {
+    /// those from the WAL that lie within the recovered offsets.
+    fn add_epochs_and_producers(&mut self, log: &mut RecoveredLog) {
         let end = log.end;
-        log.epochs = Epochs::from_entries(known);
 
         // An epoch from an extent needs a recovered record. An explicitly started one may have no
         // records yet, so it may also start at the log end offset.

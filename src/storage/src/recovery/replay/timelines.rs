@@ -14,7 +14,8 @@
 //! | timeline 2 | the checkpoint of a second truncation is lost, so the log is corrupt |
 //!
 //! The checkpoint entry of a dropped log is a *tombstone*. A log that replaces a dropped one also
-//! starts in a higher timeline.
+//! starts in a higher timeline, and so does a log that has [moved](crate::log_move) to another
+//! shard.
 //!
 //! An *extent* is a WAL entry with record batches. An *external* extent is a large append that was
 //! written directly to the segment file. The WAL holds only its batch headers and its last block.
@@ -25,9 +26,35 @@ use tailwater_shards::mutant::{self, Mutant};
 
 use super::{Partition, Replay, Truncated};
 use crate::dir_meta::Mode;
-use crate::ids::{Timeline, TopicPartition};
+use crate::ids::{Timeline, TopicPartition, WalId};
 use crate::log::{LogCheckpoint, WholeBatches, whole_batches_below};
 use crate::wal::format::{EntryHeader, EntryKind};
+
+/// The writer of a checkpoint entry, and the entry's rank among those of other shards.
+pub(super) struct EntryOrigin {
+    writer: WalId,
+    rank: EntryRank,
+}
+
+/// The order in which the shards of one generation have written their entries for a partition.
+/// Each move and each drop raises the timeline. A tombstone cancels only what is below its
+/// timeline, so a log in the same timeline outranks it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryRank {
+    never_returns: bool,
+    timeline: Timeline,
+    is_log: bool,
+}
+
+impl EntryRank {
+    fn of(entry: &LogCheckpoint) -> Self {
+        Self {
+            never_returns: entry.dropped && entry.timeline == Timeline::FIRST,
+            timeline: entry.timeline,
+            is_log: !entry.dropped,
+        }
+    }
+}
 
 impl Partition {
     /// Adds the part of an extent that survived a truncation to offset `end`.
@@ -65,9 +92,19 @@ impl Replay {
         }
     }
 
-    /// Applies a checkpoint entry, which replaces the partition's earlier ones.
-    pub(crate) fn take_checkpoint_entry(&mut self, record: LogCheckpoint) {
+    /// Applies a checkpoint entry that `writer` has stored, unless another shard of the same
+    /// generation has stored a later one. Generations, and each shard's entries, must come in order.
+    pub(crate) fn take_checkpoint_entry(&mut self, record: LogCheckpoint, writer: WalId) {
         let tp = record.tp;
+        let rank = EntryRank::of(&record);
+        let is_outranked = self.entry_origins.get(&tp).is_some_and(|known| {
+            known.writer.generation == writer.generation && known.rank > rank
+        });
+        if is_outranked {
+            return;
+        }
+        self.entry_origins.insert(tp, EntryOrigin { writer, rank });
+
         if record.dropped {
             self.partitions.remove(&tp);
             self.dropped.insert(tp, record.timeline);
@@ -76,6 +113,7 @@ impl Replay {
             self.dropped.remove(&tp);
             let partition = self.partitions.entry(tp).or_default();
             partition.timeline = record.timeline;
+            partition.last_writer = writer;
             partition.record = Some(record);
         }
     }
@@ -112,11 +150,11 @@ impl Replay {
     /// entry's timeline is newer than the log's, records that the checkpoint of a truncation or a
     /// drop is missing. On a cluster node, the first entry of an unknown log sets its timeline.
     pub(super) fn accept_timeline(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
-        // A tombstone rules out all entries, except those of a new log that a cluster node has
-        // created since. The tombstone has the first timeline of such a log, or `Timeline::FIRST`
-        // if the partition never returns.
+        // A tombstone rules out all entries, except those of a log that has moved away or that a
+        // cluster node has created since. The tombstone has the first timeline of such a log, or
+        // `Timeline::FIRST` if the partition never returns.
         if let Some(returns_from) = self.dropped.get(&tp) {
-            let can_return = self.is_cluster_node && *returns_from != Timeline::FIRST;
+            let can_return = *returns_from != Timeline::FIRST;
             if !can_return || timeline < *returns_from {
                 return false;
             }

@@ -1,0 +1,189 @@
+//! The steps of a move on the shard that partitions leave, the *source*, and on the shard that
+//! takes them over, the *target*. The [mover](super::mover) calls them in order.
+//!
+//! A cluster node's table also lists the partitions of which it has no replica, and at startup it
+//! has logs that are not open yet. Such partitions move in the same way, with less state.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_partition::{MovedPartition, Partition, log_config};
+use tailwater_shards::{now, sleep};
+use tailwater_storage::{Log, MovedLog, StorageError, TopicPartition};
+
+use crate::broker::BrokerShard;
+
+/// The longest wait for queued appends, and for the followers to acknowledge the last records.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The interval between two checks during those waits.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_micros(500);
+
+/// One shard's part in the move in progress.
+#[derive(Default)]
+pub(crate) struct Handoff {
+    /// The logs that reject changes because of the move.
+    moving: RefCell<Vec<Log>>,
+}
+
+/// A partition between two shards.
+pub(super) struct Transfer {
+    pub(super) tp: TopicPartition,
+    log: Option<MovedLog>,
+    partition: Option<MovedPartition>,
+}
+
+/// The source's steps.
+impl BrokerShard {
+    /// Does the slow work of a move while the partitions still accept appends. Returns those of
+    /// `tps` that can move now.
+    pub(super) async fn prepare_move(&self, mut tps: Vec<TopicPartition>) -> Vec<TopicPartition> {
+        for partition in self.open_replicas(&tps) {
+            partition.request_move();
+        }
+        tps.retain(|tp| self.can_move(*tp));
+
+        let logs: Vec<Log> = tps
+            .iter()
+            .filter_map(|tp| self.storage.find_log(*tp))
+            .collect();
+        if let Err(error) = self.storage.flush_before_move(&logs).await {
+            tracing::debug!(%error, "cannot flush partitions for their move");
+            tps.clear();
+        }
+        tps
+    }
+
+    /// Makes the partitions reject changes, and waits until their records are committed and in
+    /// complete segments. A partition for which that fails is not released later.
+    pub(super) async fn freeze_for_move(&self, tps: &[TopicPartition]) {
+        // No more produces arrive, but some may be waiting for space in the WAL.
+        let has_queued_appends = || tps.iter().any(|tp| self.append_queue.contains(*tp));
+        if !drains(has_queued_appends).await {
+            return;
+        }
+
+        let mut logs = Vec::new();
+        for tp in tps.iter().filter(|tp| self.can_move(**tp)) {
+            if let Some(log) = self.storage.find_log(*tp)
+                && log.begin_move().is_ok()
+            {
+                self.notify_fetchers(*tp);
+                logs.push(log);
+            }
+        }
+        self.handoff.moving.replace(logs.clone());
+
+        if let Err(error) = self.storage.complete_moving_logs(&logs).await {
+            tracing::debug!(%error, "cannot flush partitions for their move");
+            return;
+        }
+
+        // Usually the followers have acknowledged the last records during the flush.
+        let partitions = self.open_replicas(tps);
+        let awaits_followers = |partition: &Rc<Partition>| {
+            partition.is_moving() && partition.can_move() && partition.has_uncommitted_appends()
+        };
+        drains(|| partitions.iter().any(awaits_followers)).await;
+    }
+
+    /// Gives up those of `tps` that are ready, and returns their state. Does no I/O.
+    pub(super) fn release_partitions(&self, tps: &[TopicPartition]) -> Vec<Transfer> {
+        let mut transfers = Vec::new();
+        for &tp in tps {
+            let log = self.storage.find_log(tp);
+            let is_ready = match self.replica(tp) {
+                Some(partition) => partition.can_be_released(),
+                None => log.as_ref().is_none_or(Log::can_be_released),
+            };
+            if !is_ready || !self.can_move(tp) {
+                continue;
+            }
+
+            let log = log.map(|log| self.storage.release_log(&log));
+            let partition = self.partitions.borrow_mut().remove(tp);
+            let partition = partition.map(|partition| partition.release());
+            self.notify_fetchers(tp);
+            transfers.push(Transfer { tp, log, partition });
+        }
+
+        self.abandon_move();
+        transfers
+    }
+
+    /// Lets the partitions that were frozen, but not released, accept changes again.
+    fn abandon_move(&self) {
+        for log in self.handoff.moving.take() {
+            let tp = log.topic_partition();
+            if self.storage.has_log(tp) {
+                log.end_move();
+                self.resume_after_move(tp);
+            }
+        }
+    }
+
+    /// Returns whether nothing ties the partition to this shard at present.
+    fn can_move(&self, tp: TopicPartition) -> bool {
+        !self.is_stopping()
+            && !self.replica_manager.is_being_replaced(tp)
+            && self.replica(tp).is_none_or(|replica| replica.can_move())
+    }
+
+    fn open_replicas(&self, tps: &[TopicPartition]) -> Vec<Rc<Partition>> {
+        tps.iter().filter_map(|tp| self.replica(*tp)).collect()
+    }
+
+    fn resume_after_move(&self, tp: TopicPartition) {
+        if let Some(partition) = self.replica(tp) {
+            partition.resume_after_move();
+            self.notify_fetchers(tp);
+        }
+    }
+}
+
+/// The target's steps.
+impl BrokerShard {
+    /// Takes over released partitions, which serve reads at once. Does no I/O.
+    pub(super) fn adopt_partitions(&self, transfers: Vec<Transfer>) {
+        for transfer in transfers {
+            let Some(log) = transfer.log else { continue };
+            let log = self.storage.adopt_log(log);
+            self.handoff.moving.borrow_mut().push(log.clone());
+
+            let Some(moved) = transfer.partition else {
+                continue;
+            };
+            let topic = Arc::clone(moved.topic());
+            log.configure(log_config(&topic));
+            let partition = Partition::adopt(log, moved, self.role_for(&topic));
+            self.hold_compaction(&partition);
+            if self.is_stopping() {
+                partition.stop();
+            }
+            self.partitions.borrow_mut().insert(partition);
+        }
+    }
+
+    /// Makes the adoption durable, and lets the partitions accept changes.
+    pub(super) async fn store_adopted_partitions(&self) -> Result<(), StorageError> {
+        let logs = self.handoff.moving.take();
+        self.storage.store_adopted_logs(&logs).await?;
+        for log in logs {
+            self.resume_after_move(log.topic_partition());
+        }
+        Ok(())
+    }
+}
+
+/// Waits until `is_busy` returns false. Returns false if that takes too long.
+async fn drains(is_busy: impl Fn() -> bool) -> bool {
+    let deadline = now() + DRAIN_TIMEOUT;
+    while is_busy() {
+        if now() >= deadline {
+            return false;
+        }
+        sleep(DRAIN_CHECK_INTERVAL).await;
+    }
+    true
+}

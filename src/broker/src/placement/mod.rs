@@ -1,0 +1,23 @@
+//! Routes partitions to the shards that own them, and moves them between shards. See
+//! docs/decisions/placement.md.
+//!
+//! The metadata says where each partition should be: its *placement*. The [`ShardTable`] says where
+//! it is. Shard 0 writes the table, every shard has a copy in its [`ShardRouter`], and requests are
+//! routed by it.
+//!
+//! | module | work |
+//! |---|---|
+//! | `shard_table` | the table |
+//! | `router` | a shard's copy of the table, and the requests that wait for a move |
+//! | `mover` | on shard 0: finds the misplaced partitions, and directs their moves |
+//! | `handoff` | the steps of a move on the two shards that it involves |
+
+mod handoff;
+mod mover;
+mod router;
+mod shard_table;
+
+pub(crate) use handoff::Handoff;
+pub(crate) use mover::Mover;
+pub(crate) use router::ShardRouter;
+pub use shard_table::ShardTable;

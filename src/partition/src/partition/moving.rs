@@ -1,0 +1,211 @@
+//! A partition's move to another shard of the same process. See docs/decisions/placement.md.
+//!
+//! The log [moves](tailwater_storage::MovedLog) separately, and rejects changes meanwhile. The
+//! partition keeps serving reads and followers until [`Partition::release`] turns its state into a
+//! [`MovedPartition`], from which [`Partition::adopt`] continues on the other shard. The leader
+//! epoch does not change.
+//!
+//! Invariant: a leader is released only when its high watermark is at its log end offset, and it
+//! has no ISR proposal pending. No acknowledgement is then outstanding, so the new shard can start
+//! without knowing the followers' progress, as a newly elected leader does.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_metadata::{PartitionState, Topic};
+use tailwater_shards::{Instant, now};
+use tailwater_storage::Log;
+
+use super::{HighWatermark, Lifecycle, Partition, UncommittedBatch};
+use crate::isr::Isr;
+use crate::producer_state::ProducerStates;
+use crate::role::{Role, RoleState};
+
+/// How long a [request to move](Partition::request_move) keeps new blockers out. It exceeds the
+/// time between two attempts, and expires so that a move that is no longer wanted blocks nothing.
+const MOVE_REQUEST_PERIOD: Duration = Duration::from_secs(5);
+
+/// The tasks that keep a partition on its shard, and the move that waits for them.
+#[derive(Default)]
+pub(super) struct MoveBlockers {
+    count: Cell<u32>,
+    requested_until: Cell<Option<Instant>>,
+}
+
+/// The guard of [`Partition::block_moves`].
+#[must_use]
+pub struct MoveBlocker(Rc<Partition>);
+
+impl Drop for MoveBlocker {
+    fn drop(&mut self) {
+        self.0.move_blockers.count.update(|count| count - 1);
+    }
+}
+
+/// The state of a partition between two shards.
+pub struct MovedPartition {
+    topic: Arc<Topic>,
+    high_watermark: HighWatermark,
+    uncommitted: VecDeque<UncommittedBatch>,
+    producers: ProducerStates,
+    verifications_valid_from_ns: u64,
+    transactional_end: i64,
+    is_remote_conflicted: bool,
+    is_manifest_lost: bool,
+    is_behind_bucket: bool,
+    appended_bytes: u64,
+    read_bytes: u64,
+    /// Present in a cluster.
+    replica: Option<MovedReplica>,
+}
+
+/// The part of a [`MovedPartition`] that only a replica in a cluster has.
+struct MovedReplica {
+    state: PartitionState,
+    /// The offset at which the leader epoch began, if this replica leads.
+    epoch_start: Option<i64>,
+    leader_high_watermark: i64,
+    bucket_checked_epoch: i32,
+    has_been_in_sync: bool,
+}
+
+impl MovedPartition {
+    /// Returns the topic's metadata as the partition had it.
+    pub fn topic(&self) -> &Arc<Topic> {
+        &self.topic
+    }
+}
+
+impl Partition {
+    /// Keeps the partition on this shard until the guard is dropped. It is for work that must not
+    /// overlap with the same work on another shard, such as an upload. Returns `None` if the
+    /// partition is moving or waiting to move; the caller then tries again later.
+    pub fn block_moves(self: &Rc<Self>) -> Option<MoveBlocker> {
+        let requested_until = self.move_blockers.requested_until.get();
+        if self.is_moving() || requested_until.is_some_and(|until| now() < until) {
+            return None;
+        }
+
+        self.move_blockers.count.update(|count| count + 1);
+        Some(MoveBlocker(Rc::clone(self)))
+    }
+
+    /// Keeps new [blockers](Self::block_moves) out for a few seconds, if the current blockers are
+    /// in the way of a move.
+    pub fn request_move(&self) {
+        if self.move_blockers.count.get() > 0 {
+            let until = now() + MOVE_REQUEST_PERIOD;
+            self.move_blockers.requested_until.set(Some(until));
+        }
+    }
+
+    /// Returns whether the partition rejects changes because it is leaving this shard, or has just
+    /// arrived.
+    pub fn is_moving(&self) -> bool {
+        self.log.is_moving()
+    }
+
+    /// Returns whether nothing is in progress that ties the partition to this shard.
+    pub fn can_move(&self) -> bool {
+        let is_bucket_copy = matches!(*self.role.borrow(), RoleState::BucketCopy);
+        let is_elected = self
+            .replica()
+            .is_some_and(|replica| replica.is_waiting_to_lead());
+
+        // Below `min.insync.replicas` the high watermark stands still, so do not wait for it.
+        let is_stuck = self.is_below_min_isr() && self.has_uncommitted_appends();
+
+        self.check_available().is_ok()
+            && self.move_blockers.count.get() == 0
+            && self.isr_proposal().is_none()
+            && !(self.is_diskless() || is_bucket_copy || is_elected || is_stuck)
+    }
+
+    /// Returns whether this replica leads, and has records above its high watermark.
+    pub fn has_uncommitted_appends(&self) -> bool {
+        self.is_leader() && self.high_watermark().0 < self.log_end()
+    }
+
+    /// Returns whether [`Self::release`] may be called now.
+    pub fn can_be_released(&self) -> bool {
+        self.can_move() && !self.has_uncommitted_appends() && self.log.can_be_released()
+    }
+
+    /// Closes the partition, wakes everything that waits for it, and returns its state. Release the
+    /// log first, because its last checkpoint entry needs the producer state.
+    pub fn release(&self) -> MovedPartition {
+        let replica = self.replica().map(|mut replica| {
+            replica.schedule_check(self, None);
+            MovedReplica {
+                state: replica.state.clone(),
+                epoch_start: replica.isr.as_ref().map(Isr::epoch_start),
+                leader_high_watermark: replica.leader_high_watermark,
+                bucket_checked_epoch: replica.bucket_checked_epoch,
+                has_been_in_sync: replica.has_been_in_sync,
+            }
+        });
+        self.close(Lifecycle::Removed);
+
+        MovedPartition {
+            topic: Arc::clone(&self.topic()),
+            high_watermark: self.high_watermark(),
+            uncommitted: self.uncommitted.take(),
+            producers: self.producers.take(),
+            verifications_valid_from_ns: self.verifications_valid_from_ns.get(),
+            transactional_end: self.transactional_end.get(),
+            is_remote_conflicted: self.is_remote_conflicted.get(),
+            is_manifest_lost: self.is_manifest_lost.get(),
+            is_behind_bucket: self.is_behind_bucket.get(),
+            appended_bytes: self.appended_bytes.get(),
+            read_bytes: self.read_bytes.get() + self.tail.read_bytes(),
+            replica,
+        }
+    }
+
+    /// Continues a partition that another shard has released. `log` is its adopted log, and `role`
+    /// is the same kind of role as it had there.
+    pub fn adopt(log: Log, moved: MovedPartition, role: Role) -> Rc<Self> {
+        let partition = Self::new(log, moved.topic, role, moved.producers);
+        partition.high_watermark.set(moved.high_watermark);
+        partition.uncommitted.replace(moved.uncommitted);
+        partition.transactional_end.set(moved.transactional_end);
+        partition.is_manifest_lost.set(moved.is_manifest_lost);
+        partition.is_behind_bucket.set(moved.is_behind_bucket);
+        partition.appended_bytes.set(moved.appended_bytes);
+        partition.read_bytes.set(moved.read_bytes);
+        partition
+            .is_remote_conflicted
+            .set(moved.is_remote_conflicted);
+        partition
+            .verifications_valid_from_ns
+            .set(moved.verifications_valid_from_ns);
+
+        if let Some(moved) = moved.replica {
+            let min_isr = partition.min_isr(&moved.state);
+            let mut replica = partition.replica().expect("a replica stays a replica");
+            let now = replica.context.clock();
+            replica.isr = moved
+                .epoch_start
+                .map(|epoch_start| Isr::new(&moved.state, min_isr, epoch_start, now));
+            replica.state = moved.state;
+            replica.leader_high_watermark = moved.leader_high_watermark;
+            replica.bucket_checked_epoch = moved.bucket_checked_epoch;
+            replica.has_been_in_sync = moved.has_been_in_sync;
+        }
+
+        partition.start();
+        partition
+    }
+
+    /// Does what had to wait while the log rejected changes. Call this when a move has ended, on
+    /// whichever shard has the partition then.
+    pub fn resume_after_move(&self) {
+        if self.check_available().is_ok() {
+            self.try_take_over_if_promoted();
+            self.resume_serving();
+        }
+    }
+}
