@@ -155,6 +155,11 @@ counters! {
     /// Client requests for records, offsets or groups that were forwarded to another shard.
     /// Excludes metadata and follow-up messages.
     CrossShardRequests => "cross_shard_requests",
+    /// Partitions that were moved to another shard.
+    PartitionMoves => "partition_moves",
+    /// Moves of a partition to another shard that were postponed, for example by an upload or a full
+    /// disk.
+    PartitionMovesPostponed => "partition_moves_postponed",
     /// Requests and replies sent to other shards, for any purpose.
     MeshMessages => "mesh_messages",
     /// Record bytes sent to followers.
@@ -165,11 +170,6 @@ counters! {
     ReplicaTruncations => "replica_truncations",
     /// Followers added to the ISR of a partition that this broker leads.
     IsrExpands => "isr_expands",
-    /// Partitions that were moved to another shard.
-    PartitionMoves => "partition_moves",
-    /// Moves of a partition to another shard that were postponed, for example by an upload or a full
-    /// disk.
-    PartitionMovesPostponed => "partition_moves_postponed",
     /// Followers removed from the ISR of a partition that this broker leads, not counting fast
     /// removals.
     IsrShrinks => "isr_shrinks",

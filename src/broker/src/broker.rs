@@ -15,6 +15,7 @@ use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::link::Links;
 use crate::metrics::TopicTraffic;
+use crate::placement::{Handoff, Mover, ShardRouter, ShardTable};
 use crate::produce::{PartitionBatch, Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::remote::RemoteStorage;
@@ -40,7 +41,7 @@ use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Mesh, ShardId, UnattachedMesh};
-use tailwater_storage::{Generation, RecoveryTopicInfo, Storage, TopicPartition, owner};
+use tailwater_storage::{Generation, Recovered, RecoveryTopicInfo, Storage, TopicPartition};
 use tailwater_transaction::TransactionCoordinatorShard;
 use uuid::Uuid;
 
@@ -96,6 +97,42 @@ pub struct RecoveredMetadata {
     pub cluster_id: Uuid,
     /// The cluster metadata, replayed on top of the static settings.
     pub metadata: MetadataState,
+    /// The number of shards that own partitions. The others only serve connections.
+    log_shards: u16,
+    /// The owners of the partitions in `metadata`.
+    shard_table: ShardTable,
+}
+
+impl RecoveredMetadata {
+    /// Completes a recovery: gives each recovered log to one of the first `log_shards` shards, and
+    /// returns the state with which every shard's broker starts.
+    ///
+    /// A log goes where `metadata` places its partition. A cluster node starts with empty metadata,
+    /// so its logs stay on the shards that had them.
+    ///
+    /// # Panics
+    /// Panics unless `log_shards` is between 1 and the shard count.
+    pub fn new(recovered: &mut Recovered, metadata: MetadataState, log_shards: u16) -> Self {
+        assert!((1..=recovered.shard_states.len()).contains(&log_shards.into()));
+        let image = metadata.image();
+        let slots = image.slots(log_shards);
+        let mut shard_table = ShardTable::default();
+        for topic in image.topics() {
+            shard_table.add_partitions(topic, |index| topic.placed_shard(index, slots, log_shards));
+        }
+
+        recovered.place_logs(|tp, last_shard| match image.topic_by_id(tp.topic) {
+            Some(_) => shard_table.owner(tp),
+            None => ShardId(last_shard.0 % log_shards),
+        });
+        Self {
+            generation: recovered.generation,
+            cluster_id: recovered.cluster_id,
+            metadata,
+            log_shards,
+            shard_table,
+        }
+    }
 }
 
 /// Returns what storage recovery needs to know about the topics that exist in `metadata`.
@@ -139,6 +176,8 @@ pub(crate) struct BrokerShard {
     pub(crate) shard: ShardId,
     /// The number of shards in the process.
     pub(crate) shards: u16,
+    /// The number of shards that own partitions. The others only serve connections.
+    pub(crate) log_shards: u16,
     /// The broker IDs under which this process is advertised.
     pub(crate) nodes: Nodes,
     pub(crate) cluster_id: Uuid,
@@ -149,6 +188,12 @@ pub(crate) struct BrokerShard {
     pub(crate) storage: Storage,
     /// The open replicas that this shard owns.
     pub(crate) partitions: RefCell<PartitionTable>,
+    /// The owners of all partitions.
+    pub(crate) router: ShardRouter,
+    /// This shard's part in the move of partitions that is in progress.
+    pub(crate) handoff: Handoff,
+    /// Directs those moves. Used only on shard 0.
+    pub(crate) mover: Mover,
     /// The fetch sessions and the memory for fetch responses.
     pub(crate) fetches: Fetches,
     /// The state of share groups (KIP-932) on this shard.
@@ -222,18 +267,21 @@ impl Broker {
         let image = Arc::new(recovered.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
-        // Only a cluster node replicates, so only its table gets the replication context.
-        let partitions = PartitionTable::new(config.is_cluster_node.then(|| context.clone()));
+        let partitions = PartitionTable::new(context.clone(), config.is_cluster_node);
 
         let inner = Rc::new(BrokerShard {
             shard,
             shards,
+            log_shards: recovered.log_shards,
             nodes: config.nodes.clone(),
             cluster_id: recovered.cluster_id,
             generation: recovered.generation,
             data_dir: config.data_dir.clone(),
             mesh,
             partitions: RefCell::new(partitions),
+            router: ShardRouter::new(recovered.shard_table),
+            handoff: Handoff::default(),
+            mover: Mover::new(),
             fetches,
             traffic: TopicTraffic::default(),
             shares: Box::new(Shares::new()),
@@ -276,6 +324,7 @@ impl Broker {
         // Open the logs before serving other shards, whose requests may already be queued.
         inner.open_recovered_replicas()?;
         crate::cross_shard::serve(&inner);
+        Mover::start(&inner);
         crate::remote::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
@@ -291,6 +340,16 @@ impl Broker {
     /// request.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.inner.image()
+    }
+
+    /// Returns the shards that own the partitions at present.
+    pub fn shard_table(&self) -> ShardTable {
+        self.inner.router.table().clone()
+    }
+
+    /// Returns the number of shards that own partitions. The others only serve connections.
+    pub fn log_shards(&self) -> u16 {
+        self.inner.log_shards
     }
 
     /// Returns a handle that does not keep the broker alive.
@@ -472,6 +531,7 @@ impl Broker {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
         self.inner.schema_ids.wake();
+        self.inner.router.resume();
 
         self.inner.shares.stop();
         self.inner.replica_manager.stop();
@@ -500,9 +560,10 @@ impl Broker {
         );
 
         for partition in inner.partitions.borrow().all() {
-            assert_eq!(
-                inner.owner(partition.tp()),
-                inner.shard,
+            let tp = partition.tp();
+            let is_deleted = inner.router.table().owners_of(tp.topic).is_empty();
+            assert!(
+                inner.owner(tp) == inner.shard || is_deleted,
                 "partition is open on a shard that does not own it"
             );
             partition.check_invariants();
@@ -519,21 +580,18 @@ impl BrokerShard {
         self.image.borrow().settings().clone()
     }
 
+    /// Returns the shard that owns a partition now. After an await, it may be another.
+    #[inline]
     pub(crate) fn owner(&self, tp: TopicPartition) -> ShardId {
-        owner(tp, self.shards)
+        if self.log_shards == 1 {
+            return ShardId(0);
+        }
+        self.router.table().owner(tp)
     }
 
-    /// Returns the partitions of `topic` that this shard owns.
+    /// Returns the partitions of `topic` that this shard owns now.
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
-        let id = topic.id;
-        let shards = i32::from(self.shards);
-
-        // Partitions are assigned round-robin, starting at the owner of partition 0. With 4 shards
-        // and partition 0 on shard 3, shard 1 owns partitions 2, 6, 10 and so on.
-        let owner_of_zero = self.owner(TopicPartition::new(id, 0));
-        let first = (i32::from(self.shard.0) - i32::from(owner_of_zero.0)).rem_euclid(shards);
-        let indexes = (first..topic.partitions).step_by(usize::from(self.shards));
-        indexes.map(move |partition| TopicPartition::new(id, partition))
+        self.router.table().owned_by(self.shard, topic.id)
     }
 
     /// Returns the broker ID under which this shard is advertised. In a cluster it is the node ID.

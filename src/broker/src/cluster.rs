@@ -64,8 +64,8 @@ impl Broker {
             .await?
     }
 
-    /// Applies committed metadata on every shard, and returns when all have. Never waits for the
-    /// disk. `changes` are the records since the previous image, or `None` if anything may have
+    /// Applies committed metadata on every shard, and returns when all have. Only the first call
+    /// may wait for the disk. `changes` are the records since the previous image, or `None` if anything may have
     /// changed. Must be called on shard 0, one call at a time, and only with images that contain
     /// this process's own registration.
     pub fn publish_metadata(
@@ -92,6 +92,9 @@ impl Broker {
                 tracing::error!(%error, "this node cannot upload or read remote data");
             }
 
+            if is_first_image {
+                self.inner.place_recovered_logs(&image).await;
+            }
             self.inner
                 .publish_metadata(image, changes, LogDrops::InBackground)
                 .await;

@@ -417,7 +417,7 @@ fn identity(params: &NodeParams, quorum: &Quorum) -> BrokerIdentity {
         listeners: params.listeners.clone(),
         rack: rack.map(str::to_owned),
         shards: shard_count(),
-        log_shards: shard_count(),
+        log_shards: params.broker.log_shards(),
         features: supported_features(&params.settings),
     }
 }

@@ -86,7 +86,9 @@ pub use journal_marks::{MarkQueue, MarkStore};
 pub use leadership::ReplicationStats;
 pub use log_config::log_config;
 pub use offsets::{OffsetFound, OffsetSpec};
-pub use partition::{HighWatermark, LastStableOffset, MoveBlocker, MovedPartition, Partition, PartitionStats};
+pub use partition::{
+    HighWatermark, LastStableOffset, MoveBlocker, MovedPartition, Partition, PartitionStats,
+};
 pub use producer_state::{ActiveProducer, ProducerOwner, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
 pub use remote::{

@@ -264,9 +264,9 @@ impl Boot {
             replayed = Some(state);
             Ok(topics)
         });
-        let recovered = recovered.await.map_err(|error| error.to_string())?;
+        let mut recovered = recovered.await.map_err(|error| error.to_string())?;
         let metadata = replayed.expect("recovery replayed the metadata");
-        let report = recovered.report;
+        let report = &recovered.report;
         let topics = metadata.image().topics();
         let topics = topics.filter(|topic| !checker::INTERNAL_TOPICS.contains(&&*topic.name));
         *self.found.borrow_mut() = Some(Started {
@@ -280,11 +280,7 @@ impl Boot {
                 .collect(),
             unknown_losses: report.unknown_losses,
         });
-        let seed = RecoveredMetadata {
-            generation: recovered.generation,
-            cluster_id: recovered.cluster_id,
-            metadata,
-        };
+        let seed = RecoveredMetadata::new(&mut recovered, metadata, self.shards);
         let seeds = recovered.shard_states.into_iter();
         let seeds = seeds.map(|storage| (storage, seed.clone()));
         *self.seeds.borrow_mut() = (0..).zip(seeds).collect();

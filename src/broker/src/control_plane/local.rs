@@ -47,7 +47,7 @@ impl LocalControlPlane {
     pub(crate) fn start(broker: &Rc<BrokerShard>, metadata: MetadataState) {
         let controller = Controller::new(metadata, broker.generation.0, broker.nodes.clone())
             .with_cluster_id(broker.cluster_id)
-            .with_log_shards(broker.shards);
+            .with_log_shards(broker.log_shards);
         let controller = Rc::new(RefCell::new(controller));
         broker.set_control_plane(Rc::new(Self {
             broker: Rc::downgrade(broker),

@@ -53,6 +53,9 @@ pub enum ShardRequest {
 impl ShardRequest {
     fn kind(&self) -> CallKind {
         match self {
+            // A follower asks the shard where the metadata places a partition, which has to forward
+            // the read until the partition has moved. Produces may be waiting for that follower.
+            Self::Read(read) if read.is_from_follower() => CallKind::Control,
             Self::Append(_) | Self::Read(_) => CallKind::Client,
             Self::Call(call) => call.kind,
         }
@@ -85,7 +88,8 @@ pub(crate) enum CallKind {
     Client,
     /// A follow-up to a client request. Not counted.
     Internal,
-    /// Metadata, a health check or a controller request. Not counted. In a cluster, some mesh
+    /// Metadata, a health check, a controller request, a step of a partition's move or a follower's
+    /// read. Not counted. In a cluster, some mesh
     /// credits are reserved for these calls. Produce requests that wait for a failed follower can
     /// hold all other credits, and only a metadata update releases them.
     Control,

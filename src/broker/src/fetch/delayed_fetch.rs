@@ -55,6 +55,8 @@ enum FetchDecision {
     Reserve(u64),
     /// Load the read cache, and read again.
     Prefetch,
+    /// Wait until the partitions that are moving to another shard have arrived, and read again.
+    Reroute,
     /// Wait for this many more bytes, or until the deadline.
     Wait { bytes: u64, deadline: Instant },
 }
@@ -81,7 +83,11 @@ pub(super) async fn read_until_complete(
     loop {
         // Reserve memory and read the ready partitions.
         let plan = ReadPlan::new(memory, params, needed_bytes.take(), lags(), mode).await;
+        let moves_before = broker.router.table().moves();
         let decision = match read_partitions(broker, partitions, params, plan.limits, watch).await {
+            Ok(found) if missed_a_move(broker, partitions, &found, moves_before) => {
+                FetchDecision::Reroute
+            }
             Ok(found) => {
                 results.update(found);
                 if std::mem::take(&mut is_first_read) && params.replica.is_none() {
@@ -113,6 +119,12 @@ pub(super) async fn read_until_complete(
                 drop(plan);
                 Box::pin(prefetch_partitions(broker, partitions, params, bytes_max)).await;
                 mode = ReadMode::Reserved;
+            }
+            FetchDecision::Reroute => {
+                drop(plan);
+                if broker.router.table().moves() == moves_before {
+                    Box::pin(broker.router.wait_for_switch()).await;
+                }
             }
             // The partitions are not watched yet. Register the watches and read once more before
             // waiting, so that no append is missed.
@@ -205,6 +217,31 @@ impl ReadPlan {
         reservation.shrink_to(results.retained_bytes().max(bytes + SLACK_BYTES) as u64);
         (bytes > 0).then_some(reservation)
     }
+}
+
+/// Returns whether a read may have failed only because its partition has left the shard that was
+/// asked. `moves_before` is the shard table's count of moves when the round began.
+#[inline]
+fn missed_a_move(
+    broker: &BrokerShard,
+    partitions: &RefCell<FetchPartitions>,
+    results: &ReadResults,
+    moves_before: u32,
+) -> bool {
+    let router = &broker.router;
+    let has_table_changed = router.table().moves() != moves_before;
+    if !has_table_changed && !router.has_paused_partitions() {
+        return false;
+    }
+
+    let partitions = partitions.borrow();
+    let failed = results
+        .iter()
+        .filter(|(_, outcome)| outcome.error.is_some());
+    failed
+        .filter_map(|(slot_index, _)| partitions.slot(*slot_index))
+        .map(|slot| TopicPartition::new(slot.topic_id, slot.request.partition))
+        .any(|tp| has_table_changed || router.is_leaving(tp))
 }
 
 /// Returns false if the fetch must complete even without records.

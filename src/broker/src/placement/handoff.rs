@@ -5,6 +5,7 @@
 //! has logs that are not open yet. Such partitions move in the same way, with less state.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tailwater_partition::{MovedPartition, Partition, log_config};
 use tailwater_shards::{now, sleep};
 use tailwater_storage::{Log, MovedLog, StorageError, TopicPartition};
 
+use super::ShardTable;
 use crate::broker::BrokerShard;
 
 /// The longest wait for queued appends, and for the followers to acknowledge the last records.
@@ -25,6 +27,15 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_micros(500);
 pub(crate) struct Handoff {
     /// The logs that reject changes because of the move.
     moving: RefCell<Vec<Log>>,
+    /// The partitions that this shard has released, while its table still names it as their owner.
+    released: RefCell<BTreeSet<TopicPartition>>,
+}
+
+impl Handoff {
+    /// Returns whether the partition has left this shard, although the table does not say so yet.
+    pub(crate) fn has_released(&self, tp: TopicPartition) -> bool {
+        self.released.borrow().contains(&tp)
+    }
 }
 
 /// A partition between two shards.
@@ -104,6 +115,7 @@ impl BrokerShard {
             let log = log.map(|log| self.storage.release_log(&log));
             let partition = self.partitions.borrow_mut().remove(tp);
             let partition = partition.map(|partition| partition.release());
+            self.handoff.released.borrow_mut().insert(tp);
             self.notify_fetchers(tp);
             transfers.push(Transfer { tp, log, partition });
         }
@@ -139,6 +151,15 @@ impl BrokerShard {
             partition.resume_after_move();
             self.notify_fetchers(tp);
         }
+    }
+}
+
+/// The step of all shards.
+impl BrokerShard {
+    /// Installs the table in which the released partitions belong to the target.
+    pub(super) fn switch_table(&self, table: ShardTable) {
+        self.router.switch(table);
+        self.handoff.released.take();
     }
 }
 

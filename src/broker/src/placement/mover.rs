@@ -308,11 +308,11 @@ async fn pause_and_switch(
     // The target must have the partitions before any other shard sends requests for them.
     let target_table = table.clone();
     let adopt = async move |broker: &Rc<BrokerShard>| {
-        broker.router.switch(target_table);
+        broker.switch_table(target_table);
         broker.adopt_partitions(transfers);
     };
     broker.invoke_on(target, CallKind::Control, adopt).await?;
-    let switch = async move |broker: &Rc<BrokerShard>| broker.router.switch(table);
+    let switch = async move |broker: &Rc<BrokerShard>| broker.switch_table(table);
     broker.broadcast(switch).await;
     Ok(partitions.len())
 }

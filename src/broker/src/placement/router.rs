@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use tailwater_shards::sync::Notify;
 use tailwater_storage::TopicPartition;
+use uuid::Uuid;
 
 use super::ShardTable;
 
@@ -63,9 +64,14 @@ impl ShardRouter {
         self.table.borrow()
     }
 
-    /// Replaces the table by one in which only topics or partitions were added or removed.
+    /// Replaces the table by one in which no partition has another owner.
     pub(crate) fn set_table(&self, table: ShardTable) {
         self.table.replace(table);
+    }
+
+    /// Removes a deleted topic from this shard's copy of the table.
+    pub(crate) fn remove_topic(&self, topic: Uuid) {
+        self.table.borrow_mut().remove_topic(topic);
     }
 
     /// Returns whether a move is in progress.

@@ -1,8 +1,9 @@
 //! The shard table, which says which shard of this process owns each partition.
 
+use std::fmt;
 use std::sync::Arc;
 
-use rpds::HashTrieMap;
+use rpds::HashTrieMapSync;
 use rustc_hash::FxBuildHasher;
 use tailwater_metadata::Topic;
 use tailwater_shards::ShardId;
@@ -11,11 +12,11 @@ use uuid::Uuid;
 
 /// The owner of each partition of every topic, including those of which this node has no replica.
 /// Clones share their structure, so a copy for each shard is cheap.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct ShardTable {
     /// The owners of each topic's partitions, by partition index. The broker generates the IDs, so
     /// a fast non-cryptographic hasher is safe.
-    owners: HashTrieMap<Uuid, Arc<[ShardId]>, archery::ArcTK, FxBuildHasher>,
+    owners: HashTrieMapSync<Uuid, Arc<[ShardId]>, FxBuildHasher>,
     /// The number of times that partitions have changed their owner.
     moves: u32,
 }
@@ -42,6 +43,19 @@ impl ShardTable {
         self.moves
     }
 
+    /// Returns the partitions of a topic that `shard` owns.
+    pub(crate) fn owned_by(
+        &self,
+        shard: ShardId,
+        topic: Uuid,
+    ) -> impl Iterator<Item = TopicPartition> + use<> {
+        let owners = self.owners.get(&topic).cloned().unwrap_or_default();
+        let indexes = (0..owners.len()).zip(0..);
+        indexes
+            .filter(move |(index, _)| owners[*index] == shard)
+            .map(move |(_, partition)| TopicPartition::new(topic, partition))
+    }
+
     /// Gives the partitions of `topic` that have no owner yet to the shards that `choose` returns.
     pub(crate) fn add_partitions(&mut self, topic: &Topic, choose: impl Fn(i32) -> ShardId) {
         let known = self.owners_of(topic.id);
@@ -55,7 +69,7 @@ impl ShardTable {
         self.owners.insert_mut(topic.id, owners);
     }
 
-    pub(crate) fn remove_topic(&mut self, topic: Uuid) {
+    pub(super) fn remove_topic(&mut self, topic: Uuid) {
         self.owners.remove_mut(&topic);
     }
 
@@ -71,5 +85,11 @@ impl ShardTable {
         }
         self.owners.insert_mut(topic, owners.into());
         self.moves = self.moves.wrapping_add(1);
+    }
+}
+
+impl fmt::Debug for ShardTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(&self.owners).finish()
     }
 }

@@ -28,6 +28,7 @@ use tailwater_partition::{
 };
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
+use tailwater_storage::TopicPartition;
 
 /// The partitions of a Produce request: all of them, or those that one shard owns. The same value
 /// carries the batches to their owning shard and the results back.
@@ -79,6 +80,19 @@ impl ShardAppend {
     /// Returns the partitions that are still to be appended.
     pub(super) fn open(&self) -> impl Iterator<Item = &PendingBatch> {
         self.parts.iter().filter_map(ProducePartition::open)
+    }
+
+    pub(super) fn open_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        self.open().map(|part| part.tp)
+    }
+
+    /// Looks up the owners of the pending partitions again, because some may have moved.
+    pub(super) fn find_owners(&mut self, broker: &BrokerShard) {
+        for part in &mut self.parts {
+            if let ProducePartition::Open(pending) = part {
+                pending.owner = broker.owner(pending.tp);
+            }
+        }
     }
 
     fn count_owned_by(&self, shard: ShardId) -> usize {
@@ -143,9 +157,7 @@ impl ShardAppend {
         if !self.has_room(&broker) {
             count(Counter::BackpressureWalSpace);
             let bytes = self.open().map(PendingBatch::bytes).sum();
-            let place = broker
-                .append_queue
-                .push(self.open().map(|part| part.tp), bytes);
+            let place = broker.append_queue.push(self.open_partitions(), bytes);
             let queued = timeout(self.timeout, place.admitted(&broker.storage));
             if Box::pin(queued).await.is_err() {
                 self.give_up(&broker);

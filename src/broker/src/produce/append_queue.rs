@@ -61,7 +61,7 @@ impl AppendQueue {
         self.waiters.borrow().is_empty()
     }
 
-    pub(super) fn contains(&self, tp: TopicPartition) -> bool {
+    pub(crate) fn contains(&self, tp: TopicPartition) -> bool {
         self.flows.borrow().contains_key(&tp)
     }
 

@@ -270,6 +270,7 @@ async fn retriable(
         partition.expect_retry(&header);
         partition.check_serves_as_leader()
     };
+    let _route = broker.router.route(|| std::iter::once(tp)).await;
     let reply = broker.invoke_on(broker.owner(tp), CallKind::Internal, expect);
     let error = match reply.await {
         Ok(Ok(())) => error,

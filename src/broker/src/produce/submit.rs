@@ -158,6 +158,7 @@ impl Produce {
         };
         let at_once = self.deferred.is_empty()
             && !self.validator.has_diskless
+            && !broker.router.has_paused_partitions()
             && self.all.open().all(is_plain)
             && self.all.has_room(broker);
         if at_once {
@@ -167,10 +168,11 @@ impl Produce {
     }
 
     /// Submits the batches. Once this completes, later produces are ordered after this one in every
-    /// partition. May wait for schema IDs, for the transaction coordinator and for capacity in the
-    /// cross-shard channels. Sends one message to each other owning shard.
+    /// partition. May wait for schema IDs, for the transaction coordinator, for a partition that is
+    /// moving to another shard, and for capacity in the cross-shard channels. Sends one message to each other owning shard.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.broker);
+        let moves_at_validation = broker.router.table().moves();
         if !self.deferred.is_empty() {
             Box::pin(self.validate_deferred()).await;
         }
@@ -180,6 +182,12 @@ impl Produce {
             let transaction = self.validator.params.transaction.as_ref();
             let verifying = transactional::add_or_verify_first(&broker, transaction, &mut self.all);
             Box::pin(verifying).await;
+        }
+
+        // Wait for the partitions that are moving. None moves again until all batches are sent.
+        let _route = broker.router.route(|| self.all.open_partitions()).await;
+        if broker.router.table().moves() != moves_at_validation {
+            self.all.find_owners(&broker);
         }
 
         // A request with diskless batches needs room in the quota. Without it they are rejected.

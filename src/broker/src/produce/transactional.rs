@@ -88,13 +88,14 @@ pub(super) async fn add_or_verify_first(
 /// Tells the partitions that the transactional batches will be retried. A partition that does not
 /// know the producer yet would otherwise accept the producer's next batch first.
 async fn expect_retries(broker: &Rc<BrokerShard>, all: &ShardAppend) {
+    let _route = broker.router.route(|| all.open_partitions()).await;
     let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for part in all.open() {
         if part.transactional_producer().is_some()
             && let Ok(batch) = &part.batch
         {
             by_owner
-                .entry(part.owner)
+                .entry(broker.owner(part.tp))
                 .or_default()
                 .push((part.tp, batch.header));
         }

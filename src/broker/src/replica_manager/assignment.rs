@@ -30,6 +30,7 @@ use uuid::Uuid;
 use super::LostReplica;
 use super::update::MetadataUpdate;
 use crate::broker::BrokerShard;
+use crate::placement::ShardTable;
 use crate::{BrokerError, coordinator, state_log};
 
 /// The number of replicas that are updated between two chances to yield.
@@ -83,16 +84,53 @@ impl BrokerShard {
         }
         state_log::log_update(&self.image(), &image, changes.as_deref());
 
-        let update = Arc::new(MetadataUpdate::new(&self.image(), image, changes));
+        let lock = self.mover.lock_table().await;
+        let update = MetadataUpdate::new(&self.image(), image, changes, self.log_shards);
+        let update = Arc::new(update);
+        let table = self.table_with_new_partitions(&update).await;
+        let topics_to_place = update.topics_to_place();
+        let has_deletions = !update.deleted_topics.is_empty();
+
         let apply = async move |broker: &Rc<BrokerShard>| {
+            broker.router.set_table(table);
             broker.apply_metadata(&update).await;
             broker.links.metadata_applied.notify_all();
-            if drops == LogDrops::Awaited {
-                broker.replica_manager.wait_for_drops().await;
-            }
         };
         // Ignore errors: a shard is unreachable only when the process is shutting down.
         self.broadcast(apply).await;
+        drop(lock);
+        self.check_placements(topics_to_place);
+
+        if drops == LogDrops::Awaited && has_deletions {
+            let wait = async |broker: &Rc<BrokerShard>| {
+                broker.replica_manager.wait_for_drops().await;
+            };
+            self.broadcast(wait).await;
+        }
+    }
+
+    /// Returns the shard table with the partitions that `update` adds, each on the shard where the
+    /// metadata places it. The deleted topics remain until each shard has closed their partitions.
+    async fn table_with_new_partitions(&self, update: &MetadataUpdate) -> ShardTable {
+        let image = &update.image;
+        let slots = image.slots(self.log_shards);
+        let topics: Vec<&Arc<Topic>> = match &update.partitions {
+            Some(tps) => {
+                let ids: BTreeSet<Uuid> = tps.iter().map(|tp| tp.topic).collect();
+                let topics = ids.into_iter().filter_map(|id| image.topic_by_id(id));
+                topics.collect()
+            }
+            None => image.topics().collect(),
+        };
+
+        let mut table = self.router.table().clone();
+        let mut work = YieldBudget::default();
+        for topic in topics {
+            let place = |partition| topic.placed_shard(partition, slots, self.log_shards);
+            table.add_partitions(topic, place);
+            work.spend(1).await;
+        }
+        table
     }
 
     /// Applies new metadata to this shard. Never waits for the disk.
@@ -137,6 +175,7 @@ impl BrokerShard {
 
         for id in &update.deleted_topics {
             self.traffic.remove(*id);
+            self.router.remove_topic(*id);
         }
         self.update_coordinators(&update.deleted_topics);
 
@@ -302,7 +341,7 @@ impl BrokerShard {
 
     /// Tells the replica fetchers of a changed replica. A standalone broker has no fetchers, so its
     /// queue would only grow.
-    fn notify_fetchers(&self, tp: TopicPartition) {
+    pub(crate) fn notify_fetchers(&self, tp: TopicPartition) {
         if self.is_cluster_node {
             self.replica_manager.changed.push(tp);
         }
@@ -321,10 +360,9 @@ impl BrokerShard {
             return Some(partition);
         }
 
-        if self.is_stopping()
-            || manager.dropping.borrow().contains(&tp)
-            || manager.lost.borrow().contains_key(&tp)
-        {
+        // The partition may have moved to another shard while the caller was waiting.
+        let is_owned = self.owner(tp) == self.shard && !self.handoff.has_released(tp);
+        if !is_owned || self.is_stopping() || manager.is_being_replaced(tp) {
             return None;
         }
 
@@ -358,11 +396,7 @@ impl BrokerShard {
         tp: TopicPartition,
         configs: &mut LogConfigs,
     ) -> Result<Rc<Partition>, PartitionError> {
-        let role = if self.is_cluster_node {
-            Role::Replica(Rc::clone(&self.replica_manager.context))
-        } else {
-            Role::unreplicated(topic)
-        };
+        let role = self.role_for(topic);
         let leader_epoch = match role {
             Role::SoleLeader if topic.followed().is_none() => {
                 self.partition_state(topic, tp.partition).leader_epoch
@@ -384,6 +418,15 @@ impl BrokerShard {
         self.register_diskless(&partition);
         self.partitions.borrow_mut().insert(Rc::clone(&partition));
         Ok(partition)
+    }
+
+    /// Returns the role in which this shard opens a replica of `topic`.
+    pub(crate) fn role_for(&self, topic: &Topic) -> Role {
+        if self.is_cluster_node {
+            Role::Replica(Rc::clone(&self.replica_manager.context))
+        } else {
+            Role::unreplicated(topic)
+        }
     }
 
     /// Closes a replica if it is open, and returns it.

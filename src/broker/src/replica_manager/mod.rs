@@ -91,6 +91,11 @@ impl ReplicaManager {
         self.tasks.take();
     }
 
+    /// Returns whether a partition's replica is being dropped, or is corrupt and awaits that.
+    pub(crate) fn is_being_replaced(&self, tp: TopicPartition) -> bool {
+        self.dropping.borrow().contains(&tp) || self.lost.borrow().contains_key(&tp)
+    }
+
     /// Waits until no log is being dropped.
     async fn wait_for_drops(&self) {
         while !self.dropping.borrow().is_empty() {
@@ -100,7 +105,7 @@ impl ReplicaManager {
 }
 
 impl BrokerShard {
-    fn replica(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
+    pub(crate) fn replica(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
         self.partitions.borrow().find(tp).ok()
     }
 

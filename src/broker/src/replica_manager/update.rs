@@ -18,8 +18,8 @@ pub(super) struct MetadataUpdate {
     /// changed.
     pub(super) partitions: Option<Vec<TopicPartition>>,
     pub(super) deleted_topics: Vec<Uuid>,
-    /// The topics whose configuration or origin (a mirror topic's source) has changed, or `None` if
-    /// any topic may have changed.
+    /// The topics whose configuration, placement or origin (a mirror topic's source) has changed, or
+    /// `None` if any topic may have changed.
     pub(super) reconfigured_topics: Option<BTreeSet<Uuid>>,
     /// Whether a broker's registration or the settings may have changed.
     pub(super) affects_all_leaders: bool,
@@ -27,10 +27,12 @@ pub(super) struct MetadataUpdate {
 
 impl MetadataUpdate {
     /// Describes the step from `before` to `image`, which `changes` caused if they are known.
+    /// `log_shards` is the number of this broker's shards that own partitions.
     pub(super) fn new(
         before: &MetadataImage,
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
+        log_shards: u16,
     ) -> Self {
         // Without the records, assume that everything has changed.
         let Some(changes) = changes else {
@@ -64,7 +66,8 @@ impl MetadataUpdate {
                     partitions.extend(indexes.map(|index| TopicPartition::new(id, index)));
                 }
                 MetadataRecord::DeleteTopic { id } => deleted_topics.push(id),
-                MetadataRecord::SetTopicOverrides { id, .. } => {
+                MetadataRecord::SetTopicOverrides { id, .. }
+                | MetadataRecord::SetPlacement { id, .. } => {
                     reconfigured.insert(id);
                 }
                 MetadataRecord::SetBroker(_) | MetadataRecord::RemoveBroker { .. } => {
@@ -77,7 +80,6 @@ impl MetadataUpdate {
                 | MetadataRecord::SetJournalMarks { .. }
                 | MetadataRecord::Secure(_)
                 | MetadataRecord::SetOwner { .. }
-                | MetadataRecord::SetPlacement { .. }
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}
@@ -85,13 +87,23 @@ impl MetadataUpdate {
         }
 
         // The settings are the defaults of all topics, so new settings can reconfigure any topic.
+        // Likewise, a new number of slots can change the shards of any topic.
+        let has_same_slots = before.slots(log_shards) == image.slots(log_shards);
         let has_same_settings = Arc::ptr_eq(before.settings(), image.settings());
         Self {
             image,
             partitions: Some(partitions),
             deleted_topics,
-            reconfigured_topics: has_same_settings.then_some(reconfigured),
+            reconfigured_topics: (has_same_settings && has_same_slots).then_some(reconfigured),
             affects_all_leaders: have_brokers_changed || !has_same_settings,
+        }
+    }
+
+    /// Returns the topics whose partitions may belong on other shards than before.
+    pub(super) fn topics_to_place(&self) -> Vec<Uuid> {
+        match &self.reconfigured_topics {
+            Some(ids) => ids.iter().copied().collect(),
+            None => self.image.topics().map(|topic| topic.id).collect(),
         }
     }
 }

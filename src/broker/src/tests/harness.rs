@@ -514,12 +514,8 @@ async fn run(
             });
             recovered.await
         };
-        let recovered = recovered.unwrap();
-        let seed = RecoveredMetadata {
-            generation: recovered.generation,
-            cluster_id: recovered.cluster_id,
-            metadata,
-        };
+        let mut recovered = recovered.unwrap();
+        let seed = RecoveredMetadata::new(&mut recovered, metadata, shards);
         let seeds = recovered
             .shard_states
             .into_iter()

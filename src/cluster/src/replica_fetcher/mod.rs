@@ -6,10 +6,9 @@
 //! fetcher for its in-sync replicas and another for the replicas that are catching up, so that
 //! catching up never delays an acknowledgement.
 //!
-//! If the leader has a different shard count, there is such a pair for each of the leader's shards
-//! that owns some of the partitions. The leader thus never forwards a fetch to another shard.
-//! Messages between shards are limited, and the produce requests that wait for this fetch could
-//! have used up that limit.
+//! If the leader has more shards, there is such a pair for each of the leader's shards on which the
+//! metadata places some of the partitions. The leader thus forwards a fetch to another shard only
+//! while a partition has yet to move there.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
@@ -48,7 +47,7 @@ use tailwater_broker::Broker;
 use tailwater_metadata::BrokerRegistration;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, Task, spawn};
-use tailwater_storage::{TopicPartition, owner};
+use tailwater_storage::TopicPartition;
 
 use self::assignment::{Assignment, FetcherId};
 use self::fetcher::Fetcher;
@@ -163,16 +162,21 @@ impl Fetchers {
     fn followed(&self, tp: TopicPartition) -> Option<Followed> {
         let partition = self.shared.broker.replica(tp)?;
         let leader = partition.followed_leader()?;
+        if partition.is_moving() {
+            return None;
+        }
 
-        // Find the leader's shard that owns the partition, which follows from its shard count.
+        // Find the leader's shard on which the metadata places the partition.
         let image = self.shared.broker.image();
+        let topic = image.topic_by_id(tp.topic)?;
         let registration = image
             .cluster()
             .and_then(|cluster| cluster.broker(leader.broker_id));
-        let leader_shards = registration.map_or(1, |broker| broker.identity.shards.max(1));
+        let leader_shards = registration.map_or(1, |broker| broker.identity.log_shards.max(1));
+        let slots = image.slots(leader_shards);
         let fetcher = FetcherId {
             leader_id: leader.broker_id,
-            leader_shard: owner(tp, leader_shards),
+            leader_shard: topic.placed_shard(tp.partition, slots, leader_shards),
             is_in_sync: leader.is_in_sync,
         };
         Some(Followed {

@@ -79,7 +79,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     } else {
         recover_cluster_node(&config, node_id, shards).await
     };
-    let recovered = recovered.map_err(failed)?;
+    let mut recovered = recovered.map_err(failed)?;
 
     let mut summary = describe_recovery(&recovered.report);
 
@@ -102,11 +102,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         Some(_) => (MetadataState::new(context.settings.clone()), state),
         None => (state.expect("recovery replays the metadata log"), None),
     };
-    let broker = RecoveredMetadata {
-        generation: recovered.generation,
-        cluster_id: recovered.cluster_id,
-        metadata,
-    };
+    let broker = RecoveredMetadata::new(&mut recovered, metadata, shards);
     let shard_states = recovered.shard_states.into_iter();
     let shard_states = shard_states.map(|storage| ShardBootState {
         storage,

@@ -14,7 +14,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{Aborted, Epochs, LogCheckpoint, RecoveredProducers, RemoteCheckpoint, SegmentMetadata, WalExtent};
+use super::{
+    Aborted, Epochs, LogCheckpoint, RecoveredProducers, RemoteCheckpoint, SegmentMetadata,
+    WalExtent,
+};
 use crate::error::Corrupt;
 use crate::ids::Timeline;
 use crate::wal::file::WalFile;

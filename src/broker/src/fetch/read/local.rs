@@ -52,6 +52,14 @@ pub(crate) struct ReadRequest {
     pub(crate) parts: Parts<ReadPart>,
 }
 
+impl ReadRequest {
+    /// Returns whether a follower in the cluster has sent the fetch.
+    pub(crate) fn is_from_follower(&self) -> bool {
+        let first = self.parts.first();
+        first.is_some_and(|part| matches!(part.reader, Reader::Follower { .. }))
+    }
+}
+
 /// The read of one partition.
 pub(crate) struct ReadPart {
     pub(crate) tp: TopicPartition,

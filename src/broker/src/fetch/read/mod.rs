@@ -469,8 +469,10 @@ fn read_part_for_slot(
     };
 
     if watch {
+        // A replica loses its watches when it is reopened or moves to another shard.
         let partition_epoch = state.map_or(0, |state| state.partition_epoch);
-        part.watch = partitions.watch(slot_index, tp, partition_epoch);
+        let epoch = partition_epoch.wrapping_add_unsigned(broker.router.table().moves());
+        part.watch = partitions.watch(slot_index, tp, epoch);
     }
     Ok(part)
 }

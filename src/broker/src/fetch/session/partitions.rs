@@ -41,8 +41,8 @@ pub(crate) struct Slot {
     pub(crate) sent_end: Option<i64>,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
-    /// The partition epoch at which the watch was registered, or `None` if it must be registered
-    /// again. A replica can be closed and reopened, which drops its watches.
+    /// The epoch at which the watch was registered, or `None` if it must be registered again. The
+    /// epoch changes whenever the replica may have been reopened or moved, which drops its watches.
     pub(crate) watched_epoch: Option<i32>,
     /// Whether a follower has sent `request` and the leader has yet to record its offset as an
     /// acknowledgement.
@@ -334,21 +334,21 @@ impl FetchPartitions {
     }
 
     /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or
-    /// `None` if the slot already watches `tp` at this partition epoch.
+    /// `None` if the slot already watches `tp` at this [epoch](Slot::watched_epoch).
     pub(crate) fn watch(
         &mut self,
         slot_index: usize,
         tp: TopicPartition,
-        partition_epoch: i32,
+        epoch: i32,
     ) -> Option<ReadyMarker> {
         let slot = self.slots.get_mut(slot_index).and_then(Option::as_mut)?;
-        if slot.watched == Some(tp) && slot.watched_epoch == Some(partition_epoch) {
+        if slot.watched == Some(tp) && slot.watched_epoch == Some(epoch) {
             return None;
         }
 
         slot.watched = Some(tp);
         slot.tail_snapshot = None;
-        slot.watched_epoch = Some(partition_epoch);
+        slot.watched_epoch = Some(epoch);
         Some(self.set().marker(slot_index))
     }
 

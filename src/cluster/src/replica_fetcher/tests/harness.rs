@@ -91,17 +91,13 @@ impl Node {
             ..StorageConfig::new("/data")
         };
         let mut recovered = recover_cluster_node(&config, FOLLOWER, 1).await.unwrap();
-        let storage = Storage::start(recovered.shard_states.remove(0), &config)
-            .await
-            .unwrap();
         let empty = MetadataState::new(Arc::new(
             BrokerSettings::default().with_batches_up_to(1 << 20),
         ));
-        let seed = RecoveredMetadata {
-            generation: recovered.generation,
-            cluster_id: recovered.cluster_id,
-            metadata: empty.clone(),
-        };
+        let seed = RecoveredMetadata::new(&mut recovered, empty.clone(), 1);
+        let storage = Storage::start(recovered.shard_states.remove(0), &config)
+            .await
+            .unwrap();
         let config = BrokerConfig {
             remote: None,
             nodes: Nodes::one(FOLLOWER),

@@ -97,9 +97,10 @@ impl Replay {
     pub(crate) fn take_checkpoint_entry(&mut self, record: LogCheckpoint, writer: WalId) {
         let tp = record.tp;
         let rank = EntryRank::of(&record);
-        let is_outranked = self.entry_origins.get(&tp).is_some_and(|known| {
-            known.writer.generation == writer.generation && known.rank > rank
-        });
+        let is_outranked = self
+            .entry_origins
+            .get(&tp)
+            .is_some_and(|known| known.writer.generation == writer.generation && known.rank > rank);
         if is_outranked {
             return;
         }
