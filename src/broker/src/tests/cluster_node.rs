@@ -66,7 +66,7 @@ pub(super) struct ClusterNode {
 impl ClusterNode {
     /// Starts the node with the given ISR, whose first member leads.
     pub(super) fn new(min_isr: usize, isr: &[i32]) -> Self {
-        let settings = BrokerSettings::default();
+        let settings = super::harness::test_settings(&[]);
         let metadata = MetadataState::new(Arc::new(settings.clone()));
         let mut node = Self {
             machine: SimMachine::cluster_node(1, SHARDS, settings),

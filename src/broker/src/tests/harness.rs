@@ -65,17 +65,12 @@ impl SimMachine {
     }
 
     pub(super) fn with(seed: u64, shards: u16, settings: &[(&str, &str)]) -> Self {
-        let pairs = settings
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect();
-        Self::with_settings(seed, shards, BrokerSettings::from_pairs(&pairs).unwrap())
+        Self::with_settings(seed, shards, test_settings(settings))
     }
 
     /// Starts a broker whose producers and coordinators are limited to small batches.
     pub(super) fn bounded(seed: u64, shards: u16) -> Self {
-        let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
-        let mut bounded = settings.with_batches_up_to(1 << 20);
+        let mut bounded = test_settings(&[]).with_batches_up_to(1 << 20);
         bounded.groups.batch_bytes_max = 336 << 10;
         Self::with_settings(seed, shards, bounded)
     }
@@ -86,7 +81,7 @@ impl SimMachine {
 
     /// Starts a broker that advertises `nodes`.
     pub(super) fn with_nodes(seed: u64, shards: u16, nodes: Nodes) -> Self {
-        let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
+        let settings = test_settings(&[]);
         if nodes.are_shards() {
             return Self::made(seed, shards, settings.with_pinned_topics(), nodes);
         }
@@ -321,6 +316,18 @@ impl SimMachine {
         assert_eq!(fetched.error, None);
         values_of(&fetched.records)
     }
+}
+
+/// Returns broker settings with these values. Topics use all shards unless they say otherwise, so
+/// that the tests cover requests that span shards.
+pub(super) fn test_settings(values: &[(&str, &str)]) -> BrokerSettings {
+    let all_shards = [("log.shard.width", "1024")];
+    let pairs = all_shards
+        .iter()
+        .chain(values)
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect();
+    BrokerSettings::from_pairs(&pairs).unwrap()
 }
 
 /// Batches for partitions of one topic.

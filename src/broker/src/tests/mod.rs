@@ -16,6 +16,7 @@ mod harness;
 mod high_watermark;
 mod isr;
 mod metadata;
+mod moves;
 mod producing;
 mod recovery;
 mod replica_fetching;

@@ -100,7 +100,7 @@ fn code(fetched: &FetchedPartition) -> i16 {
 impl Node {
     /// Starts the node. The first member of `isr` leads both partitions.
     fn new(settings: &[(&str, &str)], configs: &[(&str, &str)], isr: &[i32]) -> Self {
-        let settings = BrokerSettings::from_pairs(&strings(settings)).unwrap();
+        let settings = super::harness::test_settings(settings);
         let metadata = MetadataState::new(Arc::new(settings.clone()));
         let mut node = Self {
             machine: SimMachine::cluster_node(1, SHARDS, settings),
