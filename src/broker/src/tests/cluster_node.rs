@@ -16,7 +16,7 @@ use tailwater_partition::{FollowerFetch, Partition, PartitionError};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sleep;
-use tailwater_storage::{TopicPartition, owner};
+use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::harness::*;
@@ -183,16 +183,18 @@ impl ClusterNode {
         action: impl AsyncFnOnce(Rc<Partition>) -> T + 'static,
     ) -> T {
         let tp = TopicPartition::new(TOPIC_ID, 0);
-        self.machine.on(owner(tp, SHARDS).0, async move |broker| {
-            action(broker.replica(tp).unwrap()).await
-        })
+        self.machine
+            .on(self.machine.owner(tp), async move |broker| {
+                action(broker.replica(tp).unwrap()).await
+            })
     }
 
     pub(super) fn has_log(&mut self) -> bool {
         let tp = TopicPartition::new(TOPIC_ID, 0);
-        self.machine.on(owner(tp, SHARDS).0, async move |broker| {
-            broker.inner.storage.has_log(tp)
-        })
+        self.machine
+            .on(self.machine.owner(tp), async move |broker| {
+                broker.inner.storage.has_log(tp)
+            })
     }
 
     pub(super) fn high_watermark(&mut self) -> i64 {

@@ -20,7 +20,9 @@ use tailwater_partition::{Isolation, OffsetFound};
 use tailwater_record::{BatchBuilder, Codec, Compression, NewRecord};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::{ReadyMarker, ReadySet, ShardId, sleep, spawn};
-use tailwater_storage::{RecoveredShard, Storage, StorageConfig, recover, recover_cluster_node};
+use tailwater_storage::{
+    RecoveredShard, Storage, StorageConfig, TopicPartition, recover, recover_cluster_node,
+};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 20;
@@ -244,6 +246,12 @@ impl SimMachine {
         })
         .remove(0)
         .result
+    }
+
+    /// Returns the shard that owns a partition now.
+    pub(super) fn owner(&self, tp: TopicPartition) -> u16 {
+        let broker = self.shared.brokers.borrow()[&0].upgrade().unwrap();
+        broker.owner(tp).0
     }
 
     /// Produces one batch and waits for the result.

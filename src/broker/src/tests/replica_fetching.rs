@@ -17,7 +17,7 @@ use tailwater_metadata::{
 use tailwater_partition::{EpochEnd, Partition};
 use tailwater_record::BatchHeader;
 use tailwater_shards::sleep;
-use tailwater_storage::{TopicPartition, owner};
+use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::cluster_node::FakeControlPlane;
@@ -146,9 +146,10 @@ impl Node {
         call: impl AsyncFnOnce(Rc<Partition>) -> T + 'static,
     ) -> T {
         let tp = TopicPartition::new(TOPIC, index);
-        self.machine.on(owner(tp, SHARDS).0, async move |broker| {
-            call(broker.replica(tp).unwrap()).await
-        })
+        self.machine
+            .on(self.machine.owner(tp), async move |broker| {
+                call(broker.replica(tp).unwrap()).await
+            })
     }
 
     fn high_watermark(&mut self, index: i32) -> i64 {

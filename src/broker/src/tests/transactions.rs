@@ -496,6 +496,9 @@ pub(super) fn commit_offset(
                 Ok(results) if results[0] == Err(GroupError::CoordinatorLoadInProgress) => {
                     sleep(Duration::from_millis(1)).await;
                 }
+                Err(BrokerError::NotVerified(TransactionError::CoordinatorLoadInProgress)) => {
+                    sleep(Duration::from_millis(1)).await;
+                }
                 _ => return committed,
             }
         }

@@ -64,12 +64,21 @@ impl CheckpointFile {
         number(self.counter, self.checkpoint_records.len() as u64)
     }
 
-    /// Drops the entries that a later checkpoint supersedes. `seen` holds the partitions that later
-    /// checkpoints list, and this file's partitions are added to it.
-    fn drop_superseded(&mut self, seen: &mut BTreeSet<TopicPartition>) {
+    /// Drops the entries that a later checkpoint of this shard, or of a later generation, supersedes.
+    /// `newest` has the latest generation that lists each partition, and this file's partitions are
+    /// added to it.
+    ///
+    /// The entries of other shards in the same generation supersede nothing here. A log may have
+    /// moved between the shards, and replay decides which entry is the later one.
+    fn drop_superseded(&mut self, newest: &mut BTreeMap<TopicPartition, Generation>) {
+        let generation = self.generation;
+        let mut seen = BTreeSet::new();
         for checkpoint_record in self.checkpoint_records.iter_mut().rev() {
             let records = &mut checkpoint_record.partitions;
-            records.retain(|record| !seen.contains(&record.tp));
+            records.retain(|record| {
+                *newest.entry(record.tp).or_insert(generation) == generation
+                    && !seen.contains(&record.tp)
+            });
             records.shrink_to_fit();
             seen.extend(records.iter().map(|record| record.tp));
         }
@@ -114,7 +123,7 @@ pub(crate) async fn list(data_dir: &Path) -> Result<BTreeMap<WalId, Vec<PathBuf>
 
 /// Reads the current checkpoint file of each generation and shard, oldest generation first.
 ///
-/// Keeps only the newest entry of each partition, to bound memory: every short-lived run of the
+/// Keeps only the newest entries of each partition, to bound memory: every short-lived run of the
 /// broker leaves a full checkpoint behind.
 pub(crate) async fn read_all(
     data_dir: &Path,
@@ -122,7 +131,7 @@ pub(crate) async fn read_all(
 ) -> Result<(Vec<CheckpointFile>, Vec<InvalidCheckpoint>), StorageError> {
     let mut slots = Vec::new();
     let mut invalid_checkpoints = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut newest = BTreeMap::new();
 
     // Go from the newest generation to the oldest, so that newer entries supersede older ones.
     for (WalId { generation, shard }, paths) in list(data_dir).await?.into_iter().rev() {
@@ -168,7 +177,7 @@ pub(crate) async fn read_all(
         }
 
         if let Some(mut slot) = best {
-            slot.drop_superseded(&mut seen);
+            slot.drop_superseded(&mut newest);
             slots.push(slot);
         }
     }
