@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     BrokerIdentity, BrokerRegistration, ControllerRequest, ControllerResponse, Endpoint,
     MetadataRecord, MetadataState, PartitionState,

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::error_code::{
     FENCED_LEADER_EPOCH, NOT_LEADER_OR_FOLLOWER, OFFSET_NOT_AVAILABLE, OFFSET_OUT_OF_RANGE,
     STALE_BROKER_EPOCH, UNKNOWN_LEADER_EPOCH,
