@@ -86,7 +86,7 @@ pub struct StorageConfig {
     /// this.
     pub scrub_bytes_per_s: u64,
     /// Idle time after which the WAL writes an empty batch, whose header records that the previous
-    /// batch is durable.
+    /// batch is durable. That costs an fsync, so it must exceed the pauses of a slow producer.
     pub idle_noop_ms: u64,
     /// Interval at which a busy WAL updates its end marker file with the durable LSN and the logs'
     /// end offsets.
@@ -131,7 +131,7 @@ impl StorageConfig {
             retention_interval_ms: 60_000,
             cleaner_interval_ms: 15_000,
             scrub_bytes_per_s: 0,
-            idle_noop_ms: 20,
+            idle_noop_ms: 500,
             end_marker_interval_ms: 1_000,
             lock_wait_ms: 5_000,
             restore: None,

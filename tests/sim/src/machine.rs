@@ -66,6 +66,7 @@ fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageCon
         relocate_below_bytes: 2 << 10,
         retention_interval_ms: 50,
         cleaner_interval_ms: 5,
+        idle_noop_ms: 20,
         ..StorageConfig::new(DATA)
     }
 }

@@ -29,8 +29,8 @@ SHARD_COUNTS = [1, 2, 4, 8, 16, 32, 64]
 IDLE_SECONDS = 3
 # The fraction by which a count may exceed the model, for the background work that falls into a workload.
 TOLERANCE = 0.05
-# A shard that has been idle for 20 ms after a write syncs one more WAL batch, which can double the fsyncs.
-IDLE_FSYNC_FACTOR = 2
+# A shard that has had no write for 500 ms syncs one empty WAL batch. This is longer than that delay.
+EMPTY_BATCH_SECONDS = 0.7
 
 # `run` sends one request. `model` returns its limits on cross-shard messages and WAL fsyncs with n shards.
 Workload = collections.namedtuple("Workload", "name run model")
@@ -76,8 +76,8 @@ class Counted(Foreground):
         wait_until_stable("the size of the data directory", self.disk_mib, seconds=1)
 
     def wait_until_synced(self):
-        """Waits for the WAL writes that follow the last response, so that they count towards its workload."""
-        wait_until_stable("the number of WAL fsyncs", self.counters, seconds=0.1)
+        """Waits for the empty WAL batches of idle shards, so that they do not count towards the next workload."""
+        wait_until_stable("the number of WAL fsyncs", self.counters, seconds=EMPTY_BATCH_SECONDS)
 
     def disk_mib(self):
         # du reports an error if a file is renamed meanwhile, but still prints the total.
@@ -126,9 +126,11 @@ def count_events(broker, shards, requests):
         counters, wakeups = broker.counters(), broker.wakeups()
         for _ in range(requests):
             run(load)
-        broker.wait_until_synced()
+        # Count the writes that follow the last response, but not the empty batches after them.
+        wait_until_stable("the number of WAL fsyncs", broker.counters, seconds=0.1)
         wakeups = increase(wakeups, broker.wakeups())
         messages, fsyncs = increase(counters, broker.counters())
+        broker.wait_until_synced()
         yield MESSAGES, name, messages / requests
         yield FSYNCS, name, fsyncs / requests
         yield WAKEUPS, name, sum(wakeups) / requests
@@ -182,9 +184,9 @@ def tables():
 def violations(tables, shards):
     """Yields a message for each count that contradicts the model."""
     for name, _, model in WORKLOADS:
-        for index, (title, factor) in enumerate([(MESSAGES, 1), (FSYNCS, IDLE_FSYNC_FACTOR)]):
+        for index, title in enumerate([MESSAGES, FSYNCS]):
             count = tables[title][name][shards]
-            limit = model(shards)[index] * factor
+            limit = model(shards)[index]
             # With several shards, a count of zero means that the counter is missing.
             if count > limit + max(limit, 1) * TOLERANCE or (shards > 1 and limit > 0 and count == 0):
                 yield f"{title}: {name} takes {count:.2f} with {shards} shards; the model's limit is {limit}"

@@ -280,7 +280,7 @@ fn coordinator_with_corrupt_log_returns_not_coordinator() {
         let answer = ask(&broker, "g", commit("g", -1, "", 5)).await;
         assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
         // Once the WAL is idle, its durable end is also recorded in the end marker file.
-        sleep(Duration::from_millis(200)).await;
+        sleep(Duration::from_secs(1)).await;
     });
     machine.sim.power_cut();
     let wal = Path::new("/data/wal/0000000001-00000-0000000001.wal");

@@ -106,10 +106,14 @@ impl Wal {
 
     /// Runs the flusher until shutdown.
     async fn flush(self: Rc<Self>) {
+        // The deadline is kept across iterations, so that notifications which lead to no batch do
+        // not postpone the no-op batch.
+        let mut noop_due: Option<Instant> = None;
         loop {
             let notified = self.signals.flusher_work.notified();
             match self.next_step() {
                 FlusherAction::Write(outgoing) => {
+                    noop_due = None;
                     self.writes.last_built.set(outgoing.built);
                     self.stage_if_wanted();
                     self.send(outgoing);
@@ -120,8 +124,10 @@ impl Wal {
                     let _is_due = timeout(next - now(), notified).await;
                 }
                 FlusherAction::NoopWhenIdle => {
-                    if timeout(self.limits.idle_noop, notified).await.is_err() {
+                    let due = *noop_due.get_or_insert_with(|| now() + self.limits.idle_noop);
+                    if timeout(due - now(), notified).await.is_err() {
                         // The WAL has stayed idle.
+                        noop_due = None;
                         self.end_marker.request_durable_write();
                         if let Some(outgoing) = self.build_noop_batch() {
                             self.send(outgoing);

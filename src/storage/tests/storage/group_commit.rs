@@ -7,6 +7,7 @@ use tailwater_shards::sim::Simulation;
 use tailwater_shards::{IoClass, io_stats, sleep};
 use tailwater_storage::{Durability, LogConfig};
 
+use crate::corruption::large_wal;
 use crate::harness::small;
 use crate::single_shard::{append, one, solo};
 
@@ -82,6 +83,31 @@ fn idle_flusher_writes_one_noop_batch() {
             "expected one WAL batch and one no-op batch"
         );
     });
+}
+
+#[test]
+fn slow_producer_causes_one_fsync_per_write() {
+    const WRITES: u64 = 50;
+    for writes_per_s in [3, 10, 20, 40] {
+        let mut sim = Simulation::new(writes_per_s);
+        solo(&mut sim, &large_wal(), move |started| async move {
+            let log = started.log(0);
+            sleep(Duration::from_secs(2)).await;
+            let before = io_stats().class(IoClass::Wal).syncs;
+            let syncs = move || io_stats().class(IoClass::Wal).syncs - before;
+
+            for _ in 0..WRITES {
+                sleep(Duration::from_millis(1000 / writes_per_s)).await;
+                let appended = append(&log, one(50, 0), Durability::Durable).unwrap();
+                log.wait_durable(appended.end_offset()).await.unwrap();
+            }
+            assert_eq!(syncs(), WRITES, "{writes_per_s} writes per second");
+
+            // The no-op batch follows within the window that docs/guarantees.md states.
+            sleep(Duration::from_millis(520)).await;
+            assert_eq!(syncs(), WRITES + 1, "{writes_per_s} writes per second");
+        });
+    }
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
                 fill(&started, &started.log(0), 1, 100).await;
             }
             // Wait for the no-op batch and the end marker.
-            sleep(Duration::from_millis(100)).await;
+            sleep(Duration::from_secs(1)).await;
         }
     });
     let exit = sim.run_until_ended(process);
