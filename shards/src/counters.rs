@@ -46,6 +46,8 @@ counters! {
     WalWrites => "wal_writes",
     /// Fsyncs of the WAL.
     WalFsyncs => "wal_fsyncs",
+    /// WAL writes that needed no separate fsync (DSYNC). Each also counts as an fsync.
+    WalDsyncWrites => "wal_dsync_writes",
     /// Event loop system calls to submit I/O, poll for it or sleep. The glommio engine reports only
     /// its sleeps.
     ReactorSyscalls => "reactor_syscalls",

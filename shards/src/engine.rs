@@ -16,8 +16,8 @@
 //!   the simulated process by unwinding with `crate::fatal::ProcessEnds`, which the facade's spawn
 //!   does not catch.
 //! - `file::File` (`Clone`): `open(path, create_new, write)`, `write`, `sync`, `write_durable`
-//!   (which reports when the write completed), `read`, `close`, and a `descriptor` for the
-//!   remaining calls (real engines: [`files`]). The facade handles I/O classes, limits and
+//!   (which reports when the write completed), `write_dsync`, `read`, `close`, and a `descriptor`
+//!   for the remaining calls (real engines: [`files`]). The facade handles I/O classes, limits and
 //!   counters, and asserts alignment.
 //! - `dir::*`: the functions of [`crate::dir`] (real engines: fs_ops.rs).
 //! - Staging memory (real engines: [`mapped`]; simulator: `staging` in `crate::sim::engine`).
@@ -29,6 +29,7 @@
 //! dropped on any thread.
 
 mod blocking;
+mod dsync;
 mod epoll_wait;
 mod fair_queue;
 pub(crate) mod files;

@@ -261,10 +261,30 @@ impl File {
         let result = dispatch!(self, file => file.write_durable(pos, buf, written).await);
         admitted.finish(result.is_ok());
         self.count(class, |stats| {
-            count_write(stats, &result, buf.len());
-            stats.syncs += 1;
+            count_durable_write(stats, &result, buf.len())
         });
         result
+    }
+
+    /// Returns whether [`DsyncFile::overwrite`] is faster than [`File::write_durable`] for this
+    /// file. It is on ext4 and XFS, if the device has FUA (force unit access) or no volatile cache.
+    pub fn is_dsync_faster(&self) -> LocalBoxFuture<'_, io::Result<bool>> {
+        Box::pin(async move { dispatch!(self, file => file.descriptor().is_dsync_faster().await) })
+    }
+
+    /// Returns a handle for DSYNC writes to this file, which must be [locked](File::try_lock). The
+    /// lock then also lasts until the writes through that handle have completed.
+    ///
+    /// # Errors
+    /// Fails if the engine needs a second descriptor, as glommio does, and cannot open it.
+    pub fn open_dsync(&self) -> LocalBoxFuture<'_, io::Result<DsyncFile>> {
+        Box::pin(async move {
+            let mut dsync = self.clone();
+            if let Inner::Glommio(file) = &self.inner {
+                dsync.inner = Inner::Glommio(file.reopen_with_dsync().await?);
+            }
+            Ok(DsyncFile(dsync))
+        })
     }
 
     /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]. Returns fewer bytes only at
@@ -364,6 +384,47 @@ impl File {
     fn count(&self, class: IoClass, change: impl FnOnce(&mut ClassStats)) {
         self.context.io.count(class, change);
     }
+}
+
+/// A handle to a [`File`] whose writes are durable when they complete, without a separate sync
+/// (`RWF_DSYNC`). See docs/decisions/durable-writes.md.
+#[derive(Clone, Debug)]
+pub struct DsyncFile(File);
+
+impl DsyncFile {
+    /// Writes the whole buffer at `pos`, and makes **only that range** durable. Earlier writes to
+    /// the file can still be lost. Counts as one write and one sync.
+    ///
+    /// The range must have been written and synced before, so that the file system has no metadata
+    /// to change. The position and length must be multiples of [`BLOCK_BYTES`].
+    pub async fn overwrite(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        assert_aligned(pos, buf.len());
+        let file = &self.0;
+        let admitted = file.admit(class, Operation::DurableWrite(buf.len())).await;
+
+        let encrypted = match &file.cipher {
+            Some(cipher) => Some(encrypt(cipher, pos, buf).await),
+            None => None,
+        };
+        let buf = encrypted.as_ref().unwrap_or(buf);
+
+        let result = dispatch!(file, inner => inner.write_dsync(pos, buf).await);
+        admitted.finish(result.is_ok());
+        file.count(class, |stats| {
+            count_durable_write(stats, &result, buf.len())
+        });
+        result
+    }
+
+    /// Closes this clone, like [`File::close`].
+    pub async fn close(self) {
+        self.0.close().await;
+    }
+}
+
+fn count_durable_write(stats: &mut ClassStats, result: &io::Result<()>, len: usize) {
+    count_write(stats, result, len);
+    stats.syncs += 1;
 }
 
 fn count_write(stats: &mut ClassStats, result: &io::Result<()>, len: usize) {

@@ -70,7 +70,7 @@ pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{cgroup_memory_bytes, default_shards, usable_cpus};
 pub use embedded::Failure;
 pub use fatal::fatal;
-pub use file::{File, OpenOptions};
+pub use file::{DsyncFile, File, OpenOptions};
 pub use file_encryption::{FileKeys, file_keys, set_file_keys};
 pub use io_scheduler::{
     ClassStats, FULL_SHARE, IoClass, IoDevice, IoDevices, IoLimits, IoResource, IoStats,

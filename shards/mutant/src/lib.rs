@@ -120,6 +120,10 @@ mutant! {
     /// Injected bug (WAL): an fsync is treated as covering writes that completed while it was in
     /// flight.
     SyncCoversLaterWrites,
+    /// Injected bug (WAL): a DSYNC write follows an unsynced write, and is treated as covering it.
+    DsyncCoversEarlierWrites,
+    /// Injected bug (WAL): DSYNC writes go to space whose zeros have not been fsynced.
+    DsyncOverUnsyncedZeros,
     /// Injected bug (WAL): a checkpoint that frees the oldest WAL file makes replay start one file
     /// too late.
     WalFreedTooEarly,

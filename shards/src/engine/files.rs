@@ -10,7 +10,7 @@ use std::os::fd::BorrowedFd;
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, FlockOperation};
 
-use super::fs_ops;
+use super::{dsync, fs_ops};
 use crate::buf::BLOCK_BYTES;
 
 /// A file descriptor, for the calls that are the same in every engine.
@@ -23,6 +23,18 @@ impl Descriptor<'_> {
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
             Err(errno) => Err(errno.into()),
         }
+    }
+
+    /// Takes the shared lock, or converts this descriptor's exclusive lock to a shared one.
+    pub(super) fn lock_shared(self) -> io::Result<()> {
+        Ok(rustix::fs::flock(
+            self.0,
+            FlockOperation::NonBlockingLockShared,
+        )?)
+    }
+
+    pub(crate) async fn is_dsync_faster(self) -> io::Result<bool> {
+        dsync::is_single_operation(self.0).await
     }
 
     pub(crate) async fn size(self) -> io::Result<u64> {

@@ -35,6 +35,14 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
     }
 }
 
+/// Returns whether the file is on ext4 or XFS, by the magic number from statfs(2). May block.
+pub(super) fn is_ext4_or_xfs(file: impl std::os::fd::AsFd) -> io::Result<bool> {
+    const EXT4: u32 = 0xef53;
+    const XFS: u32 = 0x5846_5342;
+    let magic = u32::try_from(rustix::fs::fstatfs(file)?.f_type);
+    Ok(matches!(magic, Ok(EXT4 | XFS)))
+}
+
 pub(crate) async fn create_all(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
     run_blocking(move || fs::create_dir_all(path)).await

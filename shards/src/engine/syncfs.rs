@@ -6,12 +6,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use super::fs_ops::run_blocking;
+use super::fs_ops::{is_ext4_or_xfs, run_blocking};
 use super::probe;
 use crate::boot::Release;
-
-/// statfs(2) magic numbers of ext4 and XFS. Some other file systems, such as FUSE, ignore syncfs.
-const SUPPORTED_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 
 /// The first Linux version in which syncfs reports a failed journal commit.
 const KERNEL_MIN: Release = Release::new(5, 17);
@@ -33,10 +30,10 @@ pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
             return Ok(false);
         };
 
-        // All files must be on the same file system, and its type must be supported.
+        // All files must be on the same file system, and its type must be supported. Some other
+        // file systems, such as FUSE, ignore syncfs.
         let first = fs::File::open(first)?;
-        let magic = u32::try_from(rustix::fs::fstatfs(&first)?.f_type);
-        if !magic.is_ok_and(|magic| SUPPORTED_FILE_SYSTEMS.contains(&magic)) {
+        if !is_ext4_or_xfs(&first)? {
             return Ok(false);
         }
         let device = first.metadata()?.dev();

@@ -194,6 +194,12 @@ impl Simulation {
         Machine::add(&self.shared)
     }
 
+    /// Sets whether the disks have FUA (force unit access), which `File::is_dsync_faster` reports.
+    /// By default, they do with half of the seeds.
+    pub fn set_disks_have_fua(&mut self, have_fua: bool) {
+        self.shared.world(|world| world.disks_have_fua = have_fua);
+    }
+
     /// Returns the machine on which [`Self::boot`] starts processes.
     pub fn first_machine(&self) -> Machine {
         Machine::new(self.shared.clone(), MachineId::FIRST)

@@ -87,9 +87,6 @@ pub(crate) struct FaultRules {
     rules: Vec<Rule>,
     /// Whether syncs report success without making anything durable. See [`Faults::fake_syncs`].
     pub(crate) fake_syncs: bool,
-    /// Whether `write_durable` covers only its own bytes, and not earlier writes to the file. See
-    /// [`Faults::durable_write_covers_itself_only`].
-    pub(crate) durable_write_covers_itself_only: bool,
 }
 
 impl FaultRules {
@@ -234,17 +231,6 @@ impl Faults {
     pub fn fake_syncs(&self, enabled: bool) {
         self.shared
             .world(|world| world.machine(self.machine).faults.fake_syncs = enabled);
-    }
-
-    /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all
-    /// earlier writes to the file. A real engine may behave either way.
-    pub fn durable_write_covers_itself_only(&self, only: bool) {
-        self.shared.world(|world| {
-            world
-                .machine(self.machine)
-                .faults
-                .durable_write_covers_itself_only = only
-        });
     }
 }
 

@@ -22,7 +22,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::VolumeModel;
-use super::disk::{BLOCK_BYTES, IoKind, Op, Output, error};
+use super::disk::{BLOCK_BYTES, IoKind, Op, Output, SyncScope, error};
 use super::machine::MachineId;
 use super::rng::Rng;
 use super::trace::TraceKind;
@@ -311,17 +311,14 @@ impl World {
         // between.
         if let Op::Write {
             fd,
-            then_sync: true,
+            then_sync: Some(scope),
             ..
         } = op
             && result.is_ok()
         {
             // The sync covers all changes so far, or with `only` just this write.
             let covers = self.machine(machine).disk.seq();
-            let only = self
-                .machine(machine)
-                .faults
-                .durable_write_covers_itself_only;
+            let only = scope == SyncScope::Write;
             self.io_cut_if_planned(machine, process, nth, CutMoment::Completed);
             if self.cut.is_none() {
                 self.io_start(machine, id, process, Op::Sync { fd, covers, only }, waker);

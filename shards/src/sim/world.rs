@@ -89,6 +89,8 @@ pub(crate) struct World {
     to_wake: Vec<Waker>,
     pub(crate) processes: BTreeMap<ProcessId, ProcessState>,
     pub(crate) machines: Vec<MachineState>,
+    /// Whether the disks have FUA (force unit access). See `Simulation::set_disks_have_fua`.
+    pub(crate) disks_have_fua: bool,
     /// An injected crash that is now due, with the process whose operation triggered it.
     pub(crate) cut: Option<(ProcessId, CutKind)>,
     pub(crate) net: Net,
@@ -121,6 +123,8 @@ impl World {
             to_wake: Vec::new(),
             processes: BTreeMap::from([(CLIENTS, ProcessState::default())]),
             machines: vec![MachineState::new()],
+            // The parity of the bits is independent of what tests choose by `seed % n`.
+            disks_have_fua: seed.count_ones().is_multiple_of(2),
             cut: None,
             net: Net::default(),
             trace: Trace::default(),

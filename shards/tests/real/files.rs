@@ -39,6 +39,35 @@ async fn create(dir: &Path, name: &str) -> File {
 }
 
 #[test]
+fn dsync_handle_writes_and_keeps_the_lock() {
+    with_dir(|path| async move {
+        let file = create(&path, "log").await;
+        assert!(file.try_lock().unwrap());
+        let zeros = DmaBuf::zeroed(8192).freeze();
+        file.write_durable(IoClass::Maintenance, 0, &zeros)
+            .await
+            .unwrap();
+
+        let dsync = file.open_dsync().await.unwrap();
+        let block = filled(4096, 1).freeze();
+        dsync.overwrite(IoClass::Wal, 4096, &block).await.unwrap();
+        let read = file.read(IoClass::TailRead, 4096, 4096).await.unwrap();
+        assert_eq!(read, block.bytes());
+        let stats = shards::io_stats().class(IoClass::Wal);
+        assert_eq!((stats.writes, stats.syncs), (1, 1));
+
+        // The DSYNC handle alone excludes another writer, as its writes in flight would.
+        let other = File::open(&path.join("log"), WRITE).await.unwrap();
+        assert!(!other.try_lock().unwrap());
+        file.close().await;
+        assert!(!other.try_lock().unwrap());
+        dsync.close().await;
+        assert!(other.try_lock().unwrap());
+        other.close().await;
+    });
+}
+
+#[test]
 fn reads_back_writes_and_counts_by_class() {
     with_dir(|path| async move {
         let file = create(&path, "log").await;

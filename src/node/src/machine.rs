@@ -96,7 +96,8 @@ pub(crate) fn open_file_limit(is_embedded: bool) -> u64 {
 /// Returns the number of connections that an open file limit of `limit` allows, after reserving
 /// file descriptors for the logs.
 pub(crate) fn connections_within(limit: u64, shards: usize, wal_bytes: u64) -> usize {
-    let files_per_shard = SHARD_RESERVED_FILES + wal_bytes.div_ceil(WAL_FILE_BYTES);
+    // On glommio, a WAL file has a second descriptor for DSYNC writes.
+    let files_per_shard = SHARD_RESERVED_FILES + 2 * wal_bytes.div_ceil(WAL_FILE_BYTES);
     let reserved =
         BROKER_RESERVED_FILES.saturating_add(files_per_shard.saturating_mul(shards as u64));
     usize::try_from(limit.saturating_sub(reserved)).unwrap_or(usize::MAX)
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn connection_limit_reserves_descriptors_for_shards() {
-        assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 228);
+        assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 232);
         assert_eq!(connections_within(400, 2, 256 << 20), 0);
         // Extreme values must not overflow.
         assert!(connections_within(u64::MAX, 256, u64::MAX) > 0);

@@ -82,6 +82,31 @@ impl File {
         })
     }
 
+    /// Opens a second descriptor of this locked file, with O_DSYNC, because glommio has no
+    /// per-write flags.
+    ///
+    /// A killed process's writes in flight keep only their own descriptor open, and the next
+    /// process must wait for them all. Both descriptors therefore get a shared lock, and either of
+    /// those excludes that process's exclusive lock.
+    pub(crate) async fn reopen_with_dsync(&self) -> io::Result<File> {
+        let original = Rc::clone(&self.file);
+        let open = async move {
+            let path = format!("/proc/self/fd/{}", original.as_raw_fd());
+            let mut options = OpenOptions::new();
+            options.read(true).write(true).custom_flags(libc::O_DSYNC);
+            options.dma_open(path).await
+        };
+        let reopened = File {
+            file: Rc::new(self.transfer(open).await.map_err(to_io_error)?),
+            completions: self.completions,
+            shard: self.shard.clone(),
+        };
+
+        self.descriptor().lock_shared()?;
+        reopened.descriptor().lock_shared()?;
+        Ok(reopened)
+    }
+
     /// Runs a read or a write, and keeps the shard awake meanwhile if glommio may have to poll the
     /// device.
     async fn transfer<T: 'static>(&self, operation: impl Future<Output = T> + 'static) -> T {
@@ -120,6 +145,11 @@ impl File {
         self.write(pos, buf).await?;
         written(host::now_nanos());
         self.sync().await
+    }
+
+    /// Writes with DSYNC. The file must come from [`File::reopen_with_dsync`].
+    pub(crate) async fn write_dsync(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        self.write(pos, buf).await
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {

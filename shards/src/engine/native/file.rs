@@ -113,11 +113,20 @@ impl File {
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        self.write_with_flags(pos, buf, 0).await
+    }
+
+    pub(crate) async fn write_dsync(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        self.write_with_flags(pos, buf, libc::RWF_DSYNC).await
+    }
+
+    async fn write_with_flags(&self, pos: u64, buf: &SharedBuf, flags: i32) -> io::Result<()> {
         let op = Op::Write {
             file: Rc::clone(&self.file),
             at: pos,
             buf: buf.clone(),
             bytes: io_len(buf.len())?,
+            flags,
         };
         let FinishedOp { result, op: _op } = run(&self.operations, op).await;
         check_full_write(to_io_result(result)?, pos, buf)

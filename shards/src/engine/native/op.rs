@@ -35,6 +35,8 @@ pub(super) enum Op {
         at: u64,
         buf: SharedBuf,
         bytes: u32,
+        /// The `RWF_*` flags of pwritev2(2).
+        flags: i32,
     },
     /// Makes previously completed writes durable (fdatasync).
     Sync { file: Rc<OpenFile> },

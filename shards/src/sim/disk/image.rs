@@ -260,13 +260,20 @@ impl FileImage {
         }
     }
 
-    /// Makes only change `seq` durable, like a write with O_DSYNC.
+    /// Makes only the write `seq` durable, like `RWF_DSYNC`. A write that does not just overwrite
+    /// durable blocks stays unsynced, because it depends on metadata that may be lost.
     pub(crate) fn sync_only(&mut self, seq: u64) {
-        if let Some(at) = self
-            .unsynced
-            .iter()
-            .position(|unsynced| unsynced.seq == seq)
-        {
+        let is_overwrite = |change: &Change| match change {
+            Change::Write { first, blocks, .. } => {
+                let range = *first..first + blocks.len() as u64;
+                self.durable.range(range).count() == blocks.len()
+            }
+            Change::Truncate { .. } => false,
+        };
+        let is_covered =
+            |unsynced: &Unsynced| unsynced.seq == seq && is_overwrite(&unsynced.change);
+
+        if let Some(at) = self.unsynced.iter().position(is_covered) {
             let unsynced = self.unsynced.remove(at);
             self.persist(&unsynced);
         }

@@ -24,7 +24,7 @@ pub(crate) use self::image::{BLOCK_BYTES, FileImage};
 pub(crate) use self::namespace::error;
 use self::namespace::{EntryName, Ino, Namespace, ROOT};
 pub use self::op::IoKind;
-pub(crate) use self::op::{Fd, Op, Output};
+pub(crate) use self::op::{Fd, Op, Output, SyncScope};
 use super::rng::Rng;
 use super::world::ProcessId;
 use crate::dir::Entry;

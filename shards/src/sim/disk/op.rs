@@ -14,9 +14,9 @@ pub(crate) type Fd = u64;
 pub enum IoKind {
     /// `File::open`, also when it creates.
     Open,
-    /// `File::write`, and the first half of `File::write_durable`.
+    /// `File::write`, and the first half of `File::write_durable` and `DsyncFile::overwrite`.
     Write,
-    /// `File::sync`, and the second half of `File::write_durable`.
+    /// `File::sync`, and the second half of `File::write_durable` and `DsyncFile::overwrite`.
     Sync,
     /// `File::read`.
     Read,
@@ -46,6 +46,15 @@ pub enum IoKind {
     Free,
 }
 
+/// The sync that follows a write before its operation completes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SyncScope {
+    /// All completed changes of the file, as with fdatasync.
+    File,
+    /// Only the write itself, as with `RWF_DSYNC`.
+    Write,
+}
+
 /// A disk operation and its arguments.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
@@ -54,12 +63,12 @@ pub(crate) enum Op {
         create_new: bool,
         write: bool,
     },
-    /// A file write. With `then_sync`, the file is also synced before the operation completes.
+    /// A file write. With `then_sync`, a sync follows before the operation completes.
     Write {
         fd: Fd,
         pos: u64,
         data: Bytes,
-        then_sync: bool,
+        then_sync: Option<SyncScope>,
     },
     /// A file sync that covers the changes up to `covers`, the disk's sequence number at
     /// submission. With `only`, it covers just the change with that sequence number.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::Shard;
 use crate::buf::SharedBuf;
-use crate::sim::disk::{Fd, Op, Output};
+use crate::sim::disk::{Fd, Op, Output, SyncScope};
 
 /// An open file; clones share the descriptor.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl File {
             fd,
             pos,
             data: buf.bytes(),
-            then_sync: false,
+            then_sync: None,
         })
         .await
     }
@@ -109,11 +109,29 @@ impl File {
             fd,
             pos,
             data,
-            then_sync: true,
+            then_sync: Some(SyncScope::File),
         })
         .await?;
         written(self.descriptor.shard.now_nanos());
         Ok(())
+    }
+
+    pub(crate) async fn write_dsync(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        self.run(Op::Write {
+            fd: self.descriptor.fd,
+            pos,
+            data: buf.bytes(),
+            then_sync: Some(SyncScope::Write),
+        })
+        .await
+    }
+
+    pub(crate) async fn is_dsync_faster(&self) -> io::Result<bool> {
+        Ok(self
+            .descriptor
+            .shard
+            .shared
+            .world(|world| world.disks_have_fua))
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {

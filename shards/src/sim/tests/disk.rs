@@ -46,7 +46,7 @@ fn rejects_unaligned_direct_io() {
                 fd: 3,
                 pos,
                 data,
-                then_sync: false,
+                then_sync: None,
             };
             assert_eq!(
                 errno(shard.submit(op).await),

@@ -147,15 +147,16 @@ fn durable_write_covers_earlier_writes() {
 }
 
 #[test]
-fn durable_write_can_be_limited_to_its_own_bytes() {
+fn dsync_write_covers_only_its_own_bytes() {
     let seen = outcomes(SEEDS, |seed| {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 3);
-        sim.faults().durable_write_covers_itself_only(true);
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.write_durable(IoClass::Wal, BLOCK, &filled(3, 1))
+            let dsync = file.open_dsync().await.expect("opened");
+            dsync
+                .overwrite(IoClass::Wal, BLOCK, &filled(3, 1))
                 .await
                 .expect("durable");
         });
@@ -175,17 +176,36 @@ fn older_change_never_overwrites_newer_durable_one() {
     for seed in 0..SEEDS {
         let mut sim = Simulation::new(seed);
         durable_file(&mut sim, 1, 1);
-        sim.faults().durable_write_covers_itself_only(true);
         sim.run(async {
             let file = open("/f").await;
             write(&file, 0, 2).await;
-            file.write_durable(IoClass::Wal, 0, &filled(3, 1))
+            let dsync = file.open_dsync().await.expect("opened");
+            dsync
+                .overwrite(IoClass::Wal, 0, &filled(3, 1))
                 .await
                 .expect("durable");
         });
         sim.power_cut();
         assert_eq!(sectors(&sim), Some(vec![3; 8]));
     }
+}
+
+#[test]
+fn dsync_write_over_unsynced_space_can_be_lost() {
+    let seen = outcomes(SEEDS, |seed| {
+        let mut sim = Simulation::new(seed);
+        durable_file(&mut sim, 1, 1);
+        sim.run(async {
+            let file = open("/f").await;
+            write(&file, BLOCK, 0).await;
+            let dsync = file.open_dsync().await.expect("opened");
+            let written = dsync.overwrite(IoClass::Wal, BLOCK, &filled(3, 1)).await;
+            written.expect("written");
+        });
+        sim.power_cut();
+        sectors(&sim)?.get(8).copied()
+    });
+    assert!(seen.contains_key(&Some(0)), "{seen:?}");
 }
 
 #[test]

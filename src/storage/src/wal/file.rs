@@ -20,7 +20,8 @@ use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{
-    BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf, WriteDemand, WriteStep, dir,
+    BLOCK_BYTES, DmaBuf, DsyncFile, File, IoClass, OpenOptions, SharedBuf, WriteDemand, WriteStep,
+    dir,
 };
 use uuid::Uuid;
 
@@ -124,7 +125,11 @@ pub(crate) struct WalFile {
     /// End of the zero-filled range. No WAL batch may be placed beyond it while the rest is being
     /// filled.
     filled: Cell<u64>,
+    /// End of the range whose zeros have been fsynced. Only that range may get DSYNC writes.
+    synced: Cell<u64>,
     file: RefCell<Option<File>>,
+    /// The handle for DSYNC writes, if the file is being written and its device suits them.
+    dsync: RefCell<Option<DsyncFile>>,
     /// The logs with entries in this file.
     logs: RefCell<BTreeSet<TopicPartition>>,
     /// All metadata entries in this file have numbers below this.
@@ -214,17 +219,19 @@ impl WalFile {
 
         let wal_file = Rc::new(Self {
             name,
-            path,
             bytes,
             start_lsn: Cell::new(start_lsn),
             filled: Cell::new(filled),
+            synced: Cell::new(filled),
+            dsync: RefCell::new(open_dsync_if_faster(&file, &path).await),
             file: RefCell::new(Some(file)),
+            path,
             logs: RefCell::default(),
             metadata_end: Cell::new(0),
             window: None,
         });
 
-        // Make the header durable, and then the directory entry.
+        // Make the zeros and the header durable, and then the directory entry.
         if let Err(error) = wal_file.write_header(cluster_id, start_lsn).await {
             wal_file.remove_incomplete(dir_path).await?;
             return Err(error);
@@ -269,6 +276,34 @@ impl WalFile {
         Ok(Some(step))
     }
 
+    /// Fsyncs the zeros that [`Self::fill_next`] has written, if DSYNC writes can then use them.
+    pub(crate) async fn sync_zeros(&self) -> Result<(), StorageError> {
+        let filled = self.filled.get();
+        if !self.has_dsync() || self.synced.get() == filled {
+            return Ok(());
+        }
+
+        if !mutant::is_injected(Mutant::DsyncOverUnsyncedZeros) {
+            let synced = self.handle().sync(IoClass::Maintenance).await;
+            synced.map_err(StorageError::io("cannot sync", &self.path))?;
+        }
+        self.synced.set(filled);
+        Ok(())
+    }
+
+    /// Returns whether the file's device gets DSYNC writes.
+    pub(crate) fn has_dsync(&self) -> bool {
+        self.dsync.borrow().is_some()
+    }
+
+    /// Returns the handle for a DSYNC write that ends at `end_position`, if one is possible there.
+    pub(crate) fn dsync_upto(&self, end_position: u64) -> Option<DsyncFile> {
+        if end_position > self.synced.get() {
+            return None;
+        }
+        self.dsync.borrow().clone()
+    }
+
     /// Durably removes a file whose header write failed. The header may have reached the disk
     /// anyway, and its LSN range is reassigned to the next file; if recovery found both, it would
     /// look for batches in the wrong one. A failure here is therefore fatal and never treated as a
@@ -291,7 +326,9 @@ impl WalFile {
             bytes,
             start_lsn: Cell::new(start_lsn),
             filled: Cell::new(bytes),
+            synced: Cell::new(0),
             file: RefCell::new(None),
+            dsync: RefCell::new(None),
             logs: RefCell::default(),
             metadata_end: Cell::new(0),
             window: Some(RefCell::default()),
@@ -396,13 +433,32 @@ impl WalFile {
         found.ok_or_else(|| std::io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Closes the descriptor of a file that is no longer used.
+    /// Closes the descriptors of a file that is no longer used.
     pub(crate) async fn close(&self) {
         let file = self.file.borrow_mut().take();
+        let dsync = self.dsync.borrow_mut().take();
+        if let Some(dsync) = dsync {
+            dsync.close().await;
+        }
         if let Some(file) = file {
             file.close().await;
         }
     }
+}
+
+/// Returns a handle for DSYNC writes to a locked WAL file, if they are faster than a write and an
+/// fsync. The WAL works without the handle, so a failure is only logged.
+async fn open_dsync_if_faster(file: &File, path: &Path) -> Option<DsyncFile> {
+    let opened = match file.is_dsync_faster().await {
+        Ok(true) => file.open_dsync().await,
+        Ok(false) => return None,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = &opened {
+        let path = path.display();
+        tracing::warn!(%error, %path, "cannot use DSYNC writes for a WAL file; using fdatasync");
+    }
+    opened.ok()
 }
 
 /// Zero-fills the first `prefix_bytes` of a new file and preallocates the rest, which then reads as

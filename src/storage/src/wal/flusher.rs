@@ -196,10 +196,10 @@ impl Wal {
                 }
             }
 
-            // Only a requested write is fsynced.
-            self.end_marker
-                .persist(self.replay_lsn(), is_requested)
-                .await;
+            // A periodic write is not fsynced if the WAL's own fsyncs flush the device's cache,
+            // which DSYNC writes do not.
+            let durably = is_requested || self.ring.borrow().current().has_dsync();
+            self.end_marker.persist(self.replay_lsn(), durably).await;
         }
     }
 
@@ -606,10 +606,12 @@ impl Wal {
 
         // Combine the write and the fsync of an urgent batch in one operation, with two exceptions.
         // A caller that waits for the write alone (`kept_waiters`) would have to wait for the fsync
-        // too. And an earlier batch may still need an fsync, which the combined operation might not
-        // provide.
-        let with_fsync =
-            urgent && progress.kept_waiters.is_empty() && !progress.has_deferred_fsync();
+        // too. And an earlier batch may have no fsync coming, which a DSYNC write would not provide.
+        let ignores_earlier =
+            mutant::is_injected(Mutant::DsyncCoversEarlierWrites) && placement.file.has_dsync();
+        let with_fsync = urgent
+            && progress.kept_waiters.is_empty()
+            && (!progress.has_deferred_fsync() || ignores_earlier);
 
         let id = progress.allocate_id();
         let built_at = now();

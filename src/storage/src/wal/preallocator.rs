@@ -39,7 +39,12 @@ impl Wal {
                     self.signals.flusher_work.notify_one();
                     step.pause().await;
                 }
-                Ok(None) => return,
+                Ok(None) => {
+                    if let Err(error) = first.sync_zeros().await {
+                        fatal(&format!("failed to prepare the first WAL file: {error}"));
+                    }
+                    return;
+                }
                 Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),
             }
         }

@@ -377,6 +377,14 @@ impl Progress {
         let first = self
             .batches
             .partition_point(|batch| batch.id < *ids.start());
+        if durable && mutant::is_injected(Mutant::DsyncCoversEarlierWrites) {
+            for batch in self.batches.range_mut(..first) {
+                let is_unsynced = batch.written && !batch.covered && batch.file.has_dsync();
+                batch.covered |= is_unsynced;
+                batch.durable |= is_unsynced;
+            }
+        }
+
         let candidates = self.batches.range_mut(first..);
         for batch in candidates.take_while(|batch| batch.id <= *ids.end()) {
             batch.written = true;

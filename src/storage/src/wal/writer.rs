@@ -93,7 +93,7 @@ pub(super) struct DiskWrite {
     pub(super) ids: RangeInclusive<u64>,
     pub(super) placement: Placement,
     pub(super) buf: SharedBuf,
-    /// Whether to write and fsync in a single operation.
+    /// Whether to write and fsync in a single operation, which may cover no other write.
     pub(super) with_fsync: bool,
     /// When the first batch was built.
     pub(super) built: Instant,
@@ -251,17 +251,19 @@ impl Wal {
                 self.times.written(id, at);
             }
         };
-        let omits_fsync = mutant::is_injected(Mutant::AckBeforeSync);
-        let written = if with_fsync && !omits_fsync {
-            file.write_durable_with_callback(
-                IoClass::Wal,
-                placement.position,
-                &buf,
-                record_write_time,
-            )
-            .await
+        let position = placement.position;
+        let written = if !with_fsync || mutant::is_injected(Mutant::AckBeforeSync) {
+            file.write(IoClass::Wal, position, &buf).await
+        } else if let Some(dsync) = placement.file.dsync_upto(position + buf.len() as u64) {
+            // This makes only these batches durable. Each earlier batch has an fsync of its own
+            // coming, and the durable prefix waits for it.
+            let written = dsync.overwrite(IoClass::Wal, position, &buf).await;
+            record_write_time(now());
+            count(Counter::WalDsyncWrites);
+            written
         } else {
-            file.write(IoClass::Wal, placement.position, &buf).await
+            file.write_durable_with_callback(IoClass::Wal, position, &buf, record_write_time)
+                .await
         };
         drop(buf);
         if let Err(error) = written {

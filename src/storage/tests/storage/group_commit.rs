@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tailwater_shards::sim::Simulation;
-use tailwater_shards::{IoClass, io_stats, sleep};
+use tailwater_shards::{Counter, IoClass, counters, io_stats, sleep};
 use tailwater_storage::{Durability, LogConfig};
 
 use crate::corruption::large_wal;
@@ -106,6 +106,34 @@ fn slow_producer_causes_one_fsync_per_write() {
             // The no-op batch follows within the window that docs/guarantees.md states.
             sleep(Duration::from_millis(520)).await;
             assert_eq!(syncs(), WRITES + 1, "{writes_per_s} writes per second");
+        });
+    }
+}
+
+#[test]
+fn commit_is_one_dsync_write_unless_an_earlier_write_is_unsynced() {
+    for has_fua in [false, true] {
+        let mut sim = Simulation::new(6);
+        sim.set_disks_have_fua(has_fua);
+        solo(&mut sim, &large_wal(), move |started| async move {
+            let log = started.log(0);
+            sleep(Duration::from_secs(2)).await;
+            let commit = async || {
+                let before = counters().total(Counter::WalDsyncWrites);
+                let appended = append(&log, one(4000, 0), Durability::Durable).unwrap();
+                log.wait_durable(appended.end_offset()).await.unwrap();
+                counters().total(Counter::WalDsyncWrites) - before
+            };
+
+            // These commits fill the first file, and continue in the second.
+            for _ in 0..150 {
+                assert_eq!(commit().await, u64::from(has_fua));
+            }
+
+            let cached = append(&log, one(50, 0), Durability::Cached).unwrap();
+            log.wait_written(cached.end_offset()).await.unwrap();
+            assert_eq!(commit().await, 0, "only an fsync covers the cached write");
+            assert_eq!(commit().await, u64::from(has_fua));
         });
     }
 }

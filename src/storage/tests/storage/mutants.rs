@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 51] = [
+const BUGS: [Mutant; 53] = [
     Mutant::AppendOvertakesBypass,
     Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
@@ -28,6 +28,8 @@ const BUGS: [Mutant; 51] = [
     Mutant::ReadCrossesTruncation,
     Mutant::AckBeforeSync,
     Mutant::SyncCoversLaterWrites,
+    Mutant::DsyncCoversEarlierWrites,
+    Mutant::DsyncOverUnsyncedZeros,
     Mutant::WalFreedTooEarly,
     Mutant::WalHeaderNotSynced,
     Mutant::WalDirectoryNotSynced,

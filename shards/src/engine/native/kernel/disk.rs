@@ -9,12 +9,14 @@
 
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_void};
-use std::io;
+use std::io::{self, IoSlice};
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use rustix::io::ReadWriteFlags;
 use rustix::thread::CpuSet;
 
 use super::Completion;
@@ -52,6 +54,7 @@ enum Call {
         at: u64,
         from: *const u8,
         bytes: usize,
+        flags: i32,
     },
     WriteAndSync {
         fd: i32,
@@ -93,11 +96,13 @@ impl Call {
                 at,
                 buf,
                 bytes,
+                flags,
             } => Call::Write {
                 fd: file.number(),
                 at: *at,
                 from: buf.as_ptr(),
                 bytes: *bytes as usize,
+                flags: *flags,
             },
             Op::WriteAndSync {
                 file,
@@ -135,7 +140,8 @@ impl Call {
                 at,
                 from,
                 bytes,
-            } => write(fd, at, from, bytes),
+                flags,
+            } => write(fd, at, from, bytes, flags),
             Call::WriteAndSync {
                 fd,
                 at,
@@ -143,7 +149,7 @@ impl Call {
                 bytes,
                 written_nanos,
             } => {
-                let written = write(fd, at, from, bytes);
+                let written = write(fd, at, from, bytes, 0);
 
                 // After a failed or short write, report that result without syncing.
                 if usize::try_from(written) != Ok(bytes) {
@@ -167,9 +173,22 @@ impl Call {
     }
 }
 
-fn write(fd: i32, at: u64, from: *const u8, bytes: usize) -> i32 {
+fn write(fd: i32, at: u64, from: *const u8, bytes: usize, flags: i32) -> i32 {
     // SAFETY: `from` is valid for reads of `bytes` bytes until the completion is taken.
-    result(unsafe { libc::pwrite(fd, from.cast::<c_void>(), bytes, at.cast_signed()) })
+    let buf = unsafe { std::slice::from_raw_parts(from, bytes) };
+    // SAFETY: the operation keeps the descriptor open until the completion is taken.
+    let fd = unsafe { BorrowedFd::borrow_raw(fd) };
+
+    let written = if flags == 0 {
+        rustix::io::pwrite(fd, buf, at)
+    } else {
+        let flags = ReadWriteFlags::from_bits_retain(flags.cast_unsigned());
+        rustix::io::pwritev2(fd, &[IoSlice::new(buf)], at, flags)
+    };
+    match written {
+        Ok(count) => result(count.cast_signed()),
+        Err(errno) => errno.raw_os_error().wrapping_neg(),
+    }
 }
 
 fn sync(fd: i32) -> i32 {

@@ -337,9 +337,10 @@ fn entry_of(op: &mut Op) -> squeue::Entry {
             at,
             buf,
             bytes,
+            flags,
         } => {
             let write = opcode::Write::new(Fd(file.number()), buf.as_ptr(), *bytes);
-            write.offset(*at).build()
+            write.offset(*at).rw_flags(*flags).build()
         }
         Op::Sync { file } => {
             let sync = opcode::Fsync::new(Fd(file.number()));
