@@ -91,8 +91,8 @@ impl<T> IndexMut<IoResource> for PerResource<T> {
 /// A device's operations and bytes per second, where known.
 pub type IoLimits = PerResource<Option<u64>>;
 
-/// Returns the largest number of shards that suits a device with `iops` operations per second. Each
-/// shard writes its own WAL, and should get about 750 writes per second.
+/// Returns the largest number of log shards that suits a device with `iops` operations per second.
+/// Each of them writes its own WAL, and should get about 750 writes per second.
 pub fn shards_for_iops(iops: u64) -> usize {
     ((iops as f64 / WAL_WRITES_PER_S_PER_SHARD).round() as usize).max(1)
 }

@@ -106,6 +106,8 @@ pub struct ResourceUsage {
     pub is_configured: bool,
     /// The total time during which operations waited because nearly all of the limit was in use.
     pub exhausted: Duration,
+    /// The highest rate per second that the device has sustained for 200 ms.
+    pub peak: u64,
 }
 
 /// The state that is updated at the end of each window.
@@ -162,6 +164,7 @@ impl IoDevice {
             limit,
             is_configured: limit.is_some() && limit == estimation.estimator.configured[resource],
             exhausted: estimation.exhausted[resource],
+            peak: estimation.estimator.peak(resource),
         }
     }
 

@@ -185,6 +185,11 @@ impl Estimator {
         self.capped_by_configured(resource, |estimate| estimate.saturated_at[resource])
     }
 
+    /// Returns the highest rate per second that two windows in a row have reached.
+    pub(super) fn peak(&self, resource: IoResource) -> u64 {
+        self.peaks[resource] as u64
+    }
+
     /// Returns the rate per second at which to use the resource.
     pub(super) fn rate(&self, resource: IoResource) -> Option<u64> {
         let limit = self.capped_by_configured(resource, |estimate| estimate.limit)?;

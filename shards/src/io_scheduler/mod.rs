@@ -174,6 +174,11 @@ impl IoDevices {
         }
     }
 
+    /// Returns the device that holds the WAL, which may be the data directory's.
+    pub fn of_wal(&self) -> &IoDevice {
+        self.wal.get().unwrap_or(&self.data)
+    }
+
     /// Returns the devices with their names: `data`, and `wal` if the WAL has its own.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, &IoDevice)> {
         let data = ("data", &*self.data);

@@ -140,6 +140,22 @@ impl StorageConfig {
         }
     }
 
+    /// Returns this configuration for a shard on which no partitions are placed. Such a shard has
+    /// no staging buffer, and its WAL takes 192 KiB. The WAL still works, and can grow to 1 MiB.
+    #[must_use]
+    pub fn with_smallest_wal(self) -> Self {
+        Self {
+            staging_bytes: 0,
+            wal_bytes: 1 << 20,
+            wal_first_file_bytes: 64 << 10,
+            wal_file_bytes: 128 << 10,
+            wal_batch_bytes_max: self.wal_batch_bytes_max.min(16 << 10),
+            segment_flush_bytes: 24 << 10,
+            relocate_below_bytes: 8 << 10,
+            ..self
+        }
+    }
+
     /// Returns the directory of the WAL files.
     #[must_use]
     pub fn wal_path(&self) -> PathBuf {
