@@ -84,6 +84,8 @@ impl std::fmt::Debug for BrokerViews {
 #[derive(Debug)]
 pub(crate) struct ServingState {
     pub(crate) metrics: ShardMetrics,
+    /// The number of shards that own partitions and write a WAL.
+    pub(crate) log_shards: u16,
     /// Request latency history.
     pub(crate) history: History,
     /// The time at which the broker began serving.
@@ -176,12 +178,13 @@ impl BrokerState {
         stalled.map(|(shard, _)| shard)
     }
 
-    pub(crate) fn set_serving(&self, metrics: ShardMetrics) {
+    pub(crate) fn set_serving(&self, metrics: ShardMetrics, log_shards: u16) {
         let shards = metrics.latencies.shards();
         let utilization = (0..shards).map(|_| AtomicU64::new(0)).collect();
         // The serving state is set once; later calls have no effect.
         let _first = self.serving.set(ServingState {
             metrics,
+            log_shards,
             history: History::default(),
             began: Instant::now(),
             pressure: Pressure::default(),
@@ -343,7 +346,7 @@ mod tests {
             }
         });
         simulation.run(tailwater_shards::sleep(Duration::from_secs(1)));
-        state.set_serving(given.recv().expect("the shard has started"));
+        state.set_serving(given.recv().expect("the shard has started"), 1);
         state
     }
 

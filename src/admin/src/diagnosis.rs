@@ -361,7 +361,7 @@ impl Evidence {
                         resource,
                         device.usage(resource),
                         *duration,
-                        serving.shards().count(),
+                        usize::from(serving.log_shards),
                     ));
                 }
             }
@@ -414,7 +414,7 @@ fn disk_limit(
     resource: IoResource,
     usage: ResourceUsage,
     duration: Duration,
-    shards: usize,
+    log_shards: usize,
 ) -> Finding {
     let (cause, name, flag) = match resource {
         IoResource::Operations => ("disk_iops", "IOPS", "--disk-iops"),
@@ -438,9 +438,9 @@ fn disk_limit(
     };
 
     let reduce = match resource {
-        // Each shard writes its own WAL, so fewer shards need fewer IOPS.
+        // Each log shard writes its own WAL, so fewer of them need fewer IOPS.
         IoResource::Operations => match usage.limit.map(shards_for_iops) {
-            Some(fewer) if fewer < shards => format!("use --shards {fewer}"),
+            Some(fewer) if fewer < log_shards => format!("restart with --log-shards {fewer}"),
             _ => "batch more in the producers (linger.ms)".to_owned(),
         },
         IoResource::Bytes => {

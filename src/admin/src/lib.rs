@@ -81,9 +81,10 @@ pub struct StatusHandle {
 }
 
 impl StatusHandle {
-    /// Marks the broker as serving clients, and provides its shards' metrics.
-    pub fn set_serving(&self, metrics: ShardMetrics) {
-        self.state.set_serving(metrics);
+    /// Marks the broker as serving clients, and provides its shards' metrics. `log_shards` is the
+    /// number of shards that own partitions and write a WAL.
+    pub fn set_serving(&self, metrics: ShardMetrics, log_shards: u16) {
+        self.state.set_serving(metrics, log_shards);
     }
 
     /// Provides the callbacks that list connections, partitions and mirror topics.

@@ -72,7 +72,7 @@ pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
     let run = move || simulation.borrow_mut().run_for(Duration::from_millis(10));
     run();
     let state = BrokerState::new("1");
-    state.set_serving(done.borrow_mut().take().expect("the shard has started"));
+    state.set_serving(done.borrow_mut().take().expect("the shard has started"), 1);
     let record = move |count| {
         todo.set(count);
         run();
@@ -88,7 +88,7 @@ fn started() -> Admin {
 fn serving() -> (Admin, StatusHandle) {
     let admin = started();
     let status = admin.status();
-    status.set_serving(two_shard_metrics());
+    status.set_serving(two_shard_metrics(), 2);
     (admin, status)
 }
 
@@ -141,7 +141,7 @@ fn readyz_follows_lifecycle_and_healthz_stays_ok() {
     assert_eq!(code, 200);
     assert!(early.contains("tailwater_ready 0\n"), "{early}");
     let status = admin.status();
-    status.set_serving(two_shard_metrics());
+    status.set_serving(two_shard_metrics(), 2);
     assert_eq!(get(&admin, "/readyz"), (200, "ready\n".to_owned()));
     status.set_stopping();
     assert_eq!(get(&admin, "/readyz"), (503, "stopping\n".to_owned()));

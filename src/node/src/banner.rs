@@ -7,6 +7,7 @@
 //! ```text
 //!   tailwater VERSION on ADDRESS (advertised as ADDRESS)
 //!     shards    2 on CPUs 0,1
+//!     WALs      2 log shards (no IOPS limit is known)
 //!     engine    ENGINE, poll park
 //!     ...
 //! ```
@@ -15,7 +16,7 @@ use std::net::IpAddr;
 
 use tailwater_server::{ClusterInfo, ListenerInfo, PollMode, RunningServer, ShardInfo};
 use tailwater_shards::SkippedEngine;
-use tailwater_terminal::{ServiceLink, build_line, service_lines, version};
+use tailwater_terminal::{ServiceLink, build_line, counted, service_lines, version};
 
 /// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data
 /// directory, admin API and service addresses, configuration keys that have no effect, and the
@@ -64,6 +65,9 @@ fn runtime_lines(running: &RunningServer) -> String {
         "without CPU pinning".to_owned()
     };
     let mut lines = format!("  shards    {} {placement}\n", cpus.len());
+
+    let log_shards = counted(usize::from(info.log_shard_count), "log shard");
+    lines += &format!("  WALs      {log_shards} ({})\n", info.log_shards);
 
     let engine = running.engine().name();
     let poll = match info.poll {

@@ -98,7 +98,9 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
 
     if let Some(admin) = &admin {
         admin.status().set_views(admin_views::views(&running));
-        admin.status().set_serving(running.metrics());
+        admin
+            .status()
+            .set_serving(running.metrics(), running.info().log_shard_count);
     }
     Ok(EmbeddedServer {
         running,

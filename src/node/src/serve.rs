@@ -209,7 +209,7 @@ impl Node {
             // The *views* are callbacks through which the admin API queries the server. Set them
             // before reporting "serving", or a fenced cluster node would briefly appear ready.
             status.set_views(admin_views::views(&server));
-            status.set_serving(server.metrics());
+            status.set_serving(server.metrics(), server.info().log_shard_count);
             if let Some(console) = self.service_urls.iter().find(|link| link.name == "console") {
                 status.set_console_url(console.url.clone());
             }

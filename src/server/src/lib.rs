@@ -56,8 +56,9 @@ mod security;
 mod shard;
 
 pub use config::{
-    Advertised, ConnectionLimits, FirstUser, ListenerConfig, Loggers, Mechanism, OAuth,
-    ProcessHandles, Protocol, Sasl, SecurityConfig, ServerConfig, ShardDirect,
+    Advertised, ConnectionLimits, ESTIMATED_IOPS_FILE_NAME, FirstUser, ListenerConfig, LogShards,
+    Loggers, Mechanism, OAuth, ProcessHandles, Protocol, Sasl, SecurityConfig, ServerConfig,
+    ShardDirect,
 };
 pub use constants::cluster_file_descriptors;
 pub use error::{ServeError, StartError};

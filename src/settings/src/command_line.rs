@@ -28,7 +28,16 @@ const HEADINGS: [(&str, &[&str]); 12] = [
     (
         "CPU and memory",
         &[
-            "shards", "cpus", "no", "poll", "spin", "napi", "engine", "latency", "memory",
+            "shards",
+            "log-shards",
+            "cpus",
+            "no",
+            "poll",
+            "spin",
+            "napi",
+            "engine",
+            "latency",
+            "memory",
         ],
     ),
     ("Services", &["services", "registry", "http"]),
@@ -39,8 +48,9 @@ const HEADINGS: [(&str, &[&str]); 12] = [
 ];
 
 fn heading(key_name: &str) -> Option<&'static str> {
-    let word = key_name.split('-').next()?;
-    let (heading, _) = HEADINGS.iter().find(|(_, words)| words.contains(&word))?;
+    // A whole name takes precedence over a first word.
+    let find = |word: &str| HEADINGS.iter().find(|(_, words)| words.contains(&word));
+    let (heading, _) = find(key_name).or_else(|| find(key_name.split('-').next()?))?;
     Some(heading)
 }
 

@@ -510,6 +510,12 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "Number of shards, each a thread pinned to a CPU. It may change between restarts. Default: the number of CPUs available to this process, without shard 0's sibling hyperthread if there are four or more physical cores.",
     },
     Key {
+        name: "log-shards",
+        shape: "N",
+        default: None,
+        doc: "Number of shards that own partitions and write a WAL. All shards serve connections. It may change between restarts. Default: one per 750 IOPS of the WAL's volume, as set by disk-iops or estimated by an earlier run; all shards if no limit is known, or with shard-direct.",
+    },
+    Key {
         name: "shard-direct",
         shape: SWITCH,
         default: Some("false"),

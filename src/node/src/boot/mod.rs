@@ -18,6 +18,7 @@ pub(crate) mod in_memory;
 mod listener_keys;
 mod listener_security;
 mod listeners;
+mod log_shards;
 mod otlp;
 mod remote;
 mod unsecured_validator;
@@ -34,7 +35,8 @@ use tailwater_admin::AdminAuth;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls, TlsError};
 use tailwater_server::{
-    ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, SeriesLimits, ServerConfig,
+    ConnectionLimits, Engine, FirstUser, LogShards, PollMode, SecurityConfig, SeriesLimits,
+    ServerConfig,
 };
 use tailwater_settings::secrets::first_line;
 use tailwater_shards::{IoLimits, IoResource};
@@ -202,7 +204,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
 
     let shards = cpus.len();
     let encryption = crate::encryption::master_keys(settings)?;
-    Ok(ServerConfig {
+    let mut config = ServerConfig {
         cluster,
         listeners,
         security: security(settings)?,
@@ -217,6 +219,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         wal_bypass_bytes_min: required(settings, "wal-bypass-size", wal_bypass_size)?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
         disk_limits: disk_limits(settings)?,
+        log_shards: LogShards::All,
         in_memory_bytes: in_memory::size_limit(settings, wal_bytes, cpus.len())?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
@@ -241,7 +244,9 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         series_limits: series_limits(settings)?,
         process: tailwater_server::ProcessHandles::default(),
         broker,
-    })
+    };
+    config.log_shards = log_shards::log_shards(settings, &config)?;
+    Ok(config)
 }
 
 fn disk_limits(settings: &Settings) -> Result<IoLimits, SettingsError> {

@@ -36,6 +36,39 @@ fn value<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
 }
 
 #[test]
+fn log_shards_follow_the_setting_then_the_configured_then_the_estimated_limit() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let count = |extra: &str| {
+        let text = format!("shards=16\ndata-dir={}\n{extra}", data_dir.path().display());
+        let config = server_config(&load_text(&text, &[])?).map_err(|error| error.to_string())?;
+        Ok::<_, String>(config.log_shard_count())
+    };
+    assert_eq!(count(""), Ok(16));
+
+    let estimate = data_dir
+        .path()
+        .join(tailwater_server::ESTIMATED_IOPS_FILE_NAME);
+    std::fs::write(&estimate, "\0\0").unwrap();
+    assert_eq!(count(""), Ok(16), "a torn file");
+    std::fs::write(&estimate, "6020\n").unwrap();
+    for (extra, expected) in [
+        ("", 8),
+        ("disk-iops=3000", 4),
+        ("disk-iops=100", 1),
+        ("disk-iops=80000", 16),
+        ("disk-iops=3000\nwal-dir=/dev/shm/wal", 8),
+        ("disk-iops=3000\nlog-shards=6", 6),
+        ("log-shards=20", 16),
+        ("disk-iops=3000\nshard-direct=true", 16),
+    ] {
+        assert_eq!(count(extra), Ok(expected), "{extra}");
+    }
+
+    let error = count("log-shards=2\nshard-direct=true").unwrap_err();
+    assert!(error.contains("conflicts with `shard-direct`"), "{error}");
+}
+
+#[test]
 fn kafka_sample_configuration_is_translated() {
     let settings = load(&kafka_file("server.properties"), &[]).unwrap();
     for (name, expected) in [

@@ -334,13 +334,15 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     }
 }
 
-/// Checks that there is room for the write-ahead logs, one for each shard (broker thread), and for
+/// Checks that there is room for the write-ahead logs, one for each log shard, and for
 /// the *reserve*. The broker rejects produce requests when free space falls below the reserve.
 fn space(inputs: &CheckInputs, probes: &Probes) -> Finding {
     let Some(space) = probes.space else {
         return Finding::not_readable(SPACE, inputs.data_dir.display().to_string());
     };
-    let all_wals_bytes = inputs.wal_bytes.saturating_mul(inputs.cpus.len() as u64);
+    let all_wals_bytes = inputs
+        .wal_bytes
+        .saturating_mul(u64::from(inputs.log_shards));
     let observed = format!(
         "{} of {} free; reserve {}, WALs {}",
         size(space.free_bytes),

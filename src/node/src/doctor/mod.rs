@@ -49,8 +49,10 @@ pub(crate) struct CheckInputs {
     /// The directory to check for the staging buffers (`staging-dir`): the configured one, or
     /// /dev/shm if the buffers are in the data directory or disabled.
     staging_dir: PathBuf,
-    /// The size of each shard's WAL.
+    /// The size of each log shard's WAL.
     wal_bytes: u64,
+    /// The number of shards that own partitions and write a WAL.
+    log_shards: u16,
     /// The free disk space below which produce requests are rejected.
     reserve_bytes: u64,
     cpus: Vec<usize>,
@@ -164,6 +166,7 @@ impl CheckInputs {
                 .filter(|dir| dir.is_absolute())
                 .map_or(PathBuf::from(memory::SHM), nearest_existing_dir),
             wal_bytes: config.wal_bytes,
+            log_shards: config.log_shard_count(),
             reserve_bytes: config.disk_reserve_bytes,
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,

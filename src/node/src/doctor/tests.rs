@@ -117,6 +117,7 @@ impl FakeHost {
                 wal_dir: None,
                 staging_dir: PathBuf::from("/dev/shm"),
                 wal_bytes: 256 << 20,
+                log_shards: 2,
                 reserve_bytes: 1 << 30,
                 cpus: vec![0, 1],
                 is_pinned: true,

@@ -5,8 +5,8 @@
 //!
 //! - `disk-iops` and `disk-bandwidth`, if the disk shows a provisioned limit, as a cloud volume
 //!   does.
-//! - `shards`, the number of broker threads. Each writes its own write-ahead log (WAL), so the IOPS
-//!   of the WAL's disk limit their number.
+//! - `shards`, the number of broker threads.
+//! - `log-shards`, if the WAL's disk has too few IOPS for a write-ahead log (WAL) on every shard.
 //! - `poll`, which says whether an idle shard sleeps or busy-polls. It depends on the time that an
 //!   acknowledgement takes: a durable write and a round trip to another node.
 //!
@@ -94,7 +94,19 @@ impl TuneReport<'_> {
     }
 
     fn shards(&self) -> Recommendation<usize> {
-        recommend_shards(&self.wal, self.cpu_count)
+        let reason = format!(
+            "One shard per CPU serves connections. This assumes that the broker uses {}; to plan \
+             for another number, run tune again with --shards or --cpus.",
+            counted(self.cpu_count, "CPU")
+        );
+        Recommendation {
+            value: self.cpu_count,
+            reason,
+        }
+    }
+
+    fn log_shards(&self) -> Option<Recommendation<usize>> {
+        recommend_log_shards(&self.wal, self.cpu_count)
     }
 
     fn poll(&self) -> Recommendation<&'static str> {
@@ -106,6 +118,9 @@ impl TuneReport<'_> {
 
         let shards = self.shards();
         print_line!("# {}\nshards = {}\n", shards.reason, shards.value);
+        if let Some(Recommendation { value, reason }) = self.log_shards() {
+            print_line!("# {reason}\nlog-shards = {value}\n");
+        }
 
         for RoundTrip { node_id, time } in &self.round_trips {
             match time {
@@ -144,6 +159,7 @@ impl TuneReport<'_> {
                 "disk-iops": self.data.limit(IoResource::Operations),
                 "disk-bandwidth": self.data.limit(IoResource::Bytes),
                 "shards": self.shards().value,
+                "log-shards": self.log_shards().map(|log_shards| log_shards.value),
                 "poll": self.poll().value,
             },
             "data_disk": disk(&self.data),
@@ -295,30 +311,17 @@ fn describe_limit(disk: &DiskSpeed, resource: IoResource) -> String {
     format!("{measured}, which indicates a provisioned limit.\n{setting}\n")
 }
 
-/// Recommends one shard for each of `cpus` CPUs, or fewer if the WAL's disk cannot serve so many.
-fn recommend_shards(wal: &DiskSpeed, cpus: usize) -> Recommendation<usize> {
+/// Recommends a number of log shards, if the WAL's disk cannot serve a WAL on each of `shards`.
+fn recommend_log_shards(wal: &DiskSpeed, shards: usize) -> Option<Recommendation<usize>> {
     let iops = wal.writes.operations;
-    let shards_max = shards_for_iops(iops);
-    if shards_max < cpus {
-        let reason = format!(
-            "Each shard writes its own WAL, and the disk's {iops} IOPS are too few for one shard \
-             on each of the {cpus} CPUs."
-        );
-        return Recommendation {
-            value: shards_max,
-            reason,
-        };
+    let value = shards_for_iops(iops);
+    if value >= shards {
+        return None;
     }
 
-    let reason = format!(
-        "The disk has enough IOPS for one shard per CPU. This assumes that the broker uses {}; to \
-         plan for another number, run tune again with --shards or --cpus.",
-        counted(cpus, "CPU")
-    );
-    Recommendation {
-        value: cpus,
-        reason,
-    }
+    let reason =
+        format!("The disk's {iops} IOPS are too few for a WAL on each of the {shards} shards.");
+    Some(Recommendation { value, reason })
 }
 
 /// Recommends a poll mode for acknowledgements that wait for a durable write and a round trip.
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn cloud_volume_gets_limits_and_few_shards() {
+    fn cloud_volume_gets_limits_and_few_log_shards() {
         let volume = disk((3_000, 125), (3_010, 126), 800);
         let text = limits(&volume);
         assert!(
@@ -362,8 +365,8 @@ mod tests {
             "{text}"
         );
         assert_eq!(
-            [2, 16].map(|cpus| recommend_shards(&volume, cpus).value),
-            [2, 4]
+            [2, 16].map(|shards| Some(recommend_log_shards(&volume, shards)?.value)),
+            [None, Some(4)]
         );
         assert_eq!(
             recommend_poll(volume.durable_write, Duration::ZERO).value,
@@ -375,7 +378,7 @@ mod tests {
     fn local_ssd_gets_no_limits_and_polls_unless_followers_are_distant() {
         let ssd = disk((130_000, 600), (270_000, 1_200), 40);
         assert!(limits(&ssd).lines().all(|line| line.starts_with('#')));
-        assert_eq!(recommend_shards(&ssd, 16).value, 16);
+        assert!(recommend_log_shards(&ssd, 16).is_none());
         assert_eq!(
             recommend_poll(ssd.durable_write, Duration::ZERO).value,
             "adaptive"

@@ -4,11 +4,13 @@
 //! it to `Server::start`. The methods here derive further values from that configuration, such as
 //! the memory budgets and the effective request size limit.
 //!
-//! A *shard* is one thread of the server, with its own partitions and write-ahead log (WAL).
+//! A *shard* is one thread of the server, with its own connections. A *log shard* also has
+//! partitions and a write-ahead log (WAL).
 
 mod addresses;
 pub(crate) mod advertised_brokers;
 mod cluster;
+mod log_shards;
 mod process;
 mod security;
 
@@ -21,9 +23,10 @@ use tailwater_cluster::ClusterConfig;
 use tailwater_link::LinkSecrets;
 use tailwater_metadata::config::REMOTE_STORAGE_SYSTEM_CONFIG;
 use tailwater_security::tls::ServerTls;
-use tailwater_shards::{Engine, PollMode};
+use tailwater_shards::{Engine, PollMode, ShardId};
 use tailwater_tiered::RemoteConfig;
 
+pub use self::log_shards::{ESTIMATED_IOPS_FILE_NAME, LogShards};
 use crate::config::advertised_brokers::host_and_port;
 use crate::constants::PRODUCE_OVERHEAD_BYTES;
 use crate::memory::plan::MemoryPlan;
@@ -147,7 +150,7 @@ pub struct ServerConfig {
     /// is a memory-mapped file that survives a process crash, so an acks=1 produce can be
     /// acknowledged before the WAL write. With `None`, acks=1 waits for the WAL write.
     pub staging_dir: Option<PathBuf>,
-    /// Size of each shard's write-ahead log, in bytes.
+    /// Size of each log shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
     /// The maximum size of one WAL batch in bytes, unless a single record batch is larger.
     pub wal_batch_bytes_max: usize,
@@ -160,6 +163,8 @@ pub struct ServerConfig {
     pub disk_reserve_bytes: u64,
     /// Upper limits on the IOPS and bandwidth of the data directory's device.
     pub disk_limits: tailwater_shards::IoLimits,
+    /// What determines how many shards own partitions. See [`Self::log_shard_count`].
+    pub log_shards: LogShards,
     /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a
     /// disk.
     pub in_memory_bytes: Option<u64>,
@@ -277,7 +282,7 @@ impl ServerConfig {
             .any(|listener| listener.shard_direct.is_some())
     }
 
-    /// Returns the division of `memory_bytes` into each shard's budgets.
+    /// Returns the division of `memory_bytes` into equal budgets for each shard.
     pub(crate) fn memory_plan(&self) -> MemoryPlan {
         let plan = match self.cluster {
             Some(_) => MemoryPlan::for_cluster_node(self.memory_bytes, self.cpus.len()),
@@ -289,10 +294,17 @@ impl ServerConfig {
         }
     }
 
-    /// Returns each shard's configuration of tiered storage.
-    pub(crate) fn shard_remote_config(&self) -> Option<RemoteConfig> {
+    /// Returns the budgets of one shard. Unlike [`Self::memory_plan`], this gives the memory for
+    /// partitions to the log shards.
+    pub(crate) fn memory_plan_of(&self, shard: ShardId) -> MemoryPlan {
+        self.memory_plan().for_shard(shard, self.log_shard_count())
+    }
+
+    /// Returns a shard's configuration of tiered storage.
+    pub(crate) fn shard_remote_config(&self, shard: ShardId) -> Option<RemoteConfig> {
         let remote = self.remote.clone()?;
-        let planned_bytes = usize::try_from(self.memory_plan().remote_bytes).unwrap_or(usize::MAX);
+        let planned_bytes = self.memory_plan_of(shard).remote_bytes;
+        let planned_bytes = usize::try_from(planned_bytes).unwrap_or(usize::MAX);
         Some(RemoteConfig {
             memory_bytes: remote.memory_bytes.min(planned_bytes),
             keys: remote.keys.or_else(|| self.encryption.clone()),
@@ -363,6 +375,7 @@ pub(crate) mod tests {
             engine: None,
             latency_target: None,
             disk_limits: Default::default(),
+            log_shards: LogShards::All,
             memory_bytes,
             limits: ConnectionLimits::default(),
             series_limits: SeriesLimits::default(),

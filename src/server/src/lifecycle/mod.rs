@@ -7,6 +7,7 @@ mod acceptor;
 mod barrier;
 mod catch_up;
 pub(crate) mod cluster_node;
+mod iops_estimate;
 mod per_shard;
 pub(crate) mod server;
 pub(crate) mod server_context;

@@ -230,6 +230,10 @@ pub struct StartInfo {
     pub cpus: Vec<usize>,
     /// Whether the shards are pinned. If not, only the length of `cpus` has a meaning.
     pub is_pinned: bool,
+    /// The number of shards that own partitions and write a WAL.
+    pub log_shard_count: u16,
+    /// What has determined `log_shard_count`.
+    pub log_shards: crate::LogShards,
     /// Whether idle shards sleep or busy-poll.
     pub poll: PollMode,
     /// How long the kernel polls the network card before a shard sleeps.
@@ -302,6 +306,8 @@ impl StartInfo {
             listeners,
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,
+            log_shard_count: config.log_shard_count(),
+            log_shards: config.log_shards,
             poll: config.poll,
             napi_busy_poll_us: config.napi_busy_poll_us,
             data_dir: config.data_dir.clone(),

@@ -110,7 +110,8 @@ impl ServerContext {
         // Cap the batch size at what both storage and a shard's request memory can hold.
         let settings =
             BrokerSettings::from_pairs(&config.broker_pairs()).map_err(StartError::config)?;
-        let storable_bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
+        let storable_bytes_max =
+            startup::storage_config(&config, &settings, ShardId(0)).batch_bytes_max();
         let mut settings =
             settings.with_batches_up_to(storable_bytes_max.min(config.batch_bytes_max()));
         if config.has_shard_ports() {

@@ -25,16 +25,17 @@ use futures_util::future::{FutureExt, LocalBoxFuture, join, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_metadata::MetadataImage;
 use tailwater_shards::{
-    Accepted, BUFFER_CACHE_BYTES_DEFAULT, Listener, Mesh, ShardId, set_buffer_cache_limit, spawn,
-    timeout,
+    Accepted, BUFFER_CACHE_BYTES_DEFAULT, Listener, Mesh, ShardId, set_buffer_cache_limit, shard,
+    spawn, timeout,
 };
 
-use crate::config::ConnectionLimits;
 use crate::config::advertised_brokers::kafka_uuid;
+use crate::config::{ConnectionLimits, LogShards};
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
 use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
+use crate::lifecycle::iops_estimate;
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
@@ -280,6 +281,15 @@ impl ShardMain {
             latency_target::start(target, booted.storage.clone());
         }
 
+        if shard() == ShardId(0)
+            && let LogShards::EstimatedIops(stored_iops) = self.context.config.log_shards
+        {
+            let data_dir = self.context.config.data_dir.clone();
+            let stopping = self.context.stopping.clone();
+            let maintain = iops_estimate::maintain(data_dir, stored_iops, stopping);
+            spawn("IOPS estimate", maintain).detach();
+        }
+
         // Let this thread keep more freed buffers for reuse, as far as the memory plan allows.
         let freed_bytes = self.context.config.memory_plan().freed_buffers_bytes;
         set_buffer_cache_limit(BUFFER_CACHE_BYTES_DEFAULT + freed_bytes as usize);
@@ -300,7 +310,7 @@ impl ShardMain {
                 .first()
                 .expect("there is a listener")
                 .bootstrap;
-            let memory = self.context.config.memory_plan().cluster;
+            let memory = self.context.config.memory_plan_of(shard()).cluster;
             running.cluster = Some(ClusterShard::start(cluster, clients, memory));
         }
         *self.running.borrow_mut() = Some(running);

@@ -14,7 +14,7 @@ use crate::config::ServerConfig;
 
 /// Disables staging, and logs the reason, if its directory cannot hold the buffers.
 pub(crate) fn disable_if_unavailable(config: &mut ServerConfig) {
-    let bytes = ring_bytes() * config.cpus.len() as u64;
+    let bytes = ring_bytes() * u64::from(config.log_shard_count());
     let Some(dir) = dir(config) else {
         return;
     };
@@ -56,7 +56,7 @@ fn dir(config: &ServerConfig) -> Option<PathBuf> {
 
 /// Formats the banner line, given the number of shards that have a staging buffer.
 pub(crate) fn summary(config: &ServerConfig, staged: u16) -> String {
-    let shards = config.cpus.len();
+    let shards = config.log_shard_count();
     let dir = match dir(config) {
         Some(dir) if staged > 0 => dir,
         _ => return "none: acks=1 waits for the WAL write".to_owned(),
@@ -65,10 +65,10 @@ pub(crate) fn summary(config: &ServerConfig, staged: u16) -> String {
     let dir = dir.display();
     let guarantee =
         "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
-    if usize::from(staged) == shards {
+    if staged == shards {
         format!("{dir}: {guarantee}")
     } else {
-        format!("{dir}: {guarantee} (on {staged} of {shards} shards; no space for more)")
+        format!("{dir}: {guarantee} (on {staged} of {shards} log shards; no space for more)")
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
         config.cpus = vec![0, 1];
         config.staging_dir = Some("/dev/shm".into());
         assert!(summary(&config, 2).ends_with("not a reboot"));
-        assert!(summary(&config, 1).contains("on 1 of 2 shards"));
+        assert!(summary(&config, 1).contains("on 1 of 2 log shards"));
         assert!(summary(&config, 0).starts_with("none"));
         config.staging_dir = None;
         assert!(summary(&config, 0).starts_with("none"));

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, RecoveredMetadata, recovery_topics};
 use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_shards::{ShardId, shard};
 use tailwater_storage::{
     ClusterPlan, Generation, MetadataReplay, RecoveredShard, RecoveryReport, Storage,
     StorageConfig, StorageError, is_standalone_directory, recover as recover_storage,
@@ -59,7 +60,7 @@ pub(crate) struct Booted {
 
 /// Recovers the data directory. Runs on shard 0, before anything else.
 pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartError> {
-    let config = storage_config(&context.config, &context.settings);
+    let config = storage_config(&context.config, &context.settings, ShardId(0));
     let failed = |error: StorageError| StartError::Storage(error.to_string());
     let is_standalone = recovers_as_standalone(&context.config, &config).await?;
     let node_id = context.config.node_id;
@@ -102,7 +103,8 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         Some(_) => (MetadataState::new(context.settings.clone()), state),
         None => (state.expect("recovery replays the metadata log"), None),
     };
-    let broker = RecoveredMetadata::new(&mut recovered, metadata, shards);
+    let log_shards = context.config.log_shard_count();
+    let broker = RecoveredMetadata::new(&mut recovered, metadata, log_shards);
     let shard_states = recovered.shard_states.into_iter();
     let shard_states = shard_states.map(|storage| ShardBootState {
         storage,
@@ -161,11 +163,15 @@ async fn needs_conversion(config: &StorageConfig) -> Result<bool, StartError> {
     )))
 }
 
-/// Derives the storage configuration from the server and broker settings.
-pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
-    let memory = config.memory_plan().caches_bytes;
+/// Derives a shard's storage configuration from the server and broker settings.
+pub(crate) fn storage_config(
+    config: &ServerConfig,
+    settings: &BrokerSettings,
+    shard: ShardId,
+) -> StorageConfig {
+    let memory = config.memory_plan_of(shard).caches_bytes;
     let defaults = StorageConfig::new(&config.data_dir);
-    StorageConfig {
+    let storage = StorageConfig {
         wal_dir: config.wal_dir.clone(),
         staging_dir: config.staging_dir.clone(),
         wal_bytes: config.wal_bytes,
@@ -182,6 +188,12 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         scrub_bytes_per_s: settings.number("log.scrub.bytes.per.second"),
         feature_level_max: settings.metadata_level_max().cast_unsigned(),
         ..defaults
+    };
+
+    if config.is_log_shard(shard) {
+        storage
+    } else {
+        storage.with_smallest_wal()
     }
 }
 
@@ -241,20 +253,20 @@ pub(crate) async fn start(
     mesh: BrokerMesh,
     state: ShardBootState,
 ) -> Result<Booted, StartError> {
-    let config = storage_config(&context.config, &context.settings);
+    let config = storage_config(&context.config, &context.settings, shard());
     let storage = Storage::start(state.storage, &config)
         .await
         .map_err(|error| StartError::Storage(error.to_string()))?;
 
     let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
-        remote: context.config.shard_remote_config(),
+        remote: context.config.shard_remote_config(shard()),
         is_cluster_node: context.config.cluster.is_some(),
         nodes: context.config.broker_nodes(shard_addrs),
         data_dir: context.config.data_dir.display().to_string(),
     };
     let broker = Broker::start(state.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.set_coordinator_memory_limit(context.config.memory_plan().coordinators_bytes);
+    broker.set_coordinator_memory_limit(context.config.memory_plan_of(shard()).coordinators_bytes);
     Ok(Booted { broker, storage })
 }

@@ -14,12 +14,15 @@
 //! | building responses | 3/32 | 3/32 |
 //! | traffic between nodes | | 5/32 |
 //!
+//! Only the *log shards* own partitions. [`MemoryPlan::for_shard`] moves the other shards' budgets
+//! for partitions to them: the caches, and the memory for remote storage and replica fetchers.
+//!
 //! Several budgets have a minimum, so a very small total can be exceeded. docs/decisions/flags.md
 //! lists what is not counted, and the behaviour at each limit.
 
 use std::fmt;
 
-use tailwater_shards::BUFFER_CACHE_BYTES_DEFAULT;
+use tailwater_shards::{BUFFER_CACHE_BYTES_DEFAULT, ShardId};
 
 const MIB: u64 = 1 << 20;
 
@@ -131,6 +134,29 @@ impl MemoryPlan {
             ..self
         }
     }
+
+    /// Returns the budgets of `shard` if only the first `log_shards` own partitions. The other
+    /// shards keep a minimum of each budget for partitions, and the log shards divide the rest.
+    pub(crate) fn for_shard(self, shard: ShardId, log_shards: u16) -> Self {
+        let part_of = |equal_bytes: u64, bytes_min: u64| {
+            let kept_bytes = equal_bytes.min(bytes_min);
+            if shard.0 >= log_shards {
+                return kept_bytes;
+            }
+            kept_bytes + (equal_bytes - kept_bytes) * self.shards / u64::from(log_shards)
+        };
+
+        Self {
+            caches_bytes: part_of(self.caches_bytes, 3 * MIB),
+            coordinators_bytes: part_of(self.coordinators_bytes, MIB),
+            remote_bytes: part_of(self.remote_bytes, 4 * MIB),
+            cluster: ClusterMemory {
+                fetchers_bytes: part_of(self.cluster.fetchers_bytes, 4 * MIB),
+                ..self.cluster
+            },
+            ..self
+        }
+    }
 }
 
 impl fmt::Display for MemoryPlan {
@@ -171,6 +197,22 @@ impl fmt::Display for MemoryPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_shards_get_the_caches_within_the_same_total() {
+        let equal = MemoryPlan::for_cluster_node(16_384 * MIB, 64);
+        assert_eq!(equal.for_shard(ShardId(63), 64), equal);
+
+        let plans: Vec<_> = (0..64)
+            .map(|shard| equal.for_shard(ShardId(shard), 4))
+            .collect();
+        let caches_bytes: u64 = plans.iter().map(|plan| plan.caches_bytes).sum();
+        assert_eq!(caches_bytes, 64 * equal.caches_bytes);
+        assert!(plans[3].caches_bytes > 15 * equal.caches_bytes);
+        assert!(plans[3].coordinators_bytes < plans[3].caches_bytes / 2);
+        assert_eq!(plans[4].caches_bytes, 3 * MIB);
+        assert_eq!(plans[4].requests_bytes, equal.requests_bytes);
+    }
 
     #[test]
     fn remote_storage_takes_its_memory_from_the_same_total() {

@@ -50,6 +50,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         engine: None,
         latency_target: None,
         disk_limits: Default::default(),
+        log_shards: tailwater_server::LogShards::All,
         memory_bytes: 128 << 20,
         limits: ConnectionLimits::default(),
         series_limits: tailwater_server::SeriesLimits::default(),

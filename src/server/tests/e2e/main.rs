@@ -12,6 +12,7 @@ mod groups;
 mod hostile;
 mod lifecycle;
 mod limits;
+mod log_shards;
 mod own_client;
 mod produce_and_fetch;
 mod regex_subscriptions;

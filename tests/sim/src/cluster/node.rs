@@ -109,6 +109,7 @@ impl Node {
             engine: None,
             latency_target: None,
             disk_limits: Default::default(),
+            log_shards: tailwater_server::LogShards::All,
             memory_bytes: 256 << 20,
             limits: Default::default(),
             series_limits: Default::default(),

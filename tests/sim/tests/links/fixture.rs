@@ -74,6 +74,7 @@ fn config() -> ServerConfig {
         engine: None,
         latency_target: None,
         disk_limits: Default::default(),
+        log_shards: tailwater_server::LogShards::All,
         memory_bytes: 128 << 20,
         limits: Default::default(),
         series_limits: Default::default(),
