@@ -174,6 +174,8 @@ pub struct MetadataImage {
     /// The topics in each slot. Only a controller needs the counts, so they are kept up to date
     /// from the first call of [`Self::slot_usage`] on.
     slot_usage: Option<Arc<SlotUsage>>,
+    /// The topics that the shard balancer could narrow.
+    wide_topics: RedBlackTreeSetSync<Uuid>,
 }
 
 impl MetadataImage {
@@ -194,6 +196,7 @@ impl MetadataImage {
             resources: RedBlackTreeMapSync::new_sync(),
             ledger: Ledger::default(),
             slot_usage: None,
+            wide_topics: RedBlackTreeSetSync::new_sync(),
             links: RedBlackTreeMapSync::new_sync(),
         }
     }
@@ -443,6 +446,12 @@ impl MetadataImage {
             .map(|(_, topic)| topic)
     }
 
+    /// Returns the topics that are wider than they began, and that the shard balancer narrows when
+    /// they are quiet.
+    pub fn wide_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.wide_topics.iter().map(|id| &self.by_id[id])
+    }
+
     /// Returns the number of topics.
     pub fn topic_count(&self) -> usize {
         self.by_name.size()
@@ -483,6 +492,11 @@ impl MetadataImage {
             }
             usage.add(&topic);
         }
+        if topic.is_wide() {
+            self.wide_topics.insert_mut(topic.id);
+        } else if old.is_some_and(|old| old.is_wide()) {
+            self.wide_topics.remove_mut(&topic.id);
+        }
 
         self.resize(
             &Item::Partitions(topic.id),
@@ -506,6 +520,7 @@ impl MetadataImage {
         }
 
         self.by_id.remove_mut(&id);
+        self.wide_topics.remove_mut(&id);
         self.journal_marks.remove_mut(&id);
         self.by_name.remove_mut(&topic.name);
         Some(topic)
@@ -572,6 +587,11 @@ impl MetadataImage {
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
 
+        let wide_topics = self.by_id.values().filter(|topic| topic.is_wide());
+        assert!(
+            wide_topics.map(|topic| &topic.id).eq(&self.wide_topics),
+            "the index of wide topics matches the topics"
+        );
         if let Some(usage) = &self.slot_usage {
             let counted = SlotUsage::new(usage.slots(), self.topics().map(Arc::as_ref));
             assert_eq!(**usage, counted, "the slots' counts match the topics");

@@ -98,7 +98,10 @@ pub use ledger::{
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase};
 pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};
-pub use placement::{Placement, PlacementCause, PlacementReason, SLOTS_MAX, Saturation};
+pub use placement::{
+    Placement, PlacementCause, PlacementReason, SLOTS_MAX, Saturation, ShardLoad, ShardMeasurement,
+    TopicWork, Work,
+};
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};
 pub use state::MetadataState;

@@ -9,6 +9,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tailwater_security::{Acl, AclFilter, Token};
@@ -26,7 +27,7 @@ use crate::link::LinkAction;
 use crate::{
     AlteredCredentials, CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic, Handover,
     JournalMarkUpdate, MetadataError, MetadataImage, Placement, PlacementReason, QuotaAlteration,
-    Requester, SecurityResult, SourceEpoch, SourceTopic, TopicKey, Upsertion,
+    Requester, SecurityResult, ShardLoad, SourceEpoch, SourceTopic, TopicKey, Upsertion,
 };
 
 /// The number of journal marks (progress reports of diskless partitions) that count as one item in
@@ -129,6 +130,7 @@ controller_calls! {
     ReportBucketConflict(ReportBucketConflictRequest) -> bool;
     SetJournalMarks(SetJournalMarksRequest) -> Vec<bool>;
     PlaceTopic(PlaceTopicRequest) -> Result<(), MetadataError>;
+    ReportShardLoad(ReportShardLoadRequest) -> Result<Vec<PlacementReason>, MetadataError>;
 }
 
 impl ControllerResponse {
@@ -223,6 +225,7 @@ impl ControllerRequest {
             | Self::ReportBucketConflict(_)
             | Self::UpdateFeatures(_)
             | Self::PlaceTopic(_)
+            | Self::ReportShardLoad(_)
             | Self::DescribeQuorum(_)
             | Self::AddVoter(_)
             | Self::RemoveVoter(_)
@@ -291,6 +294,21 @@ pub struct PlaceTopicRequest {
     /// The reason for the change, which must not be `Created`.
     pub reason: PlacementReason,
     /// The current Unix time.
+    pub now_ms: i64,
+}
+
+/// A broker's report to the shard balancer. The response has the reason for each change of
+/// placement that the report has caused.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReportShardLoadRequest {
+    /// The broker's ID.
+    pub broker: i32,
+    /// The load of each of the broker's log shards, by shard index.
+    pub shards: Vec<ShardLoad>,
+    /// The broker's monotonic time. Only a standalone broker's controller uses it, because a
+    /// cluster's controller has a time of its own.
+    pub monotonic_time: Duration,
+    /// The current Unix time, which is recorded with the changes.
     pub now_ms: i64,
 }
 

@@ -1,11 +1,11 @@
-//! The configuration of the [balancer](crate::balancer).
+//! The configuration of the [balancer](crate::balancer), and the switch of the shard balancer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::BrokerSettings;
 use super::broker_keys::{BrokerKey, dynamic};
-use super::key::{ANY, Check, INT, Key, LIST, LONG, STRING, at_least, between};
+use super::key::{ANY, BOOLEAN, Check, INT, Key, LIST, LONG, STRING, at_least, between};
 
 /// The topic key for the rack in which its leaders should be.
 pub const LEADER_RACK_CONFIG: &str = "leader.rack";
@@ -79,6 +79,14 @@ pub(super) const BALANCER_KEYS: &[BrokerKey] = &[
         between(1, 1000),
         "The difference between two brokers that the balancer leaves alone, relative to their \
          mean load.",
+    )),
+    dynamic(Key::works(
+        "shard.balancer.enable",
+        BOOLEAN,
+        "true",
+        ANY,
+        "Whether topics get more or other shards when theirs are saturated, and fewer when they \
+         are quiet. If false, each topic keeps its current shards unless shard.width changes.",
     )),
 ];
 

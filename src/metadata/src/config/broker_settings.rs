@@ -70,6 +70,8 @@ pub struct BrokerSettings {
     pub replica_fetch: ReplicaFetchConfig,
     /// `balancer.*`.
     pub balancer: BalancerConfig,
+    /// `shard.balancer.enable`.
+    pub balances_shards: bool,
     /// `max.request.partition.size.limit`: the page size limit of DescribeTopicPartitions.
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
@@ -424,6 +426,7 @@ impl BrokerSettings {
             fetch_sessions_max: 0,
             replica_fetch: ReplicaFetchConfig::default(),
             balancer: BalancerConfig::default(),
+            balances_shards: false,
             described_partitions_max: 0,
             producer_id_expiration_ms: 0,
             replica_lag_max: Duration::ZERO,
@@ -458,6 +461,7 @@ impl BrokerSettings {
         settings.fetch_sessions_max = settings.number("max.incremental.fetch.session.cache.slots");
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.balancer = BalancerConfig::resolve(&settings);
+        settings.balances_shards = settings.value("shard.balancer.enable") == Some("true");
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
 

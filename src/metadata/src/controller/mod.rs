@@ -31,6 +31,7 @@ mod tiering;
 use super::record::MetadataRecord;
 use super::state::MetadataState;
 use crate::nodes::Nodes;
+use crate::placement::balancer::ShardBalancer;
 use crate::{BudgetRejection, ControllerRequest, ControllerResponse, MetadataError};
 pub use cluster::ControllerConfig;
 pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
@@ -38,6 +39,7 @@ pub use mirrors::{SourceEpoch, SourceTopic};
 pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tailwater_mutant::{self as mutant, Mutant};
 pub use tiering::REMOTE_DELETIONS_MAX;
 use uuid::Uuid;
@@ -84,6 +86,7 @@ pub struct Controller {
     log_shards: u16,
     /// The value at which the search for the next topic's `Placement::first` starts.
     next_first: u16,
+    shard_balancer: Arc<ShardBalancer>,
     /// The state that only a cluster's controller has, such as broker sessions. `None` on a
     /// standalone broker.
     control: Option<Box<cluster::ClusterControl>>,
@@ -100,6 +103,7 @@ impl Controller {
         let first_max = topics.map(|topic| topic.placement.first).max();
         Self {
             log_shards: 1,
+            shard_balancer: Arc::default(),
             next_first: first_max.map_or(0, |first| first.wrapping_add(1)),
             cluster_id: cluster.map_or(Uuid::nil(), |cluster| cluster.id()),
             state,
@@ -152,6 +156,9 @@ impl Controller {
             Request::PlaceTopic(request) => self
                 .decide(|this, records| this.set_placement(&request, records))
                 .map(Response::PlaceTopic),
+            Request::ReportShardLoad(request) => self
+                .decide(|this, records| this.balance_shards(request, records))
+                .map(Response::ReportShardLoad),
             Request::CreatePartitions(request) => self
                 .create_partitions(&request.topics, request.validate_only, &request.requester)
                 .map(Response::CreatePartitions),

@@ -1,10 +1,14 @@
-//! Chooses the [placement](crate::Placement) of new topics on shards, and handles PlaceTopic.
+//! Chooses the [placement](crate::Placement) of new topics on shards, and handles PlaceTopic and
+//! ReportShardLoad.
+
+use std::sync::Arc;
 
 use uuid::Uuid;
 
 use super::Controller;
-use crate::request::PlaceTopicRequest;
-use crate::{MetadataError, MetadataRecord, Placement, PlacementCause, PlacementReason};
+use crate::placement::balancer::BalancerContext;
+use crate::request::{PlaceTopicRequest, ReportShardLoadRequest};
+use crate::{MetadataError, MetadataRecord, Placement, PlacementCause, PlacementReason, ShardLoad};
 
 impl Controller {
     /// Returns the record that puts a topic on the least used slot. Must be called before the topic
@@ -25,6 +29,59 @@ impl Controller {
             },
             cause: PlacementCause::default(),
         }
+    }
+
+    /// Passes a broker's loads to the shard balancer, and writes the changes that it decides.
+    /// Returns their reasons.
+    pub(super) fn balance_shards(
+        &mut self,
+        request: ReportShardLoadRequest,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<Vec<PlacementReason>, MetadataError> {
+        let image = self.state.image();
+        let broker = request.broker;
+        let log_shards = match image.cluster() {
+            Some(cluster) => cluster
+                .broker(broker)
+                .map(|broker| broker.identity.log_shards),
+            None => self.nodes.has(broker).then_some(self.log_shards),
+        };
+        let log_shards = log_shards.ok_or(MetadataError::BrokerIdNotRegistered(broker))?;
+        if request.shards.is_empty()
+            || request.shards.len() != usize::from(log_shards)
+            || !request.shards.iter().all(ShardLoad::is_valid)
+        {
+            return Err(MetadataError::InvalidRequest(format!(
+                "The load report of broker {broker} does not have one valid load for each of its \
+                 {log_shards} log shards."
+            )));
+        }
+
+        if !image.settings().balances_shards {
+            self.shard_balancer = Arc::default();
+            return Ok(Vec::new());
+        }
+
+        let context = BalancerContext {
+            image,
+            slots: image.slots(self.log_shards),
+            now: self.cluster_time().unwrap_or(request.monotonic_time),
+        };
+        let balancer = Arc::make_mut(&mut self.shard_balancer);
+        let changes = balancer.handle_report(broker, request.shards, context);
+
+        for change in &changes {
+            let record = MetadataRecord::SetPlacement {
+                id: change.id,
+                placement: change.placement,
+                cause: PlacementCause {
+                    reason: change.reason,
+                    time_ms: request.now_ms.max(0),
+                },
+            };
+            self.write(record, records);
+        }
+        Ok(changes.iter().map(|change| change.reason).collect())
     }
 
     /// Changes a topic's placement, if it still has the expected one.
@@ -92,7 +149,6 @@ fn is_valid_change(reason: PlacementReason) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::sync::Arc;
 
     use super::*;
     use crate::config::BrokerSettings;

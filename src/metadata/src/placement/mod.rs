@@ -11,6 +11,8 @@
 //!   shard, of 4 log shards   1  0  1  0
 //! ```
 
+pub(crate) mod balancer;
+mod load;
 mod slot_usage;
 
 use std::fmt;
@@ -22,6 +24,7 @@ use uuid::Uuid;
 
 use crate::{MetadataError, MetadataImage, Topic};
 
+pub use load::{ShardLoad, ShardMeasurement, TopicWork, Work};
 pub(crate) use slot_usage::SlotUsage;
 
 /// The most slots, and so the most log shards that a broker may register.
@@ -54,7 +57,7 @@ impl Placement {
         }
     }
 
-    /// Returns the width of a new topic, which is also the least that the balancer gives it.
+    /// Returns the width of a new topic, which is also its least width without `shard.width`.
     pub fn initial_width(partitions: i32) -> u16 {
         u16::try_from(1 + partitions / PARTITIONS_PER_SLOT).unwrap_or(SLOTS_MAX)
     }
@@ -225,14 +228,25 @@ impl Topic {
         !self.is_pinned() && self.config.shard_width.is_none()
     }
 
+    /// Returns whether the shard balancer could narrow the topic.
+    pub(crate) fn is_wide(&self) -> bool {
+        self.placement.width > Placement::initial_width(self.partitions)
+            && self.is_placed_automatically()
+    }
+
     /// Returns the effective width, from 1 to `slots`.
     #[inline]
     pub fn width(&self, slots: u16) -> u16 {
         if self.is_pinned() {
             return slots;
         }
-        let width = self.config.shard_width.unwrap_or(self.placement.width);
-        width.min(slots)
+        if let Some(width) = self.config.shard_width {
+            return width.min(slots);
+        }
+
+        // The topic may have gained partitions since it was placed.
+        let width_min = Placement::initial_width(self.partitions);
+        self.placement.width.max(width_min).min(slots)
     }
 
     /// Returns the window of the slots that have at least one of the topic's partitions.

@@ -192,6 +192,11 @@ impl Controller {
         self.control.is_some()
     }
 
+    /// Returns the time of the last [`Self::set_time`], or `None` on a standalone broker.
+    pub(super) fn cluster_time(&self) -> Option<Duration> {
+        Some(self.control.as_ref()?.sessions.now())
+    }
+
     fn control(&self) -> &ClusterControl {
         self.control
             .as_ref()
