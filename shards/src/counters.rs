@@ -191,6 +191,12 @@ counters! {
     BalancerMovesStarted => "balancer_moves_started",
     /// Moves that the balancer abandoned.
     BalancerMovesAbandoned => "balancer_moves_abandoned",
+    /// Times that the shard balancer gave a topic more shards after a load report of this node.
+    TopicsWidened => "topics_widened",
+    /// Times that the shard balancer gave a topic other shards after a load report of this node.
+    TopicsShifted => "topics_shifted",
+    /// Times that the shard balancer gave a topic fewer shards after a load report of this node.
+    TopicsNarrowed => "topics_narrowed",
     /// Put requests to remote storage.
     RemotePutRequests => "remote_requests_put",
     /// Get requests to remote storage.

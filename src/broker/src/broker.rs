@@ -25,6 +25,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
 use crate::schema_ids::SchemaIds;
+use crate::shard_load::{LoadInbox, LoadMeter};
 use crate::share::Shares;
 use crate::transaction::TransactionChannel;
 use crate::{BrokerError, ControlPlane, fetch};
@@ -199,6 +200,10 @@ pub(crate) struct BrokerShard {
     /// The state of share groups (KIP-932) on this shard.
     pub(crate) shares: Box<Shares>,
     pub(crate) traffic: TopicTraffic,
+    /// The work that this shard has recently done, for the shard balancer.
+    pub(crate) load_meter: Rc<LoadMeter>,
+    /// The loads that the shards have measured. Used only on shard 0.
+    pub(crate) load_inbox: Rc<LoadInbox>,
     /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
     pub(crate) groups: Coordinators<GroupCoordinatorShard>,
     /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
@@ -284,6 +289,8 @@ impl Broker {
             mover: Mover::new(),
             fetches,
             traffic: TopicTraffic::default(),
+            load_meter: Rc::new(LoadMeter::new(shard, recovered.log_shards)),
+            load_inbox: Rc::default(),
             shares: Box::new(Shares::new()),
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
@@ -326,6 +333,7 @@ impl Broker {
         crate::cross_shard::serve(&inner);
         Mover::start(&inner);
         crate::remote::start(&inner);
+        crate::shard_load::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
 

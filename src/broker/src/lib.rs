@@ -36,6 +36,7 @@ pub mod restore;
 mod routing;
 mod schema_ids;
 mod security;
+mod shard_load;
 pub mod share;
 mod state_log;
 #[cfg(test)]

@@ -433,6 +433,7 @@ impl Services {
             ControllerRequest::AlterPartition(_)
                 | ControllerRequest::ReportLostReplicas(_)
                 | ControllerRequest::SetJournalMarks(_)
+                | ControllerRequest::ReportShardLoad(_)
                 | ControllerRequest::AllocateProducerIds(_)
         ) {
             // These requests come from the broker's shards, not from admin clients. The shards

@@ -386,6 +386,7 @@ pub(super) fn build_response(
 
         // Note the returned records, and count a consumer's records in the topic's metrics.
         if outcome.bytes > 0 {
+            broker.load_meter.count_connection_work(outcome.bytes);
             served.push(slot_index);
             slot.sent_end = Some(outcome.next_offset);
             if params.replica.is_none() {

@@ -286,6 +286,7 @@ impl Broker {
     pub async fn wait_for_wal_capacity(&self, tp: TopicPartition, bytes: usize) {
         let storage = &self.inner.storage;
         if !storage.has_capacity() && !storage.may_overtake_bypass(bytes, [tp].into_iter()) {
+            let _blocked = self.inner.load_meter.begin_wal_wait();
             storage.wait_for_capacity().await;
         }
     }

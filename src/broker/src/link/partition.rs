@@ -171,11 +171,13 @@ impl MirrorPartition {
 
         // Wait for WAL space, then check that the log has not changed meanwhile.
         let broker = &self.broker.inner;
+        let blocked = broker.load_meter.begin_wal_wait();
         broker
             .append_queue
             .push([self.tp()], batch.len())
             .admitted(&broker.storage)
             .await;
+        drop(blocked);
         self.check_at(at)?;
 
         let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
@@ -185,6 +187,9 @@ impl MirrorPartition {
             records_in: header.record_count.unsigned_abs().into(),
             ..Traffic::default()
         };
+        broker
+            .load_meter
+            .count_partition_work(self.tp(), batch.len());
         self.append_as_follower(batch, header, expiration_ms)?;
         broker.count_traffic(self.tp(), traffic);
         Ok(())

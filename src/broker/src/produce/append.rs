@@ -156,6 +156,7 @@ impl ShardAppend {
 
         if !self.has_room(&broker) {
             count(Counter::BackpressureWalSpace);
+            let _blocked = broker.load_meter.begin_wal_wait();
             let bytes = self.open().map(PendingBatch::bytes).sum();
             let place = broker.append_queue.push(self.open_partitions(), bytes);
             let queued = timeout(self.timeout, place.admitted(&broker.storage));
@@ -315,6 +316,9 @@ fn append_batch(
     };
     let batch = std::mem::take(&mut validated.batch);
     let bytes_in = batch.len() as u64;
+    broker
+        .load_meter
+        .count_partition_work(pending.tp, batch.len());
     let appended = match partition.append_as_leader(batch, &validated.header, params) {
         Ok(appended) => appended,
         Err(error @ PartitionError::Producer(_)) => return Err(with_log_start(error.into())),

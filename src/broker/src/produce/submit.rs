@@ -133,6 +133,7 @@ impl Produce {
     #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
         self.bytes += records.len() + PARTITION_BYTES;
+        self.broker.load_meter.count_connection_work(records.len());
         let batch = UncheckedBatch {
             topic,
             partition,

@@ -153,6 +153,7 @@ pub(crate) fn check_allowed(
             .all(|change| change.resource.kind == ResourceKind::Broker),
         ControllerRequest::AllocateProducerIds(_)
         | ControllerRequest::RemoveExpiredTokens(_)
+        | ControllerRequest::ReportShardLoad(_)
         | ControllerRequest::DescribeQuorum(_) => true,
         _ => false,
     };

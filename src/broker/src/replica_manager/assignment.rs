@@ -100,6 +100,7 @@ impl BrokerShard {
         self.broadcast(apply).await;
         drop(lock);
         self.check_placements(topics_to_place);
+        self.resume_load_reports();
 
         if drops == LogDrops::Awaited && has_deletions {
             let wait = async |broker: &Rc<BrokerShard>| {

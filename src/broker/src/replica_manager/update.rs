@@ -53,11 +53,11 @@ impl MetadataUpdate {
         for change in changes {
             match change {
                 MetadataRecord::CreateTopic { id, .. }
-                | MetadataRecord::CreateMirror { id, .. }
-                | MetadataRecord::SetPartitions { id, .. } => {
+                | MetadataRecord::CreateMirror { id, .. } => {
                     partitions.extend(added_partitions(before, &image, id));
                 }
-                MetadataRecord::SetOrigin { id, .. } => {
+                // More partitions can also widen the topic.
+                MetadataRecord::SetPartitions { id, .. } | MetadataRecord::SetOrigin { id, .. } => {
                     partitions.extend(added_partitions(before, &image, id));
                     reconfigured.insert(id);
                 }

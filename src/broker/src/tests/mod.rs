@@ -24,6 +24,7 @@ mod replica_roles;
 mod routing;
 mod scaling;
 mod sessions;
+mod shard_balancing;
 mod transaction_add_partitions;
 mod transaction_power_loss;
 mod transactions;

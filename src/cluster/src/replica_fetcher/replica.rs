@@ -187,6 +187,7 @@ impl Replica {
             self.partition
                 .append_as_follower(batch, header, expiration_ms)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);
+            broker.count_follower_append(self.partition.tp(), range.len());
 
             *spent_bytes += range.len() + BATCH_COST_BYTES;
             if *spent_bytes >= STEP_BYTES || is_yield_due() {

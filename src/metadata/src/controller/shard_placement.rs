@@ -267,6 +267,16 @@ mod tests {
         assert_eq!(create(&mut controller, "large", 2048, &[]).width(4), 3);
         assert_eq!(create(&mut controller, OFFSETS_TOPIC, 4, &[]).width(4), 4);
 
+        let grown = MetadataRecord::SetPartitions {
+            id: narrow.id,
+            partitions: 1024,
+        };
+        controller.apply(&grown);
+        assert_eq!(
+            controller.state.image().topic("narrow").unwrap().width(4),
+            2
+        );
+
         let settings = Arc::new(BrokerSettings::default().with_pinned_topics());
         let mut direct = Controller::new(MetadataState::new(settings), 1, Nodes::one(1));
         assert_eq!(

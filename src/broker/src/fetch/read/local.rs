@@ -17,6 +17,7 @@ use super::ReadMode;
 use super::reader::Reader;
 use crate::broker::BrokerShard;
 use crate::response_memory::RetainedBuffers;
+use crate::shard_load::LoadMeter;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
@@ -222,6 +223,7 @@ struct ReadProgress {
     /// has records.
     first_batch_bytes_max: usize,
     retained: RetainedBuffers,
+    load_meter: Rc<LoadMeter>,
 }
 
 impl ReadProgress {
@@ -357,6 +359,8 @@ impl ReadProgress {
 
         if outcome.bytes > 0 {
             self.first_batch_bytes_max = 0;
+            self.load_meter
+                .count_partition_work(part.partition.tp(), outcome.bytes);
         }
         self.outcomes.push(outcome);
     }
@@ -373,6 +377,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
         outcomes: Parts::with_capacity(request.parts.len()),
         first_batch_bytes_max: request.first_batch_bytes_max,
         retained: RetainedBuffers::new(request.bytes_max, request.slack_max),
+        load_meter: Rc::clone(&broker.load_meter),
     };
 
     // Register all watches and validate all positions before the first read.
