@@ -12,7 +12,7 @@ use crate::clamp_warning::ClampWarning;
 use crate::control_plane::LocalControlPlane;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetches, ImplicitSession};
 use crate::link::Links;
 use crate::metrics::TopicTraffic;
 use crate::placement::{Handoff, Mover, ShardRouter, ShardTable};
@@ -474,18 +474,30 @@ impl Broker {
     /// sessions (below 7), pass session ID 0 and epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
         let never_lags = || false;
-        self.fetch_with_reservation(request, &never_lags).await.0
+        self.fetch_with_reservation(request, None, &never_lags)
+            .await
+            .0
     }
 
     /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which
     /// the caller must hold until the records are dropped. `lags` is called when memory is reserved
-    /// and reports whether the client has yet to read earlier responses.
+    /// and reports whether the client has yet to read earlier responses. With `implicit`, a fetch
+    /// without a session reuses the work of the connection's previous one.
     pub async fn fetch_with_reservation(
         &self,
         request: FetchRequest,
+        implicit: Option<&ImplicitSession>,
         lags: &dyn Fn() -> bool,
     ) -> (FetchOutcome, Option<ResponseReservation>) {
-        fetch::fetch(&self.inner, self.routing, self.principal(), request, lags).await
+        fetch::fetch(
+            &self.inner,
+            self.routing,
+            self.principal(),
+            implicit,
+            request,
+            lags,
+        )
+        .await
     }
 
     /// Sets this shard's memory limit for fetched records. The fetch session cache gets a sixteenth

@@ -35,7 +35,7 @@ use tailwater_shards::{Allocation, Counter, Instant, count, count_many, now};
 pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
 /// The size from which a read is not copied while its buffers fit in the reservation.
-const LARGE_READ_BYTES: usize = 64 << 10;
+pub(crate) const LARGE_READ_BYTES: usize = 64 << 10;
 
 /// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on
 /// the first attempt.
@@ -355,6 +355,13 @@ impl RetainedBuffers {
         }
         let room = (self.bytes_max + self.slack_max).saturating_sub(self.retained_bytes);
         left.min(room.saturating_sub(SLACK_BYTES))
+    }
+
+    /// Returns whether a read of `bytes` bytes fits in the limit. A large read must also have room
+    /// for its slack, so that it is not copied.
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+        let room = (self.bytes_max + self.slack_max).saturating_sub(self.retained_bytes);
+        bytes <= self.bytes_left() && (bytes < LARGE_READ_BYTES || bytes + SLACK_BYTES <= room)
     }
 
     /// Charges the slices of one partition's read and returns them, replacing a slice with a copy

@@ -107,7 +107,7 @@ impl Partition {
         if self.last_epoch() < Some(epoch) {
             // Do not wait for the epoch to be durable. After a crash, a later epoch begins instead.
             drop(log.begin_epoch(epoch)?);
-            self.invalidate_tail_snapshot();
+            self.require_reads_from_owner();
         }
 
         // Find the offset at which the source's records end.

@@ -260,7 +260,7 @@ impl Partition {
         self.log.configure(config);
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
-        self.tail.invalidate();
+        self.require_reads_from_owner();
     }
 
     /// Changes the replica's role.
@@ -623,10 +623,6 @@ impl Partition {
     /// batches. Its contents are first published at the partition's next change.
     pub fn tail_snapshot(&self) -> Arc<TailSnapshotCell> {
         self.tail.subscribe()
-    }
-
-    pub(crate) fn invalidate_tail_snapshot(&self) {
-        self.tail.invalidate();
     }
 
     /// Makes the consumers' next fetches ask this shard, instead of using the tail snapshot or

@@ -219,6 +219,12 @@ impl Partition {
         self.finish_read(range, result)
     }
 
+    /// Estimates the size of a local `range` in bytes, without reading it.
+    pub fn estimate_bytes(&self, range: &ReadRange) -> usize {
+        let bytes = self.log().estimate_bytes(range.from..range.upto);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
     /// Returns whether reading `bytes_max` bytes of `range` may have to wait for a segment file.
     pub fn needs_prefetch(&self, range: &ReadRange, bytes_max: usize) -> bool {
         self.log().needs_prefetch(range.from, bytes_max)

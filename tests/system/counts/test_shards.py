@@ -59,11 +59,12 @@ FIXED = "Fixed costs"
 class Counted(Foreground):
     """A broker without an admin API, and what its log and /proc say about it."""
 
-    def __init__(self, work, shards, prefix=()):
+    def __init__(self, work, shards, prefix=(), engine=None, memory="4GiB"):
         self.bootstrap = free_address()
         self.directory = work
-        words = ["serve", "--listen", self.bootstrap, "--data-dir", "data", "--wal-size", "32MiB", "--memory", "4GiB"]
-        words += ["--shards", shards, "--engine", os.environ.get("TAILWATER_ENGINE", "epoll"), "--poll", "park"]
+        words = ["serve", "--listen", self.bootstrap, "--data-dir", "data", "--wal-size", "32MiB", "--memory", memory]
+        engine = engine or os.environ.get("TAILWATER_ENGINE", "epoll")
+        words += ["--shards", shards, "--engine", engine, "--poll", "park"]
         words += ["--set", "group.initial.rebalance.delay.ms=0"]
         # Shards that share a CPU stall each other, and logging that would add to the counts.
         super().__init__(work / "broker.log", words, prefix, {"TAILWATER_LOG": "error,tailwater::counters=info"})
@@ -86,9 +87,9 @@ class Counted(Foreground):
     def memory_mib(self):
         return int(re.search(r"RssAnon:\s+(\d+)", (self.proc / "status").read_text())[1]) / 1024
 
-    def counters(self):
-        """Returns the cross-shard messages and WAL fsyncs so far. They come from the log, because a scrape of /metrics
-        would itself send messages."""
+    def counters(self, names=("mesh_messages", "wal_fsyncs")):
+        """Returns the counters' values so far. They come from the log, because a scrape of /metrics would itself send
+        messages."""
         with self.log.open() as log:
             start = log.seek(0, os.SEEK_END)
             self.process.send_signal(signal.SIGUSR1)
@@ -98,7 +99,10 @@ class Counted(Foreground):
                 return log.read().partition("counters since startup")[2]
 
             totals = dict(re.findall(r"^(\w+) (\d+)$", wait_until("the counters are logged", logged), re.M))
-        return [int(totals.get(name, 0)) for name in ("mesh_messages", "wal_fsyncs")]
+        return [int(totals.get(name, 0)) for name in names]
+
+    def counter(self, name):
+        return self.counters([name])[0]
 
     def wakeups(self):
         """Returns how often each shard's thread has slept, in shard order."""

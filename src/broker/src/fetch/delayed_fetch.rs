@@ -53,8 +53,8 @@ enum FetchDecision {
     Respond,
     /// The first batch did not fit: reserve this much response memory and read again.
     Reserve(u64),
-    /// Load the read cache, and read again.
-    Prefetch,
+    /// Load the read cache for these slots, and read again.
+    Prefetch(Vec<usize>),
     /// Wait until the partitions that are moving to another shard have arrived, and read again.
     Reroute,
     /// Wait for this many more bytes, or until the deadline.
@@ -102,7 +102,7 @@ pub(super) async fn read_until_complete(
             Err(ReadRetryReason::OversizedBatch(bytes)) => {
                 FetchDecision::Reserve((bytes + SLACK_BYTES) as u64)
             }
-            Err(ReadRetryReason::NeedsPrefetch) => FetchDecision::Prefetch,
+            Err(ReadRetryReason::NeedsPrefetch(slots)) => FetchDecision::Prefetch(slots),
         };
 
         match decision {
@@ -111,13 +111,14 @@ pub(super) async fn read_until_complete(
                 return (results, reservation);
             }
             FetchDecision::Reserve(bytes) => needed_bytes = Some(bytes),
-            FetchDecision::Prefetch => {
+            FetchDecision::Prefetch(slots) => {
                 // Release the reservation during the prefetch, and ask for the same amount in the
                 // next round. That round may read from the disk.
                 let bytes_max = plan.limits.bytes_max;
                 needed_bytes = plan.reservation.as_ref().map(ResponseReservation::bytes);
                 drop(plan);
-                Box::pin(prefetch_partitions(broker, partitions, params, bytes_max)).await;
+                let prefetch = prefetch_partitions(broker, partitions, params, &slots, bytes_max);
+                Box::pin(prefetch).await;
                 mode = ReadMode::Reserved;
             }
             FetchDecision::Reroute => {
@@ -383,6 +384,11 @@ pub(super) fn build_response(
         // when the error has cleared.
         slot.sent_high_watermark = if is_error { -1 } else { outcome.high_watermark };
         slot.sent_log_start = outcome.log_start_offset;
+        slot.sent_last_stable_offset = outcome.last_stable_offset;
+        slot.deferred_bytes = outcome.deferred_bytes;
+        slot.is_unchanged = (slot.is_idle() || outcome.deferred_bytes > 0)
+            && !is_error
+            && !outcome.has_early_acks();
 
         // Note the returned records, and count a consumer's records in the topic's metrics.
         if outcome.bytes > 0 {

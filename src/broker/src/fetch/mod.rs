@@ -35,7 +35,7 @@ use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use delayed_fetch::{build_response, read_until_complete};
 use replica::{ReplicaMemory, ReplicaParams};
-use session::FetchScope;
+use session::{FINAL_EPOCH, FetchScope};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -51,6 +51,7 @@ use throttle::Throttles;
 
 pub(crate) use read::{ReadOutcome, ReadRequest, read, read_as_leader};
 pub use replica::{ReplicaId, ReplicaSession};
+pub use session::ImplicitSession;
 pub(crate) use session::SessionCache;
 pub use throttle::ThrottleSide;
 
@@ -255,6 +256,12 @@ impl Fetches {
         self.watch_set_last.get()
     }
 
+    /// Returns the number of this shard's fetch sessions.
+    #[cfg(test)]
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.borrow().len()
+    }
+
     pub(crate) fn check_invariants(&self) {
         self.sessions.borrow().check_invariants();
     }
@@ -325,10 +332,12 @@ impl FetchParams {
 /// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose
 /// session is on another shard is forwarded there if `routing` allows; otherwise its session is not
 /// found. A new session belongs to `principal`, which is known only if ACLs are enforced.
+/// `implicit` is the implicit session of the client's connection.
 pub(crate) async fn fetch(
     broker: &Rc<BrokerShard>,
     routing: Routing,
     principal: Option<&Arc<str>>,
+    implicit: Option<&ImplicitSession>,
     mut request: FetchRequest,
     lags: &dyn Fn() -> bool,
 ) -> (FetchOutcome, Option<ResponseReservation>) {
@@ -341,10 +350,13 @@ pub(crate) async fn fetch(
         return forward(broker, session_shard, principal.cloned(), request, lags).await;
     }
 
-    // Resolve the partitions to read.
+    // Resolve the partitions to read. A single partition is not worth an implicit session.
     let partition_count = request.partitions.len();
+    let implicit = implicit.filter(|_| {
+        partition_count > 1 && request.session_id == 0 && request.session_epoch == FINAL_EPOCH
+    });
     let mut work = YieldBudget::default();
-    let scope = match FetchScope::open(broker, &mut request).await {
+    let scope = match FetchScope::open(broker, implicit, &mut request).await {
         Ok(scope) => scope,
         Err(error) => return (error.into(), None),
     };
@@ -364,12 +376,19 @@ pub(crate) async fn fetch(
 
     // Build the response, then keep or create the session.
     let changes_only = matches!(scope, FetchScope::Incremental(_));
-    let outcome = FetchOutcome {
+    let mut outcome = FetchOutcome {
         error: None,
         partitions: build_response(broker, scope.partitions(), &params, results, changes_only),
-        session_id: scope.close(broker, principal, request.uses_topic_ids),
+        session_id: 0,
         cross_shard_time: params.cross_shard_time.get(),
     };
+    outcome.session_id = scope.close(
+        broker,
+        implicit,
+        principal,
+        request.uses_topic_ids,
+        &mut outcome.partitions,
+    );
     (outcome, reservation)
 }
 
@@ -401,6 +420,7 @@ async fn forward(
             broker,
             Routing::AnyShard,
             principal.as_ref(),
+            None,
             request,
             &|| false,
         )

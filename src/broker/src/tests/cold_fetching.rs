@@ -121,7 +121,10 @@ fn unsent_huge_batch_delays_only_other_huge_batches() {
     let request = |partition| fetch_request(&[("t", partition, 0)]);
     let unsent = machine.on(0, move |broker| async move {
         broker.set_response_memory_limit(8 << 20);
-        broker.fetch_with_reservation(request(0), &|| false).await.1
+        broker
+            .fetch_with_reservation(request(0), None, &|| false)
+            .await
+            .1
     });
     let [huge, ordinary] = [0, 1].map(|partition| machine.begin_fetch(0, request(partition)));
     machine.sim.run_for(SECOND);

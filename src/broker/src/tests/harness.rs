@@ -1,7 +1,7 @@
 //! Test harness: a broker on a simulated machine, with helpers for common requests.
 
 use crate::broker::BrokerShard;
-use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
+use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, ImplicitSession};
 use crate::offsets::OffsetQuery;
 use crate::produce::{PartOutcome, PartitionBatch, Produce, ProduceParams, Produced};
 use crate::routing::Routing;
@@ -293,6 +293,30 @@ impl SimMachine {
             shard,
             move |broker| async move { broker.fetch(request).await },
         )
+    }
+
+    /// Starts a fetch on a connection that has the implicit session `implicit`.
+    pub(super) fn begin_fetch_with(
+        &mut self,
+        shard: u16,
+        implicit: &Rc<ImplicitSession>,
+        request: FetchRequest,
+    ) -> Call<FetchOutcome> {
+        let implicit = Rc::clone(implicit);
+        self.begin(shard, async move |broker| {
+            let fetch = broker.fetch_with_reservation(request, Some(&implicit), &|| false);
+            fetch.await.0
+        })
+    }
+
+    pub(super) fn fetch_with(
+        &mut self,
+        shard: u16,
+        implicit: &Rc<ImplicitSession>,
+        request: FetchRequest,
+    ) -> FetchOutcome {
+        let call = self.begin_fetch_with(shard, implicit, request);
+        self.finish(call)
     }
 
     pub(super) fn list_offset(

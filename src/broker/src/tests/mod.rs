@@ -14,6 +14,7 @@ mod groups;
 mod groups_full_disk;
 mod harness;
 mod high_watermark;
+mod implicit_sessions;
 mod isr;
 mod metadata;
 mod moves;

@@ -229,3 +229,36 @@ fn topic_that_is_deleted_during_its_move_stays_deleted() {
         assert_eq!(machine.values("t", 0, 0), ["new"], "step {step}");
     }
 }
+
+#[test]
+fn repeated_full_fetch_follows_its_partitions() {
+    let mut machine = machine_with_topic(1, 8);
+    let implicit = std::rc::Rc::default();
+    let wanted: Vec<_> = (0..8).map(|partition| ("t", partition, 0)).collect();
+    let mut request = FetchRequest {
+        max_wait: 60 * SECOND,
+        ..fetch_request(&wanted)
+    };
+
+    // The partitions move alternately between two fetches, and while one waits.
+    for (index, (first, width)) in [(1, 4), (2, 1), (0, 2), (3, 4), (1, 1)].iter().enumerate() {
+        let moves_first = index % 2 == 1;
+        if moves_first {
+            place(&mut machine, *first, *width);
+        }
+        let waiting = machine.begin_fetch_with(0, &implicit, request.clone());
+        if !moves_first {
+            place(&mut machine, *first, *width);
+        }
+        machine.sim.run_for(SECOND);
+        assert!(!waiting.is_done());
+
+        let produced = machine.produce(0, "t", index as i32, -1, batch(&["a"]));
+        produced.unwrap();
+        machine.sim.run_for(SECOND);
+        assert!(waiting.is_done());
+        let outcome = machine.finish(waiting);
+        assert_eq!(values_of(&outcome.partitions[index].records), ["a"]);
+        request.partitions[index].fetch_offset = 1;
+    }
+}

@@ -404,6 +404,34 @@ fn consumer_above_the_high_watermark_waits_and_learns_of_a_leader_change() {
 }
 
 #[test]
+fn repeated_full_fetch_learns_of_a_new_epoch_and_a_new_leader() {
+    let mut node = Node::new(&[], &[], &[1, 2]);
+    let implicit = Rc::default();
+    let codes_in_epoch = |node: &mut Node, current_leader_epoch| {
+        let partition = |index| FetchPartition {
+            current_leader_epoch,
+            ..fetch_partition("t", index, 0)
+        };
+        let request = FetchRequest {
+            max_wait: SHORT,
+            partitions: (0..2).map(partition).collect(),
+            ..fetch_request(&[])
+        };
+        let outcome = node.machine.fetch_with(0, &implicit, request);
+        outcome.partitions.iter().map(code).collect::<Vec<_>>()
+    };
+
+    assert_eq!(codes_in_epoch(&mut node, EPOCH), [0, 0]);
+    node.elect(EPOCH + 1, &[1, 2]);
+    for _ in 0..2 {
+        assert_eq!(codes_in_epoch(&mut node, EPOCH), [FENCED_LEADER_EPOCH; 2]);
+    }
+    assert_eq!(codes_in_epoch(&mut node, -1), [0, 0]);
+    node.elect(EPOCH + 2, &[2, 1]);
+    assert_eq!(codes_in_epoch(&mut node, -1), [NOT_LEADER_OR_FOLLOWER; 2]);
+}
+
+#[test]
 fn leader_names_an_in_sync_follower_in_the_consumers_rack() {
     let mut node = Node::new(&[RACK_AWARE], &[], &[1, 2]);
     node.append(0, "a");

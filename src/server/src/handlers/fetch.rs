@@ -99,7 +99,8 @@ pub(crate) async fn handle(
 
     work.spend(request.partitions.len() + denied.len()).await;
     let broker = context.charging_broker(shard);
-    let (mut outcome, reservation) = broker.fetch_with_reservation(request, lags).await;
+    let implicit = Some(&context.session.implicit_fetch);
+    let (mut outcome, reservation) = broker.fetch_with_reservation(request, implicit, lags).await;
     if outcome.session_id != 0 {
         // Remember that every partition of the fetch session has been authorized at this ACL
         // version. Incremental fetches do not name the partitions again.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::Owner;
-use tailwater_broker::fetch::ReplicaSession;
+use tailwater_broker::fetch::{ImplicitSession, ReplicaSession};
 use tailwater_broker::share::{DetachedShareSessions, ShareSessions};
 use tailwater_fair_share::Priority;
 use tailwater_shards::{Instant, count, now};
@@ -55,6 +55,9 @@ pub(crate) struct Session {
     /// incremental fetch is accepted only while it matches. Setting this to `None` then makes the
     /// client start a new fetch session.
     pub(crate) fetch_authorization: Cell<Option<FetchAuthorization>>,
+    /// The cached state of the last fetch without a fetch session. Such a fetch lists all its
+    /// partitions, so each is authorized again.
+    pub(crate) implicit_fetch: ImplicitSession,
     /// The fetch session of a follower, if this connection comes from another node.
     pub(crate) replica_fetch: ReplicaSession,
     pub(crate) share_sessions: ShareSessions,
@@ -98,6 +101,7 @@ impl Session {
             client_id: RefCell::default(),
             explains: Cell::new(false),
             fetch_authorization: Cell::new(None),
+            implicit_fetch: ImplicitSession::default(),
             replica_fetch: ReplicaSession::default(),
             share_sessions: ShareSessions::default(),
             telemetry: TelemetrySession::default(),

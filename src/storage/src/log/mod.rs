@@ -405,6 +405,23 @@ impl Log {
         self.inner.segments.borrow().bytes()
     }
 
+    /// Estimates the bytes of the local batches with `offsets`, from the average record size in the
+    /// segment where they start. Reads nothing from the disk.
+    #[must_use]
+    pub fn estimate_bytes(&self, offsets: std::ops::Range<i64>) -> u64 {
+        let segments = self.inner.segments.borrow();
+        let floor = segments.floor(offsets.start);
+        let Some(segment) = floor.segment else {
+            return 0;
+        };
+
+        let segment_end = floor.next_base.unwrap_or_else(|| self.inner.offsets.end());
+        let segment_records = segment_end.abs_diff(segment.base);
+        let records = offsets.end.abs_diff(offsets.start);
+        let scaled_bytes = segment.len.saturating_mul(records);
+        scaled_bytes.div_ceil(segment_records.max(1))
+    }
+
     /// Returns the offset above which appended batches are contiguous.
     pub(crate) fn gaps_upto(&self) -> i64 {
         self.inner.offsets.gaps_upto()

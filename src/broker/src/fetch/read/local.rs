@@ -9,6 +9,9 @@
 //! recently appended batches. From the first partition that needs the disk, the remaining reads
 //! continue in a future.
 //!
+//! [`ReadMode::Probe`] reads only the partitions whose records are cached and fit in the request's
+//! limit. It *defers* the others: it returns their offsets and an estimate of their size.
+//!
 //! A fetch should not hold response memory while it waits for the disk. In
 //! [`ReadMode::Prefetched`], a read that would wait therefore gives up. The fetch then sends a
 //! *prefetch*, which only loads the data into the read cache, and reads again.
@@ -112,6 +115,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) starved: bool,
     /// If `starved`, the size of that batch, or 0 if it is unknown.
     pub(crate) oversized_batch_bytes: usize,
+    /// If the read was deferred, the estimated bytes that it would return, and otherwise 0.
+    pub(crate) deferred_bytes: u32,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) hit_fetch_limit: bool,
     /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read
@@ -138,6 +143,17 @@ impl ReadOutcome {
         }
     }
 
+    /// Creates the result of a read that was deferred, and would return about `bytes` bytes.
+    pub(super) fn deferred(offsets: PartitionOffsets, bytes: usize) -> Self {
+        Self {
+            deferred_bytes: u32::try_from(bytes.max(1)).unwrap_or(u32::MAX),
+            has_more: true,
+            starved: true,
+            hit_fetch_limit: true,
+            ..Self::empty(offsets)
+        }
+    }
+
     /// Returns whether the client must change its request: it got an error, a divergence or another
     /// replica.
     pub(crate) fn is_rejected(&self) -> bool {
@@ -152,7 +168,7 @@ impl ReadOutcome {
     }
 
     /// Creates a result without records.
-    fn empty(offsets: PartitionOffsets) -> Self {
+    pub(super) fn empty(offsets: PartitionOffsets) -> Self {
         Self {
             error: None,
             tail_snapshot: None,
@@ -172,6 +188,7 @@ impl ReadOutcome {
             has_more: false,
             starved: false,
             oversized_batch_bytes: 0,
+            deferred_bytes: 0,
             hit_fetch_limit: false,
             needs_prefetch: false,
             is_tiered: false,
@@ -258,6 +275,59 @@ impl ReadProgress {
         };
         self.push(&part, result);
         None
+    }
+
+    /// Completes a partition's read if its records are in memory and the fetch's limit does not cut
+    /// it short. Otherwise defers the read.
+    fn read_or_defer(&mut self, broker: &BrokerShard, part: &Readable) {
+        let partition = &part.partition;
+        let range = &part.range;
+        let bytes_max = self.bytes_max(part);
+
+        let result = if part.is_tiered() {
+            // The size of remote records is unknown, but this read starts their download.
+            match broker.remote_reader() {
+                Ok(reader) => partition.try_read_remote(reader, range, bytes_max, 0),
+                Err(error) => return self.outcomes.push(ReadOutcome::failed(error)),
+            }
+        } else {
+            let estimate = partition.estimate_bytes(range).min(part.bytes_max);
+            let mut cached = None;
+            if self.retained.has_room_for(estimate) {
+                cached = partition.try_read(range, bytes_max, 0);
+            }
+            if cached.is_none() {
+                let deferred = ReadOutcome::deferred(partition.offsets(), estimate);
+                return self.outcomes.push(deferred);
+            }
+            cached
+        };
+
+        match result {
+            // The download has yet to finish.
+            None => self.outcomes.push(ReadOutcome::empty(partition.offsets())),
+            // The partition has more than was expected, so it may need all of its own limit.
+            Some(Ok(records)) if records.has_more && bytes_max < part.bytes_max => {
+                let deferred = ReadOutcome::deferred(partition.offsets(), part.bytes_max);
+                self.outcomes.push(deferred);
+            }
+            Some(result) => {
+                self.push(part, result);
+                self.outcomes.last_mut().expect("just pushed").is_tiered = part.is_tiered();
+            }
+        }
+    }
+
+    /// Reads the partitions in [`ReadMode::Probe`].
+    #[inline(never)]
+    fn probe(mut self, broker: &BrokerShard, parts: Parts<Validated>) -> Parts<ReadOutcome> {
+        for part in parts {
+            match part {
+                Validated::Done(outcome) => self.outcomes.push(outcome),
+                Validated::Readable(part) => self.read_or_defer(broker, &part),
+            }
+        }
+        self.outcomes
     }
 
     /// Completes a partition's read from tiered storage with the records that have been downloaded
@@ -394,6 +464,9 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
 
     if request.mode == ReadMode::Prefetch {
         return Either::Right(prefetch(parts, request.bytes_max).boxed_local());
+    }
+    if request.mode == ReadMode::Probe {
+        return Either::Left(ready(progress.probe(broker, parts)));
     }
 
     let mut parts = parts.into_iter();

@@ -1,6 +1,5 @@
 //! Reads the partitions of a fetch once, each on the thread that owns it. The threads read in
-//! parallel, so each gets an equal part of the fetch's byte limit. Further reads make up for parts
-//! that were too small.
+//! parallel, so the fetch's byte limit must be divided between them beforehand.
 //!
 //! - A *shard* is one of those threads.
 //! - A *slot* is the fetch's state for one partition. It is *ready* if the partition must be read.
@@ -13,24 +12,30 @@
 //! - A *prefetch* loads data from segment files into the read cache.
 //!
 //! [`read_partitions`] runs on the shard that received the fetch, and `local` on each owning shard.
-//! `refill` then gives the bytes that some shards left unused to the shards that have more data.
-//! Finally, if the first partition with data is starved, it is read again alone, so that the fetch
-//! makes progress.
+//! A single owner gets the whole limit. With several, a pass has up to three steps:
 //!
-//! For example, a fetch of 1 MiB from four shards gives each 256 KiB. If only one shard has data,
-//! `refill` reads that shard again with the whole 1 MiB. If its first batch has 2 MiB, that
-//! partition is starved and is read once more, with a first batch that may exceed the limit.
+//! 1. Each owner is *probed* with a small part of the limit. It returns the partitions that have
+//!    only a few cached records, and *defers* the others. That is all for a consumer that keeps up.
+//! 2. `backlog` gives the rest of the limit to the first deferred partitions, each of which gets
+//!    all that it can return.
+//! 3. If the first partition with data is starved, it is read again alone, so that the fetch makes
+//!    progress.
+//!
+//! For example, a fetch of 4 MiB finds a backlog in 100 partitions with a limit of 1 MiB each. All
+//! are deferred, and the first three are then read. If the first batch of the first partition has
+//! 2 MiB, that partition is starved and is read once more, with a first batch that may exceed the
+//! limit.
 
+mod backlog;
 mod local;
 mod reader;
-mod refill;
 mod results;
 
 use super::FetchParams;
 use super::session::{FetchPartitions, Slot};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::response_memory::{FETCH_BYTES_MIN, SLACK_BYTES};
+use crate::response_memory::SLACK_BYTES;
 use crate::routing::{ByShard, items_of};
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
@@ -39,7 +44,7 @@ use reader::Reader;
 use std::cell::RefCell;
 use std::rc::Rc;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
-use tailwater_partition::FetchPosition;
+use tailwater_partition::{FetchPosition, PartitionOffsets};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
@@ -53,6 +58,8 @@ pub(crate) enum ReadMode {
     Reserved,
     /// Like [`Self::Reserved`], but gives up instead of waiting for a segment file.
     Prefetched,
+    /// Reads the partitions whose records are in memory and all fit, and defers the others.
+    Probe,
     /// Only loads the read cache, without reserved memory, and returns nothing.
     Prefetch,
     /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not
@@ -77,8 +84,8 @@ pub(super) enum ReadRetryReason {
     NeedsReservation,
     /// The first batch, of this many bytes, exceeds [`PassLimits::first_batch_bytes_max`].
     OversizedBatch(usize),
-    /// [`ReadMode::Prefetched`] found data missing from the read cache.
-    NeedsPrefetch,
+    /// [`ReadMode::Prefetched`] found data missing from the read cache, while reading these slots.
+    NeedsPrefetch(Vec<usize>),
 }
 
 /// The reads of one pass, each with its slot index, grouped by owning shard.
@@ -119,7 +126,6 @@ pub(super) async fn read_partitions(
 
     // Builds one shard's request. `first_batch_may_exceed` lets its first batch exceed `bytes_max`.
     let watch_set = partitions.borrow().id;
-    let has_reservation = mode != ReadMode::SmallCached;
     let request = |parts, bytes_max, first_batch_may_exceed, slack_max| ReadRequest {
         isolation: params.isolation,
         bytes_max,
@@ -136,13 +142,23 @@ pub(super) async fn read_partitions(
     };
 
     // Read from all owning shards in parallel. Split the byte limit between them, so that together
-    // they do not exceed it.
+    // they do not exceed it. A probe leaves half of the limit to the partitions that it defers.
     let owner_count = by_shard.len().max(1);
-    let slack_max = SLACK_BYTES / owner_count;
-    let request_of = |parts| {
-        // Only a shard that supplies the whole response may exceed the limit.
-        let first_batch_may_exceed = has_reservation && owner_count == 1 && snapshot_bytes == 0;
+    let has_reservation = mode != ReadMode::SmallCached;
+    let is_deferred = |(_, outcome): &(usize, ReadOutcome)| outcome.deferred_bytes > 0;
+    let is_probe = has_reservation && (owner_count > 1 || found.iter().any(is_deferred));
+    let request_of = |_, parts| {
         let shard_bytes_max = (bytes_max - snapshot_bytes) / owner_count;
+        let slack_max = SLACK_BYTES / owner_count;
+        if is_probe {
+            return ReadRequest {
+                mode: ReadMode::Probe,
+                ..request(parts, shard_bytes_max / 2, false, slack_max)
+            };
+        }
+
+        // Only a shard that supplies the whole response may exceed the limit.
+        let first_batch_may_exceed = has_reservation && snapshot_bytes == 0;
         request(parts, shard_bytes_max, first_batch_may_exceed, slack_max)
     };
     read_all(broker, params, by_shard, request_of, &mut found).await;
@@ -151,25 +167,13 @@ pub(super) async fn read_partitions(
     if params.replica.is_some() {
         clear_acknowledgements(partitions, &results);
     }
-
-    // Give the unused bytes to the shards whose part of the limit was too small.
-    let hit_limit = |outcome: &ReadOutcome| outcome.hit_fetch_limit;
-    let is_limited = owner_count > 1 && has_reservation && results.values().any(hit_limit);
-    if is_limited && !results.needs_prefetch() {
-        let request = |parts, bytes_max| request(parts, bytes_max, false, slack_max);
-        Box::pin(refill::refill(
-            broker,
-            partitions,
-            params,
-            &ready,
-            bytes_max,
-            request,
-            &mut results,
-        ))
-        .await;
-    }
     if results.needs_prefetch() {
-        return Err(ReadRetryReason::NeedsPrefetch);
+        return Err(ReadRetryReason::NeedsPrefetch(ready.to_vec()));
+    }
+
+    if is_probe && results.iter().any(is_deferred) {
+        let read = backlog::read_deferred(broker, partitions, params, limits, &ready, &mut results);
+        Box::pin(read).await?;
     }
 
     let found_bytes = results.bytes();
@@ -191,13 +195,13 @@ pub(super) async fn read_partitions(
                 let owner = broker.owner(part.tp);
                 let bytes_left = bytes_max.saturating_sub(found_bytes);
                 // The first batch may exceed the bytes that are left.
-                let request = request(Parts::from_iter([part]), bytes_left, true, slack_max);
+                let request = request(Parts::from_iter([part]), bytes_left, true, SLACK_BYTES);
                 read_one(broker, params, owner, request).await
             }
         };
 
         if outcome.needs_prefetch {
-            return Err(ReadRetryReason::NeedsPrefetch);
+            return Err(ReadRetryReason::NeedsPrefetch(vec![slot_index]));
         }
         if outcome.oversized_batch_bytes > 0 {
             return Err(ReadRetryReason::OversizedBatch(
@@ -216,35 +220,29 @@ pub(super) async fn read_partitions(
     Ok(results)
 }
 
-/// Asks the owning shards to load what a read of `bytes_max` bytes needs from segment files into
-/// their read caches, and waits until they have.
+/// Asks the owning shards to load what a read of `slots` needs from segment files into their read
+/// caches, and waits until they have. Each shard loads at most `bytes_max` bytes.
 pub(super) async fn prefetch_partitions(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
+    slots: &[usize],
     bytes_max: usize,
 ) {
-    let ready = partitions.borrow_mut().take_ready();
-    let ignored = &mut Parts::new();
-    let watch = false;
-    let snapshot_bytes_max = 0;
-    let by_shard = group_by_shard(
-        broker,
-        partitions,
-        params,
-        &ready,
-        watch,
-        snapshot_bytes_max,
-        ignored,
-    );
+    let image = broker.image();
+    let mut by_shard = ReadsByShard::new();
+    for &slot_index in slots {
+        if let Ok(part) = read_part_for_slot(broker, params, &image, partitions, slot_index, false)
+        {
+            items_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part));
+        }
+    }
+    drop(image);
 
     let watch_set = partitions.borrow().id;
-    let owner_count = by_shard.len().max(1);
-    let request_of = |parts| ReadRequest {
+    let request_of = |_, parts| ReadRequest {
         isolation: params.isolation,
-        // Load at least `FETCH_BYTES_MIN` per shard. A shard's equal part may be too small, in
-        // which case its read is repeated with a higher limit.
-        bytes_max: (bytes_max / owner_count).max(bytes_max.min(FETCH_BYTES_MIN)),
+        bytes_max,
         first_batch_bytes_max: 0,
         mode: ReadMode::Prefetch,
         slack_max: 0,
@@ -253,7 +251,7 @@ pub(super) async fn prefetch_partitions(
         parts,
     };
 
-    read_all(broker, params, by_shard, request_of, ignored).await;
+    read_all(broker, params, by_shard, request_of, &mut Parts::new()).await;
 }
 
 /// Clears the pending acknowledgement of each slot that was read. A follower's fetch offset
@@ -268,8 +266,9 @@ fn clear_acknowledgements(partitions: &RefCell<FetchPartitions>, results: &ReadR
     }
 }
 
-/// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve
-/// within a total of `snapshot_bytes_max`, are added to `found` instead.
+/// Groups the reads by owning shard. Reads that fail immediately, that would repeat the previous
+/// result, or that tail snapshots serve within a total of `snapshot_bytes_max`, are added to
+/// `found` instead.
 fn group_by_shard(
     broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,
@@ -290,7 +289,7 @@ fn group_by_shard(
             }
         };
 
-        match read_tail_snapshot(partitions, slot_index, &part, params, snapshot_bytes_max) {
+        match read_without_owner(partitions, slot_index, &part, params, snapshot_bytes_max) {
             Some(outcome) => {
                 snapshot_bytes_max -= outcome.bytes;
                 found.push((slot_index, outcome));
@@ -301,8 +300,9 @@ fn group_by_shard(
     by_shard
 }
 
-/// Serves a read from the partition's tail snapshot, if possible.
-fn read_tail_snapshot(
+/// Serves a read from the slot's previous result or from the partition's tail snapshot, if
+/// possible.
+fn read_without_owner(
     partitions: &RefCell<FetchPartitions>,
     slot_index: usize,
     part: &ReadPart,
@@ -314,11 +314,30 @@ fn read_tail_snapshot(
     }
 
     let partitions = partitions.borrow();
-    let snapshot = partitions.slot(slot_index)?.tail_snapshot.as_ref()?;
+    let slot = partitions.slot(slot_index)?;
+    if slot.is_unchanged {
+        return Some(previous_outcome(slot));
+    }
+
+    let snapshot = slot.tail_snapshot.as_ref()?;
     let bytes_max = bytes_max.min(part.bytes_max);
     snapshot
         .read(part.position, params.isolation, bytes_max)
         .map(ReadOutcome::from)
+}
+
+/// Returns the result that the previous response had for an [unchanged](Slot::is_unchanged) slot.
+fn previous_outcome(slot: &Slot) -> ReadOutcome {
+    let offsets = PartitionOffsets {
+        log_start: slot.sent_log_start,
+        last_stable_offset: slot.sent_last_stable_offset,
+        high_watermark: slot.sent_high_watermark,
+        acknowledged_end: slot.sent_high_watermark,
+    };
+    match slot.deferred_bytes {
+        0 => ReadOutcome::empty(offsets),
+        bytes => ReadOutcome::deferred(offsets, bytes as usize),
+    }
 }
 
 /// Returns the slot index of the first partition with data, if that partition is starved: not even
@@ -336,7 +355,7 @@ async fn read_all(
     broker: &Rc<BrokerShard>,
     params: &FetchParams,
     mut by_shard: ReadsByShard,
-    request: impl Fn(Parts<ReadPart>) -> ReadRequest,
+    request: impl Fn(ShardId, Parts<ReadPart>) -> ReadRequest,
     found: &mut Parts<(usize, ReadOutcome)>,
 ) {
     // Send to the other shards first and collect their results last, so that they work in parallel
@@ -351,7 +370,7 @@ async fn read_all(
         let (slot_indexes, parts): (Parts<usize>, Parts<ReadPart>) = reads.into_iter().unzip();
         pending.push((
             slot_indexes,
-            start_read(broker, owner, request(parts)).await,
+            start_read(broker, owner, request(owner, parts)).await,
         ));
     }
 

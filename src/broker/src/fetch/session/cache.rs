@@ -6,6 +6,10 @@
 //! that is over two minutes old. Otherwise the fetch proceeds without a session. Where ACLs are not
 //! enforced, sessions have no users, and these are the rules of Kafka's `FetchSession.java`.
 //!
+//! An [implicit session](super::implicit) counts like any other. Its client does not notice an
+//! eviction, so it gives way at any age to its own user's other sessions, unless those are implicit
+//! and no larger.
+//!
 //! A session that grows too large is closed, and its client starts over. A session lives on shard
 //! `id % shards`.
 
@@ -26,6 +30,15 @@ pub(crate) const FINAL_EPOCH: i32 = -1;
 /// The fetch session epoch of a request that asks for a new session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
 
+/// How the requests of a session refer to it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionKind {
+    /// The client asked for the session, and sends its ID.
+    Explicit { uses_topic_ids: bool },
+    /// The session belongs to a connection whose client sends only full fetches.
+    Implicit,
+}
+
 /// A fetch session.
 pub(crate) struct Session {
     pub(super) id: i32,
@@ -33,7 +46,7 @@ pub(crate) struct Session {
     epoch: Cell<i32>,
     /// The principal that created the session, if ACLs are enforced.
     owner: Option<Arc<str>>,
-    uses_topic_ids: bool,
+    kind: SessionKind,
     created: Instant,
     last_used: Cell<Instant>,
     /// Whether a fetch of this session is in progress.
@@ -41,6 +54,26 @@ pub(crate) struct Session {
     /// Whether a fetch of this session was cancelled before it completed.
     cancelled: Cell<bool>,
     pub(super) partitions: RefCell<FetchPartitions>,
+}
+
+impl Session {
+    fn is_explicit(&self) -> bool {
+        self.kind != SessionKind::Implicit
+    }
+
+    /// Starts a fetch of the session. Returns `None` if another is in progress or was cancelled.
+    pub(super) fn acquire(self: &Rc<Self>, now: Instant) -> Option<SessionGuard> {
+        if self.busy.get() || self.cancelled.get() {
+            return None;
+        }
+
+        self.last_used.set(now);
+        self.busy.set(true);
+        Some(SessionGuard {
+            session: Rc::clone(self),
+            finished: Cell::new(false),
+        })
+    }
 }
 
 /// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be
@@ -118,9 +151,30 @@ impl SessionCache {
         ShardId(u16::try_from(index).expect("a remainder of a u16 fits"))
     }
 
-    /// Removes a session that was closed or is being replaced.
+    /// Returns the session that a client may refer to as `id`.
+    fn explicit(&self, id: i32) -> Option<&Rc<Session>> {
+        let session = self.sessions.get(&id)?;
+        session.is_explicit().then_some(session)
+    }
+
+    /// Removes an explicit session that was closed or is being replaced.
     pub(super) fn remove(&mut self, id: i32) -> Option<Rc<Session>> {
+        self.explicit(id)?;
         self.sessions.remove(&id)
+    }
+
+    /// Removes an implicit session, unless it has been evicted.
+    pub(super) fn remove_implicit(&mut self, session: &Rc<Session>) {
+        let cached = self.sessions.get(&session.id);
+        if cached.is_some_and(|cached| Rc::ptr_eq(cached, session)) {
+            self.sessions.remove(&session.id);
+        }
+    }
+
+    /// Returns the number of sessions.
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
+        self.sessions.len()
     }
 
     /// Acquires the session for an incremental fetch and advances its epoch.
@@ -131,30 +185,27 @@ impl SessionCache {
         uses_topic_ids: bool,
         now: Instant,
     ) -> Result<SessionGuard, BrokerError> {
-        let Some(session) = self.sessions.get(&id) else {
+        let Some(session) = self.explicit(id) else {
             return Err(BrokerError::FetchSessionIdNotFound { id });
         };
 
         let expected = session.epoch.get();
-        // If an earlier fetch is still waiting, the client has abandoned that connection and must
-        // create a new session.
-        if expected != epoch || session.busy.get() || session.cancelled.get() {
-            return Err(BrokerError::InvalidFetchSessionEpoch {
-                got: epoch,
-                expected,
-            });
+        let invalid_epoch = BrokerError::InvalidFetchSessionEpoch {
+            got: epoch,
+            expected,
+        };
+        if expected != epoch {
+            return Err(invalid_epoch);
         }
-        if session.uses_topic_ids != uses_topic_ids {
+        if session.kind != (SessionKind::Explicit { uses_topic_ids }) {
             return Err(BrokerError::FetchSessionTopicId);
         }
 
+        // If an earlier fetch is still waiting, the client has abandoned that connection and must
+        // create a new session.
+        let guard = session.acquire(now).ok_or(invalid_epoch)?;
         session.epoch.set(next_epoch(expected));
-        session.last_used.set(now);
-        session.busy.set(true);
-        Ok(SessionGuard {
-            session: session.clone(),
-            finished: Cell::new(false),
-        })
+        Ok(guard)
     }
 
     /// Creates a session for `partitions`, evicting other sessions if allowed. Returns `partitions`
@@ -163,11 +214,11 @@ impl SessionCache {
         &mut self,
         partitions: FetchPartitions,
         owner: Option<&Arc<str>>,
-        uses_topic_ids: bool,
+        kind: SessionKind,
         now: Instant,
         mut random: impl FnMut() -> u64,
     ) -> Result<Rc<Session>, Box<FetchPartitions>> {
-        if !self.make_room(partitions.size(), owner, now) {
+        if !self.make_room(partitions.size(), owner, kind, now) {
             return Err(Box::new(partitions));
         }
 
@@ -183,7 +234,7 @@ impl SessionCache {
             id,
             epoch: Cell::new(next_epoch(INITIAL_EPOCH)),
             owner: owner.cloned(),
-            uses_topic_ids,
+            kind,
             created: now,
             last_used: Cell::new(now),
             busy: Cell::new(false),
@@ -206,12 +257,18 @@ impl SessionCache {
 
     /// Evicts sessions until a new one with `partitions` partitions fits. Returns false if that is
     /// not possible.
-    fn make_room(&mut self, partitions: usize, owner: Option<&Arc<str>>, now: Instant) -> bool {
+    fn make_room(
+        &mut self,
+        partitions: usize,
+        owner: Option<&Arc<str>>,
+        kind: SessionKind,
+        now: Instant,
+    ) -> bool {
         if partitions > self.partitions_max {
             return false;
         }
         while self.sessions.len() >= self.sessions_max || !self.has_capacity_for(partitions) {
-            if !self.evict(partitions, owner, now) {
+            if !self.evict(partitions, owner, kind, now) {
                 return false;
             }
         }
@@ -220,11 +277,22 @@ impl SessionCache {
 
     /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if
     /// none is evictable.
-    fn evict(&mut self, partitions: usize, owner: Option<&Arc<str>>, now: Instant) -> bool {
+    fn evict(
+        &mut self,
+        partitions: usize,
+        owner: Option<&Arc<str>>,
+        kind: SessionKind,
+        now: Instant,
+    ) -> bool {
         let victim = self
             .longest_idle(now)
             .or_else(|| self.of_largest_owner(partitions, owner?))
-            .or_else(|| self.smallest_old(partitions, owner, now));
+            .or_else(|| match kind {
+                SessionKind::Implicit => self.smallest_implicit(partitions, owner),
+                SessionKind::Explicit { .. } => self
+                    .smallest_implicit(usize::MAX, owner)
+                    .or_else(|| self.smallest_old(partitions, owner, now)),
+            });
         victim.is_some_and(|id| self.sessions.remove(&id).is_some())
     }
 
@@ -241,7 +309,8 @@ impl SessionCache {
 
     /// Returns the ID of the least recently used session of the owner that holds the most, if that
     /// owner holds more than `owner` would with a new session of `partitions` partitions. Holdings
-    /// are counted in slots if those are exhausted, and otherwise in partitions.
+    /// are counted in slots if those are exhausted, and otherwise in partitions. Implicit sessions
+    /// are chosen first.
     fn of_largest_owner(&self, partitions: usize, owner: &Arc<str>) -> Option<i32> {
         let lacks_slots = self.sessions.len() >= self.sessions_max;
         let units = |partitions: usize| if lacks_slots { 1 } else { partitions };
@@ -261,8 +330,20 @@ impl SessionCache {
             .sessions
             .values()
             .filter(|session| session.owner.as_ref() == Some(largest))
-            .min_by_key(|session| session.last_used.get())?;
+            .min_by_key(|session| (session.is_explicit(), session.last_used.get()))?;
         Some(session.id)
+    }
+
+    /// Returns the ID of the smallest implicit session of `owner`, if it has fewer than
+    /// `partitions` partitions.
+    fn smallest_implicit(&self, partitions: usize, owner: Option<&Arc<str>>) -> Option<i32> {
+        let size = |session: &Session| session.partitions.borrow().size();
+        let session = self
+            .sessions
+            .values()
+            .filter(|session| !session.is_explicit() && session.owner.as_ref() == owner)
+            .min_by_key(|session| size(session))?;
+        (size(session) < partitions).then_some(session.id)
     }
 
     /// Returns the ID of the smallest session of `owner` that is older than [`EVICTION_AGE`], if it

@@ -3,20 +3,22 @@
 //!
 //! [`FetchScope::open`] resolves the partitions of a fetch: either the partitions in the request (a
 //! full fetch), or the partitions of its session (an incremental fetch). [`FetchScope::close`] then
-//! keeps or creates the session.
+//! keeps or creates the session. Full fetches of a client that asks for no session share an
+//! [`implicit`] one.
 //!
 //! A *watch* asks the shard that owns a partition to signal the fetch when the partition changes. A
 //! session's watches stay registered between its requests, under one *watch set* ID, so this module
 //! also removes them when a partition is forgotten or the session ends.
 
 mod cache;
+mod implicit;
 mod partitions;
 
-use super::FetchRequest;
+use super::{FetchRequest, FetchedPartition};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use cache::SessionGuard;
+use cache::{SessionGuard, SessionKind};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -26,6 +28,7 @@ use tailwater_storage::TopicPartition;
 
 pub(crate) use cache::SessionCache;
 pub(super) use cache::{FINAL_EPOCH, INITIAL_EPOCH, next_epoch};
+pub use implicit::ImplicitSession;
 pub(super) use partitions::{FetchPartitions, Slot, SlotIndexes};
 
 /// The partitions that one fetch covers.
@@ -41,18 +44,37 @@ pub(super) enum FetchScope {
     },
     /// The partitions of a session, updated with the request's changes.
     Incremental(SessionGuard),
+    /// The partitions of the request, in the slots of the connection's implicit session.
+    Implicit {
+        session: SessionGuard,
+        /// Each partition's position in the request, in slot order.
+        positions: Vec<usize>,
+    },
 }
 
 impl FetchScope {
-    /// Resolves the scope of `request`, taking its partitions.
+    /// Resolves the scope of `request`, taking its partitions. `implicit` is present if the request
+    /// may use an implicit session.
     ///
     /// # Errors
     /// Fails if the session is unknown, in use, at another epoch, or has outgrown the session
     /// cache's memory.
     pub(super) async fn open(
         broker: &Rc<BrokerShard>,
+        implicit: Option<&ImplicitSession>,
         request: &mut FetchRequest,
     ) -> Result<Self, BrokerError> {
+        if let Some(implicit) = implicit
+            && let Some((session, replaced)) = implicit.resume(broker, &mut request.partitions)
+        {
+            if !replaced.unwatched.is_empty() {
+                let set = session.partitions.borrow().id;
+                Box::pin(unwatch(Rc::clone(broker), set, replaced.unwatched)).await;
+            }
+            let positions = replaced.positions;
+            return Ok(Self::Implicit { session, positions });
+        }
+
         let id = request.session_id;
         let epoch = request.session_epoch;
         let sessions = &broker.fetches.sessions;
@@ -93,7 +115,7 @@ impl FetchScope {
     pub(super) fn partitions(&self) -> &RefCell<FetchPartitions> {
         match self {
             Self::Full { partitions, .. } => partitions,
-            Self::Incremental(session) => &session.partitions,
+            Self::Incremental(session) | Self::Implicit { session, .. } => &session.partitions,
         }
     }
 
@@ -102,17 +124,20 @@ impl FetchScope {
     pub(super) fn is_in_session(&self) -> bool {
         match self {
             Self::Full { wants_session, .. } => *wants_session,
-            Self::Incremental(_) => true,
+            Self::Incremental(_) | Self::Implicit { .. } => true,
         }
     }
 
-    /// Finishes the fetch. Returns the ID of the session that continues, or 0. A new session
-    /// belongs to `owner`.
+    /// Finishes the fetch. Returns the ID of the explicit session that continues, or 0. A new
+    /// session belongs to `owner`. `response` is in slot order, and is put in request order if that
+    /// differs.
     pub(super) fn close(
         self,
         broker: &Rc<BrokerShard>,
+        implicit: Option<&ImplicitSession>,
         owner: Option<&Arc<str>>,
         uses_topic_ids: bool,
+        response: &mut [FetchedPartition],
     ) -> i32 {
         match self {
             Self::Incremental(session) => {
@@ -127,7 +152,7 @@ impl FetchScope {
                 let created = sessions.create(
                     partitions.into_inner(),
                     owner,
-                    uses_topic_ids,
+                    SessionKind::Explicit { uses_topic_ids },
                     now(),
                     random_u64,
                 );
@@ -140,7 +165,35 @@ impl FetchScope {
                     }
                 }
             }
-            Self::Full { .. } => 0,
+            Self::Full { partitions, .. } => {
+                if let Some(implicit) = implicit {
+                    implicit.create(broker, partitions.into_inner(), owner);
+                }
+                0
+            }
+            Self::Implicit { session, positions } => {
+                session.finish();
+                move_to_positions(response, positions);
+                0
+            }
+        }
+    }
+}
+
+/// Moves each partition of `response` to the position that `positions` has at the same index.
+fn move_to_positions(response: &mut [FetchedPartition], mut positions: Vec<usize>) {
+    assert_eq!(
+        response.len(),
+        positions.len(),
+        "a full response has every partition"
+    );
+
+    // Each swap puts one partition in its final position.
+    for index in 0..response.len() {
+        while positions[index] != index {
+            let position = positions[index];
+            response.swap(index, position);
+            positions.swap(index, position);
         }
     }
 }

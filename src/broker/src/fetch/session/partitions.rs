@@ -34,6 +34,13 @@ pub(crate) struct Slot {
     pub(crate) sent_high_watermark: i64,
     /// The log start offset in the last response, or -1 if there was none.
     pub(crate) sent_log_start: i64,
+    /// The last stable offset in the last response, or -1 if there was none.
+    pub(crate) sent_last_stable_offset: i64,
+    /// The estimated bytes that the last response had no room for, if the read was deferred.
+    pub(crate) deferred_bytes: u32,
+    /// Whether a probe would have the same result as in the last response: no records, because the
+    /// partition was idle or deferred. A signal, a new watch or another request clears this.
+    pub(crate) is_unchanged: bool,
     /// The offset after the last records that were returned in the leader epoch of `request`. A
     /// *pipelined* fetch continues there: a follower sends it before syncing the previous response,
     /// so its fetch offset is behind. An ordinary follower fetch that lists the partition clears
@@ -59,6 +66,13 @@ pub(crate) struct Slot {
     ready: bool,
 }
 
+impl Slot {
+    /// Returns whether the partition had nothing to return, and has not been made ready since.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.ready
+    }
+}
+
 /// The partitions of a fetch and their readiness.
 pub(crate) struct FetchPartitions {
     /// The watch set ID, which identifies this fetch's watches on the owning shards.
@@ -81,12 +95,23 @@ pub(crate) struct FetchPartitions {
     excess_size: usize,
 }
 
+/// The result of [`FetchPartitions::replace`].
+pub(super) struct Replaced {
+    /// Each partition's position in the request, in slot order. Repetitions are not counted.
+    pub(super) positions: Vec<usize>,
+    /// The removed partitions that have a watch, which the caller must unregister.
+    pub(super) unwatched: Vec<TopicPartition>,
+}
+
 /// An ordered list of slot indexes.
 pub(crate) type SlotIndexes = SmallVec<[usize; 4]>;
 
 /// The estimated memory per session partition: its request, its index entry and its subscription to
 /// new records.
 pub(super) const PARTITION_BYTES: u64 = 256;
+
+/// A full fetch may omit 1/`OMITTED_DIVISOR` of the partitions, and still reuse the other slots.
+const OMITTED_DIVISOR: usize = 8;
 
 /// Up to this many slots, partitions are looked up by linear search.
 const LINEAR_SEARCH_MAX: usize = 8;
@@ -227,6 +252,9 @@ impl FetchPartitions {
             request,
             sent_high_watermark: -1,
             sent_log_start: -1,
+            sent_last_stable_offset: -1,
+            deferred_bytes: 0,
+            is_unchanged: false,
             sent_end: None,
             watched: None,
             watched_epoch: None,
@@ -253,6 +281,83 @@ impl FetchPartitions {
         slot_index
     }
 
+    /// Replaces the partitions with those of another full fetch, and makes them all ready in its
+    /// order. A slot whose request is the same stays [unchanged](Slot::is_unchanged). Takes the
+    /// contents of `requested`.
+    ///
+    /// Returns `None` and changes nothing if the request omits more than an eighth of the
+    /// partitions, because removing their watches could cost more than the others save.
+    pub(super) fn replace(&mut self, requested: &mut Parts<FetchPartition>) -> Option<Replaced> {
+        let slot_indexes = self.indexes_of(requested);
+
+        // Find the partitions that are no longer requested, and forget them.
+        let mut is_requested = self.false_for_each_slot();
+        for slot_index in slot_indexes.iter().flatten() {
+            is_requested[*slot_index] = true;
+        }
+        let omitted: Vec<_> = self
+            .slots()
+            .filter(|(slot_index, _)| !is_requested[*slot_index])
+            .map(|(_, slot)| (slot.request.topic.clone(), slot.request.partition))
+            .collect();
+        if omitted.len() > self.len() / OMITTED_DIVISOR {
+            return None;
+        }
+        let mut unwatched = Vec::new();
+        for (topic, partition) in &omitted {
+            unwatched.extend(self.forget(topic, *partition));
+        }
+
+        // Queue the slots again, in the order of the request.
+        self.ready.clear();
+        for slot in self.slots.iter_mut().flatten() {
+            slot.ready = false;
+        }
+        for (request, slot_index) in std::mem::take(requested).into_iter().zip(slot_indexes) {
+            let Some(slot_index) = slot_index else {
+                self.put(request);
+                continue;
+            };
+            let slot = self.slots[slot_index].as_mut();
+            let slot = slot.expect("indexed slot is occupied");
+            slot.is_unchanged &= slot.request == request;
+            slot.request = request;
+            if !std::mem::replace(&mut slot.ready, true) {
+                self.ready.push(slot_index);
+            }
+        }
+
+        // List the position of each slot in that order.
+        let mut positions = vec![None; self.slots.len()];
+        for (position, slot_index) in self.ready.iter().enumerate() {
+            positions[*slot_index] = Some(position);
+        }
+        Some(Replaced {
+            positions: positions.into_iter().flatten().collect(),
+            unwatched,
+        })
+    }
+
+    /// Returns the slot index of each requested partition that has a slot.
+    fn indexes_of(&self, requested: &[FetchPartition]) -> Vec<Option<usize>> {
+        let mut slot_indexes = Vec::with_capacity(requested.len());
+        let mut next = 0;
+        for request in requested {
+            // Clients keep or rotate their order, so try the next slot before searching.
+            let is_next = self.slot(next).is_some_and(|slot| {
+                slot.request.partition == request.partition && slot.request.topic == request.topic
+            });
+            let slot_index = if is_next {
+                Some(next)
+            } else {
+                self.index_of(&request.topic, request.partition)
+            };
+            next = slot_index.map_or(next, |found| found + 1);
+            slot_indexes.push(slot_index);
+        }
+        slot_indexes
+    }
+
     /// Removes a partition. Returns it if it has a watch, which the caller must unregister.
     pub(crate) fn forget(&mut self, topic: &TopicKey, partition: i32) -> Option<TopicPartition> {
         let slot_index = self.index_of(topic, partition)?;
@@ -268,6 +373,7 @@ impl FetchPartitions {
         let Some(slot) = self.slots.get_mut(slot_index).and_then(Option::as_mut) else {
             return;
         };
+        slot.is_unchanged = false;
         if !slot.ready {
             slot.ready = true;
             self.ready.push(slot_index);
@@ -347,6 +453,7 @@ impl FetchPartitions {
         }
 
         slot.watched = Some(tp);
+        slot.is_unchanged = false;
         slot.tail_snapshot = None;
         slot.watched_epoch = Some(epoch);
         Some(self.set().marker(slot_index))

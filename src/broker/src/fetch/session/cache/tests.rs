@@ -47,7 +47,9 @@ fn create_as(
     let created = cache.create(
         fetch_partitions(partitions),
         owner.map(Arc::from).as_ref(),
-        false,
+        SessionKind::Explicit {
+            uses_topic_ids: false,
+        },
         at(seconds),
         counter(seconds * 1000),
     );
@@ -212,4 +214,52 @@ fn session_partitions_are_limited_by_memory() {
         None,
         "the session alone exceeds the limit"
     );
+}
+
+fn create_implicit(cache: &mut SessionCache, owner: &str, partitions: i32) -> Option<i32> {
+    let created = cache.create(
+        fetch_partitions(partitions),
+        Some(&Arc::from(owner)),
+        SessionKind::Implicit,
+        at(0),
+        counter(500),
+    );
+    cache.check_invariants();
+    created.ok().map(|session| session.id)
+}
+
+#[test]
+fn implicit_session_cannot_be_used_or_closed_by_its_id() {
+    let mut cache = cache(10);
+    let id = create_implicit(&mut cache, "a", 2).unwrap();
+    assert_eq!(
+        use_once(&mut cache, id, 1, 0),
+        Err(BrokerError::FetchSessionIdNotFound { id })
+    );
+    assert!(cache.remove(id).is_none());
+    assert_eq!(cache.len(), 1);
+}
+
+#[test]
+fn implicit_session_gives_way_to_explicit_and_larger_ones_of_its_owner() {
+    // The shard has one slot.
+    let mut cache = cache(2);
+    create_implicit(&mut cache, "a", 5).unwrap();
+    assert_eq!(create_implicit(&mut cache, "a", 5), None);
+    assert_eq!(create_as(&mut cache, Some("b"), 9, 0), None);
+    assert!(create_implicit(&mut cache, "a", 6).is_some());
+    assert!(create_as(&mut cache, Some("a"), 1, 0).is_some());
+    assert_eq!(create_implicit(&mut cache, "a", 100), None);
+}
+
+#[test]
+fn implicit_sessions_are_charged_to_their_owner() {
+    let mut cache = cache(100);
+    cache.set_limit(30 * PARTITION_BYTES);
+    for _ in 0..3 {
+        create_implicit(&mut cache, "a", 10).unwrap();
+    }
+    assert_eq!(create_implicit(&mut cache, "a", 10), None);
+    assert!(create_implicit(&mut cache, "b", 10).is_some());
+    assert_eq!(cache.len(), 3);
 }
