@@ -323,6 +323,14 @@ fn topic_stops_widening_when_its_connection_is_the_bottleneck() {
 }
 
 #[test]
+fn topic_stays_on_a_shard_that_mostly_connections_saturate() {
+    let mut model = Model::standalone(8);
+    model.create(32, 0.3);
+    model.nodes[0].connection_loads[0] = 0.7;
+    assert_eq!(model.run(MINUTE), 0);
+}
+
+#[test]
 fn topic_widens_away_from_busy_shards_and_not_at_all_without_idler_shards() {
     let mut model = Model::standalone(4);
     let id = model.create(8, 1.2);
