@@ -21,6 +21,7 @@
 //! | external entry | The short WAL entry that commits an append which bypassed the WAL. |
 //! | checkpoint | A shard's durable record of its logs, from which recovery replays the WAL. |
 //! | loss mark | A durable flag that says that a data directory may lack acknowledged records. |
+//! | move | Handing a partition from one shard, the *source*, to another, the *target*. |
 //! | link | A connection that mirrors topics from another Kafka cluster, the *source*. |
 //! | promotion | Ending the mirroring of a topic and making it writable. |
 
@@ -453,6 +454,24 @@ BypassReleaseNotCheckpointed,
     ShareLockIgnored,
     /// Injected bug (share groups): a dead letter counts as written without being appended.
     DeadLetterNotWritten,
+    /// Injected bug (moves): the target appends to a log before its checkpoint lists the log.
+    MoveNotCheckpointed,
+    /// Injected bug (moves): recovery takes the checkpoint entry that it reads last, even if another
+    /// shard's entry has a higher timeline.
+    CheckpointRankIgnored,
+    /// Injected bug (moves): the source leaves a log out of its checkpoints as soon as it has
+    /// released the log.
+    ReleasedLogNotCheckpointed,
+    /// Injected bug (moves): the source stores no tombstone for a log that has left.
+    MoveLeavesNoTombstone,
+    /// Injected bug (moves): a partition arrives without its producer state.
+    ProducersNotMoved,
+    /// Injected bug (moves): produces do not wait for a partition that is moving.
+    ProducesNotPaused,
+    /// Injected bug (moves): a waiting fetch does not watch its partition again after a move.
+    WatchNotRenewedAfterMove,
+    /// Injected bug (moves): a leader moves although an ISR proposal is pending.
+    MovedWithIsrProposal,
 }
 
 impl Mutant {

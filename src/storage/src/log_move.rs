@@ -22,9 +22,12 @@
 //!
 //! - The source's checkpoints list a released log until the target's checkpoint is durable.
 //! - Until then, the target changes neither the log nor its files.
+//!
+//! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::time::Duration;
 
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{sleep, timeout};
 
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
@@ -132,8 +135,10 @@ impl Storage {
         // This shard may free the WAL files with the log's records before the target has taken its
         // checkpoint. Its own checkpoints must therefore still have the log's final state.
         let entry = log.checkpoint_entry();
-        let mut released = shared.checkpoints.released.borrow_mut();
-        released.insert(tp, entry.clone());
+        if !mutant::is_injected(Mutant::ReleasedLogNotCheckpointed) {
+            let mut released = shared.checkpoints.released.borrow_mut();
+            released.insert(tp, entry.clone());
+        }
 
         shared.logs.borrow_mut().remove(&tp);
         log.set_dropped();
@@ -172,7 +177,9 @@ impl Storage {
             return Ok(());
         }
 
-        Box::pin(checkpoint_with_retry(shared)).await?;
+        if !mutant::is_injected(Mutant::MoveNotCheckpointed) {
+            Box::pin(checkpoint_with_retry(shared)).await?;
+        }
         for log in logs {
             log.end_adoption(shared);
         }
@@ -187,7 +194,7 @@ impl Storage {
     pub async fn forget_released_logs(&self) -> Result<(), StorageError> {
         let shared = self.shared();
         let released = shared.checkpoints.released.take();
-        if released.is_empty() {
+        if released.is_empty() || mutant::is_injected(Mutant::MoveLeavesNoTombstone) {
             return Ok(());
         }
 

@@ -18,6 +18,7 @@ struct Sums {
     faults: u64,
     leader_changes: u64,
     balancer_moves: u64,
+    shard_moves: u64,
     elapsed: Duration,
     tiering: TieringStats,
     failed: Vec<u64>,
@@ -90,6 +91,7 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
                     sums.faults += stats.faults;
                     sums.leader_changes += stats.leader_changes;
                     sums.balancer_moves += stats.balancer_moves;
+                    sums.shard_moves += stats.shard_moves;
                     sums.elapsed += stats.elapsed;
                 }
                 Err(report) => {
@@ -107,13 +109,14 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
     });
     let sums = lock();
     println!(
-        "{} cluster histories from seed {first} passed in {:.0} s, with {} operations, {} faults, {} leader changes, {} balancer moves and {} s of virtual time; {} failed: {:?}",
+        "{} cluster histories from seed {first} passed in {:.0} s, with {} operations, {} faults, {} leader changes, {} balancer moves, {} moves between shards and {} s of virtual time; {} failed: {:?}",
         sums.passed,
         began.elapsed().as_secs_f64(),
         sums.operations,
         sums.faults,
         sums.leader_changes,
         sums.balancer_moves,
+        sums.shard_moves,
         sums.elapsed.as_secs(),
         sums.failed.len(),
         sums.failed

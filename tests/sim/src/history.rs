@@ -7,6 +7,7 @@ use crate::corruption::{self, Corruption, CorruptionTarget};
 use crate::disk_faults::{Failing, Operation, Slowed};
 use crate::groups::{self, GroupStep};
 use crate::keyed::{self, ProduceKeyed, ReadKeyed};
+use crate::moves::{self, PlacementChange};
 use crate::transactions::{self, Transact};
 use crate::{Options, tiering};
 
@@ -72,6 +73,8 @@ pub enum Action {
     /// An idempotent producer loses its connection and reconnects to the next shard while its
     /// requests are still in flight.
     Reconnects(u8),
+    /// A topic gets a new placement, so its partitions move to other shards.
+    Places(PlacementChange),
     /// The broker process exits and restarts.
     Ends(Restart),
 }
@@ -312,6 +315,7 @@ impl History {
         if options.features.is_tiered {
             tiering::interleave(seed, &mut steps);
         }
+        moves::interleave(seed, &mut steps);
         History {
             seed,
             shards,

@@ -24,6 +24,7 @@ mod history;
 mod keyed;
 mod machine;
 mod model;
+mod moves;
 mod print;
 mod properties;
 mod runner;
@@ -81,6 +82,8 @@ pub struct Stats {
     pub recoveries: u64,
     /// The number of startups whose recovery reported that an unknown amount of data was lost.
     pub unknown_loss_startups: u64,
+    /// The number of times that a partition moved to another shard.
+    pub shard_moves: u64,
     /// The number of shards at the first startup.
     pub shards: u16,
     /// The number of clients that were given a command.

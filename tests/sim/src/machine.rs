@@ -148,9 +148,14 @@ impl Boot {
         }
     }
 
+    /// Returns the broker of the first shard, if it is running.
+    pub(crate) fn first_broker(&self) -> Option<Broker> {
+        Some(self.running_shards.borrow().get(&0)?.upgrade()?.0.clone())
+    }
+
     /// Returns the metadata of the first shard, if it is running.
     pub(crate) fn image(&self) -> Option<Arc<MetadataImage>> {
-        Some(self.running_shards.borrow().get(&0)?.upgrade()?.0.image())
+        Some(self.first_broker()?.image())
     }
 
     /// Requests a graceful shutdown.

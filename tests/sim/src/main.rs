@@ -109,6 +109,7 @@ struct Sums {
     ios: u64,
     cuts: u64,
     recoveries: u64,
+    shard_moves: u64,
     with_unknown_loss: u64,
     tiering: TieringStats,
     failed: Vec<u64>,
@@ -226,6 +227,7 @@ impl Sums {
             self.ios += stats.ios;
             self.cuts += stats.cuts;
             self.recoveries += stats.recoveries;
+            self.shard_moves += stats.shard_moves;
         }
     }
 
@@ -234,7 +236,7 @@ impl Sums {
         let seconds = began.elapsed().as_secs_f64();
         let mean = |sum: u64| sum as f64 / self.counted.max(1) as f64;
         println!(
-            "{} histories ({} large enough to count) in {seconds:.1} s, {:.0}/s; mean per history: {:.0} operations, {:.0} I/Os, {:.1} crashes, {:.1} recoveries; {} had data loss of unknown extent, {} failed",
+            "{} histories ({} large enough to count) in {seconds:.1} s, {:.0}/s; mean per history: {:.0} operations, {:.0} I/Os, {:.1} crashes, {:.1} recoveries, {:.1} moves between shards; {} had data loss of unknown extent, {} failed",
             self.histories,
             self.counted,
             self.histories as f64 / seconds,
@@ -242,6 +244,7 @@ impl Sums {
             mean(self.ios),
             mean(self.cuts),
             mean(self.recoveries),
+            mean(self.shard_moves),
             self.with_unknown_loss,
             self.failed.len()
         );

@@ -11,7 +11,7 @@ use tailwater_shards::sim::{
     CutKind, CutMoment, EIO, ENOSPC, Matching, Process, ProcessExit, Simulation, StepKind,
     VolumeLimits,
 };
-use tailwater_shards::{Counters, ShardId, counters};
+use tailwater_shards::{Counter, Counters, ShardId, counters};
 
 use crate::clients::Client;
 use crate::corruption::{Corruption, CorruptionTarget, InjectedCorruption};
@@ -134,6 +134,10 @@ pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violati
     runner.stats.operations = shared.operations.get();
     runner.stats.ios = runner.sim.io_counts().submitted;
     runner.stats.tiering = TieringStats::of(&runner.counters);
+    let processes = runner.counters.iter();
+    runner.stats.shard_moves = processes
+        .map(|counters| counters.total(Counter::PartitionMoves))
+        .sum();
     runner.stats.trace = runner.sim.trace_hash();
     match violation {
         Some(violation) => Err(violation),
@@ -232,6 +236,13 @@ impl Runner {
             Action::Reconnects(client) => {
                 self.shared.clients[usize::from(*client)].disconnected();
                 self.boot.borrow().call_for_connections();
+            }
+            Action::Places(change) => {
+                self.sim.enter(self.process, ShardId(0), || {
+                    if let Some(broker) = self.boot.borrow().first_broker() {
+                        change.request(&broker);
+                    }
+                });
             }
             Action::Ends(restart) => return self.restart(restart),
         }

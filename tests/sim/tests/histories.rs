@@ -8,34 +8,30 @@ const COUNTED_PERCENT_MIN: u64 = 95;
 /// The minimum percentage of histories that must continue after recovery reports an unknown amount
 /// of lost data.
 const UNKNOWN_LOSS_PERCENT_MIN: u64 = 1;
+/// The minimum percentage of histories in which a partition must move to another shard.
+const MOVES_PERCENT_MIN: u64 = 60;
 
 fn stats(seed: u64) -> Stats {
     run(seed, &Options::default()).unwrap_or_else(|violation| panic!("{violation}"))
 }
 
-/// Runs the histories of `seeds`. Returns the number that are large enough to count as meaningful
-/// coverage, and the number in which recovery reported an unknown amount of lost data.
-fn counted(seeds: impl Iterator<Item = u64>) -> (u64, u64) {
-    let is_one = |stats: Stats| {
-        (
-            u64::from(stats.counts()),
-            u64::from(stats.unknown_loss_startups > 0),
-        )
-    };
-    seeds
-        .map(stats)
-        .map(is_one)
-        .fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1))
-}
-
 /// Runs this many histories, from seed 0.
 fn check_histories(count: u64) {
-    let (counted, with_unknown_loss) = std::thread::scope(|scope| {
-        let odd = scope.spawn(|| counted((1..count).step_by(2)));
-        let even = counted((0..count).step_by(2));
-        let odd = odd.join().expect("no property is violated");
-        (even.0 + odd.0, even.1 + odd.1)
+    let all: Vec<Stats> = std::thread::scope(|scope| {
+        let odd = scope.spawn(|| Vec::from_iter((1..count).step_by(2).map(stats)));
+        let mut all = Vec::from_iter((0..count).step_by(2).map(stats));
+        all.extend(odd.join().expect("no property is violated"));
+        all
     });
+    let count_where = |holds: fn(&&Stats) -> bool| all.iter().filter(holds).count() as u64;
+    let counted = count_where(|stats| stats.counts());
+    let with_unknown_loss = count_where(|stats| stats.unknown_loss_startups > 0);
+    let with_moves = count_where(|stats| stats.shard_moves > 0);
+
+    assert!(
+        with_moves * 100 >= count * MOVES_PERCENT_MIN,
+        "only {with_moves} of {count} histories moved a partition to another shard"
+    );
     assert!(
         counted * 100 >= count * COUNTED_PERCENT_MIN,
         "only {counted} of {count} histories were large enough to count"

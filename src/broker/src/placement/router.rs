@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -92,6 +93,9 @@ impl ShardRouter {
         I: Iterator<Item = TopicPartition>,
     {
         while self.has_paused_partitions() && tps().any(|tp| self.is_paused(tp)) {
+            if mutant::is_injected(Mutant::ProducesNotPaused) {
+                break;
+            }
             self.changed.notified().await;
         }
         self.guard.borrow().clone()

@@ -1,8 +1,10 @@
 //! Partitions move between shards while the broker runs (docs/decisions/placement.md).
 
+use std::panic::catch_unwind;
 use std::time::Duration;
 
 use tailwater_metadata::{Placement, PlacementReason};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, ShardId, counters};
 
 use super::harness::{
@@ -186,6 +188,33 @@ fn power_cut_at_any_point_of_a_move_loses_nothing() {
             "step {step}: {values:?}"
         );
         assert_eq!(machine.values("t", 1, 0), ["a"], "step {step}");
+    }
+}
+
+#[test]
+fn move_mutants_are_detected() {
+    let power_cuts = power_cut_at_any_point_of_a_move_loses_nothing;
+    let tests: [(Mutant, fn()); 5] = [
+        (Mutant::MoveNotCheckpointed, power_cuts),
+        (Mutant::CheckpointRankIgnored, power_cuts),
+        (
+            Mutant::ProducersNotMoved,
+            moved_partitions_keep_their_records_and_producers,
+        ),
+        (
+            Mutant::ProducesNotPaused,
+            pipelined_produces_succeed_in_order_during_moves,
+        ),
+        (
+            Mutant::WatchNotRenewedAfterMove,
+            waiting_fetch_survives_moves,
+        ),
+    ];
+    for (bug, test) in tests {
+        mutant::set(Some(bug));
+        let result = catch_unwind(test);
+        mutant::set(None);
+        assert!(result.is_err(), "{bug:?} must be detected");
     }
 }
 

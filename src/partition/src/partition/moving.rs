@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_metadata::{PartitionState, Topic};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, now};
 use tailwater_storage::Log;
 
@@ -115,12 +116,15 @@ impl Partition {
             .replica()
             .is_some_and(|replica| replica.is_waiting_to_lead());
 
+        let has_proposal =
+            self.isr_proposal().is_some() && !mutant::is_injected(Mutant::MovedWithIsrProposal);
+
         // Below `min.insync.replicas` the high watermark stands still, so do not wait for it.
         let is_stuck = self.is_below_min_isr() && self.has_uncommitted_appends();
 
         self.check_available().is_ok()
             && self.move_blockers.count.get() == 0
-            && self.isr_proposal().is_none()
+            && !has_proposal
             && !(self.is_diskless() || is_bucket_copy || is_elected || is_stuck)
     }
 
@@ -168,7 +172,10 @@ impl Partition {
     /// Continues a partition that another shard has released. `log` is its adopted log, and `role`
     /// is the same kind of role as it had there.
     pub fn adopt(log: Log, moved: MovedPartition, role: Role) -> Rc<Self> {
-        let partition = Self::new(log, moved.topic, role, moved.producers);
+        let producers = mutant::mutate(Mutant::ProducersNotMoved, moved.producers, |_| {
+            ProducerStates::default()
+        });
+        let partition = Self::new(log, moved.topic, role, producers);
         partition.high_watermark.set(moved.high_watermark);
         partition.uncommitted.replace(moved.uncommitted);
         partition.transactional_end.set(moved.transactional_end);

@@ -26,7 +26,8 @@ pub(crate) fn addr() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9092))
 }
 
-/// Returns the configuration of a small server with `shards` shards.
+/// Returns the configuration of a small server with `shards` shards. Every topic uses all of them,
+/// so that requests span shards.
 pub(crate) fn config(shards: usize) -> ServerConfig {
     ServerConfig {
         cluster: None,
@@ -55,7 +56,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         limits: ConnectionLimits::default(),
         series_limits: tailwater_server::SeriesLimits::default(),
         process: tailwater_server::ProcessHandles::default(),
-        broker: BTreeMap::new(),
+        broker: BTreeMap::from([("log.shard.width".to_owned(), "1024".to_owned())]),
         link_secrets: None,
         remote: None,
     }

@@ -30,6 +30,7 @@ mod lifetimes;
 mod many_partitions;
 mod memory;
 mod metadata;
+mod moves;
 mod mutants;
 mod read_ahead;
 mod reads;

@@ -19,6 +19,7 @@ use super::monitor::Monitor;
 use super::node::{CLIENT_PORT, Node, voter};
 use super::trace::{self, seconds};
 use crate::SimBucket;
+use crate::moves::ALL_SHARDS;
 
 /// The virtual time within which a healthy cluster must start, stop a node or complete a request.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -40,7 +41,7 @@ pub struct ClusterSpec {
 impl ClusterSpec {
     /// Describes `nodes` nodes with one shard each, of which up to three vote.
     /// `min.insync.replicas` is 2, the internal topics have two partitions, and topics are not
-    /// created automatically.
+    /// created automatically. Every topic uses all shards, so that requests span shards.
     pub fn new(nodes: usize) -> Self {
         let spec = Self {
             shards: vec![1; nodes],
@@ -49,6 +50,7 @@ impl ClusterSpec {
             broker: BTreeMap::new(),
         };
         spec.with("auto.create.topics.enable", "false")
+            .with("log.shard.width", ALL_SHARDS)
             .with("min.insync.replicas", "2")
             .with("offsets.topic.num.partitions", "2")
             .with("transaction.state.log.num.partitions", "2")
@@ -368,6 +370,29 @@ impl SimCluster {
             }
             pause += pause / 2;
         }
+    }
+
+    /// Returns whether every running node has each movable partition on the shard where the newest
+    /// metadata places it.
+    pub fn are_partitions_placed(&self) -> bool {
+        let Some(image) = self.newest_image() else {
+            return true;
+        };
+
+        let mut are_placed = true;
+        for node in self.node_ids() {
+            self.for_each_broker(node, |broker| {
+                let table = broker.shard_table();
+                let log_shards = broker.log_shards();
+                let slots = image.slots(log_shards);
+                for topic in image.topics().filter(|topic| !topic.is_pinned()) {
+                    let placed = (0..topic.partitions)
+                        .map(|partition| topic.placed_shard(partition, slots, log_shards));
+                    are_placed &= placed.eq(table.owners_of(topic.id).iter().copied());
+                }
+            });
+        }
+        are_placed
     }
 
     pub(super) fn are_all_ready(&self) -> bool {

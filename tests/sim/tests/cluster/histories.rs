@@ -6,9 +6,12 @@ use tailwater_sim::cluster::run_history;
 
 #[test]
 fn random_histories_violate_no_property() {
+    let mut shard_moves = 0;
     for seed in 1..4 {
-        run_history(seed, Features::default(), None).unwrap();
+        let stats = run_history(seed, Features::default(), None).unwrap();
+        shard_moves += stats.shard_moves;
     }
+    assert!(shard_moves >= 10, "only {shard_moves} moves between shards");
 }
 
 #[test]

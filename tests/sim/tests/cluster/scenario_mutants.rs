@@ -6,7 +6,7 @@ use std::panic::catch_unwind;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::{
-    coordinators, damaged_nodes, isr, log_divergence, nodes, share_groups, wal_bypass,
+    coordinators, damaged_nodes, isr, log_divergence, nodes, shards, share_groups, wal_bypass,
     write_caching,
 };
 
@@ -164,6 +164,15 @@ fn elections_and_commits_of_decisions() {
         Mutant::MarkersBeforeDecision,
         coordinators::marker_never_outlives_its_decision,
         "no marker is written",
+    );
+}
+
+#[test]
+fn moves_between_shards() {
+    assert_caught(
+        Mutant::MovedWithIsrProposal,
+        shards::leader_does_not_move_while_its_isr_proposal_is_pending,
+        "A waits for C",
     );
 }
 

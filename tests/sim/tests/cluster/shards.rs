@@ -1,10 +1,12 @@
-//! Nodes with several shards, whose heartbeats and metadata depend on messages between the shards.
+//! Nodes with several shards, whose heartbeats and metadata depend on messages between the shards,
+//! and whose partitions move between them.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
 use tailwater_broker::produce::{PartitionBatch, ProduceParams};
-use tailwater_metadata::{MetadataImage, TopicTarget};
+use tailwater_metadata::{MetadataImage, Placement, PlacementReason, TopicTarget};
+use tailwater_partition::MoveBlocker;
 use tailwater_record::BatchBuilder;
 use tailwater_shards::{ShardId, shard, spawn};
 use tailwater_sim::cluster::{SimCluster, WAIT_MAX, build_batch};
@@ -127,4 +129,71 @@ fn node_with_a_stuck_shard_is_fenced_until_the_shard_continues() {
     cluster.check_replicas_agree();
     assert_eq!(cluster.broker_epoch(A), epoch);
     assert_eq!(cluster.values((TOPIC, partition)), ["first", "second"]);
+}
+
+/// Places the topic on A's other shard. Returns a guard that postpones the move.
+fn postpone_move(cluster: &mut SimCluster) -> MoveBlocker {
+    let mut blocker = None;
+    cluster.for_each_broker(A, |broker| {
+        let topic = broker.image().topic(TOPIC).unwrap().clone();
+        let Some(partition) = broker.replica(TopicPartition::new(topic.id, 0)) else {
+            return;
+        };
+        blocker = partition.block_moves();
+
+        let broker = broker.clone();
+        spawn("placement", async move {
+            let placement = Placement {
+                first: topic.placement.first + 1,
+                width: 1,
+            };
+            let reason = PlacementReason::Requested;
+            let placed = broker.place_topic(topic.id, topic.placement, placement, reason);
+            placed.await.unwrap();
+        })
+        .detach();
+    });
+    cluster.run_for(ms(50));
+    cluster.require(!cluster.are_partitions_placed(), "the move is postponed");
+    blocker.unwrap()
+}
+
+/// The new shard would not know that the controller may have added the proposed member (KIP-497).
+#[test]
+pub(crate) fn leader_does_not_move_while_its_isr_proposal_is_pending() {
+    let mut spec = spec().with("log.shard.width", "0");
+    spec.shards = vec![1, 2, 1, 1];
+    let mut cluster = SimCluster::new(seed(), spec);
+    cluster.cluster_config_mut(CONTROLLER).session_timeout = ms(30_000);
+    cluster.cluster_config_mut(A).session_timeout = ms(1_000);
+    cluster.start_all();
+    cluster.wait_until_ready();
+    cluster.add_topic(&[]);
+    cluster.restart_c_outside_isr();
+    let blocker = postpone_move(&mut cluster);
+
+    // The controller adds C to the ISR, but A does not learn of that.
+    cluster.stall_disk(CONTROLLER, None);
+    cluster.heal();
+    cluster.wait_until("an ISR proposal", WAIT_MAX, |cluster| {
+        cluster.has_isr_proposal(A)
+    });
+    cluster.run_for(ms(50));
+    cluster.block(CONTROLLER, A);
+    cluster.repair_disk(CONTROLLER);
+    cluster.wait_for_isr(TOPIC, 0, &[A, B, C]);
+    cluster.partition(A, C);
+
+    // Wait until A has lost the controller, so that a new shard would not propose C again. Then
+    // leave time for the mover's next attempt.
+    cluster.run_for(ms(2_000));
+    drop(blocker);
+    cluster.run_for(ms(2_500));
+    let sent = cluster.send(A, -1, "second");
+    cluster.require_for(ms(500), "A waits for C", |_| !sent.is_done());
+
+    cluster.heal();
+    assert_eq!(cluster.join(&sent), Ok(1));
+    cluster.wait_until("the move", WAIT_MAX, SimCluster::are_partitions_placed);
+    cluster.check_log(&["first", "second"]);
 }

@@ -46,6 +46,7 @@ use std::rc::Rc;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicKey};
 use tailwater_partition::{FetchPosition, PartitionOffsets};
 use tailwater_shards::ShardId;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::TopicPartition;
 
 pub(crate) use local::{ReadOutcome, ReadRequest, read, read_as_leader};
@@ -490,7 +491,9 @@ fn read_part_for_slot(
     if watch {
         // A replica loses its watches when it is reopened or moves to another shard.
         let partition_epoch = state.map_or(0, |state| state.partition_epoch);
-        let epoch = partition_epoch.wrapping_add_unsigned(broker.router.table().moves());
+        let moves = broker.router.table().moves();
+        let moves = mutant::mutate(Mutant::WatchNotRenewedAfterMove, moves, |_| 0);
+        let epoch = partition_epoch.wrapping_add_unsigned(moves);
         part.watch = partitions.watch(slot_index, tp, epoch);
     }
     Ok(part)

@@ -101,7 +101,7 @@ impl Replay {
             .entry_origins
             .get(&tp)
             .is_some_and(|known| known.writer.generation == writer.generation && known.rank > rank);
-        if is_outranked {
+        if is_outranked && !mutant::is_injected(Mutant::CheckpointRankIgnored) {
             return;
         }
         self.entry_origins.insert(tp, EntryOrigin { writer, rank });

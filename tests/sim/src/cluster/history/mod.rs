@@ -8,11 +8,13 @@
 //! | `ledger` | what the clients were acknowledged and shown |
 //! | `nemesis` | the faults |
 //! | `operations` | the faults of operators and clouds, and their properties |
+//! | `placements` | the moves of partitions between shards |
 //! | `verify` | the properties that are checked at the end |
 
 mod ledger;
 mod nemesis;
 mod operations;
+mod placements;
 mod topics;
 mod verify;
 mod workload;
@@ -28,6 +30,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::DiskBackup;
 
 use self::ledger::Ledger;
+use self::placements::PlacementSchedule;
 use self::topics::CACHED;
 use super::fixture::panic_message;
 use super::{CLUSTER_PORT, ClusterSpec, Election, SimCluster, WAIT_MAX};
@@ -49,6 +52,8 @@ pub struct HistoryStats {
     pub leader_changes: u64,
     /// The number of moves that the balancer started.
     pub balancer_moves: u64,
+    /// The number of times that a partition moved to another shard of a node.
+    pub shard_moves: u64,
     /// The virtual time taken.
     pub elapsed: Duration,
     /// Tiered storage statistics.
@@ -83,6 +88,8 @@ struct Run {
     damaged: Option<i32>,
     /// An earlier copy of all disks, if one was made.
     snapshots: Vec<DiskBackup>,
+    /// Present while the history moves partitions between shards.
+    placements: Option<PlacementSchedule>,
 }
 
 impl Run {
@@ -106,6 +113,10 @@ impl Run {
                 .with("balancer.cooldown.ms", rng.pick(&["100", "1000"]))
                 .with("balancer.dead.broker.timeout.ms", rng.pick(&["0", "500"]))
                 .with("balancer.throttled.rate", rng.pick(&["200000", "50000000"]));
+        }
+        let placements = PlacementSchedule::of_seed(seed);
+        if placements.is_some() {
+            spec = spec.with("log.shard.width", "0");
         }
         let mut cluster = SimCluster::new(seed, spec);
         for node in cluster.node_ids() {
@@ -137,6 +148,7 @@ impl Run {
             ledger: Rc::default(),
             damaged: None,
             snapshots: Vec::new(),
+            placements,
         }
     }
 
@@ -168,6 +180,7 @@ impl Run {
                 ledger.borrow().running
             ));
         }
+        self.finish_moves();
         self.check_healthy_means_readable();
         self.scrub_damaged_node();
         if let Err(violation) = verify::verify(&mut self.cluster, &ledger.borrow()) {
@@ -180,7 +193,9 @@ impl Run {
         }
         self.cluster.wait_for_clean_bucket();
         let moves_of = |node| self.cluster.counter(node, Counter::BalancerMovesStarted);
+        let shard_moves_of = |node| self.cluster.counter(node, Counter::PartitionMoves);
         let stats = HistoryStats {
+            shard_moves: self.cluster.node_ids().map(shard_moves_of).sum(),
             balancer_moves: self.cluster.node_ids().map(moves_of).sum(),
             tiering,
             operations: ledger.borrow().operations,
@@ -194,6 +209,15 @@ impl Run {
         }
         self.check_restore_drill();
         stats
+    }
+
+    /// Stops changing placements, and requires that all partitions then reach their shards.
+    fn finish_moves(&mut self) {
+        self.placements = None;
+        if !self.wait_restarting(SimCluster::are_partitions_placed) {
+            self.cluster
+                .fail("liveness: partitions do not reach their shards after the faults");
+        }
     }
 
     fn check_disks_are_encrypted(&self) {
@@ -211,7 +235,11 @@ impl Run {
     /// Runs until `is_done`, for at most `limit`. Fails as soon as a client finds a violation.
     fn wait(&mut self, limit: Duration, mut is_done: impl FnMut(&SimCluster) -> bool) -> bool {
         let ledger = &self.ledger;
+        let placements = &mut self.placements;
         let done = self.cluster.try_wait_until(limit, |cluster| {
+            if let Some(placements) = placements {
+                placements.poll(cluster);
+            }
             ledger.borrow().violation.is_some() || is_done(cluster)
         });
         if let Some(violation) = &ledger.borrow().violation {
