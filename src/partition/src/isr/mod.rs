@@ -214,6 +214,20 @@ impl Isr {
         })
     }
 
+    /// Returns the last fetch of each follower that has sent one.
+    pub(crate) fn last_fetches(&self) -> Vec<FollowerFetch> {
+        let followers = self.followers.iter();
+        followers
+            .filter(|follower| follower.end_offset >= 0)
+            .map(|follower| FollowerFetch {
+                broker_id: follower.id,
+                broker_epoch: follower.broker_epoch,
+                offset: follower.end_offset,
+                log_start: follower.log_start,
+            })
+            .collect()
+    }
+
     /// Records a fetch. Returns the follower's previous log start offset, or `None` if the sender
     /// is not a follower.
     pub(crate) fn record_fetch(&mut self, fetch: FollowerFetch) -> Option<i64> {

@@ -6,8 +6,8 @@
 //! epoch does not change.
 //!
 //! Invariant: a leader is released only when its high watermark is at its log end offset, and it
-//! has no ISR proposal pending. No acknowledgement is then outstanding, so the new shard can start
-//! without knowing the followers' progress, as a newly elected leader does.
+//! has no ISR proposal pending. No acknowledgement is then outstanding, so the new shard needs
+//! only the followers' offsets, and measures their lag from its own start.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,6 +21,7 @@ use tailwater_shards::{Instant, now};
 use tailwater_storage::Log;
 
 use super::{HighWatermark, Lifecycle, Partition, UncommittedBatch};
+use crate::FollowerFetch;
 use crate::isr::Isr;
 use crate::producer_state::ProducerStates;
 use crate::role::{Role, RoleState};
@@ -68,6 +69,9 @@ struct MovedReplica {
     state: PartitionState,
     /// The offset at which the leader epoch began, if this replica leads.
     epoch_start: Option<i64>,
+    /// The last fetch of each follower, if this replica leads. A fetch session sends an offset only
+    /// once, so without these the followers of an idle partition would seem to lag.
+    last_fetches: Vec<FollowerFetch>,
     leader_high_watermark: i64,
     bucket_checked_epoch: i32,
     has_been_in_sync: bool,
@@ -143,9 +147,11 @@ impl Partition {
     pub fn release(&self) -> MovedPartition {
         let replica = self.replica().map(|mut replica| {
             replica.schedule_check(self, None);
+            let isr = replica.isr.as_ref();
             MovedReplica {
                 state: replica.state.clone(),
-                epoch_start: replica.isr.as_ref().map(Isr::epoch_start),
+                epoch_start: isr.map(Isr::epoch_start),
+                last_fetches: isr.map(Isr::last_fetches).unwrap_or_default(),
                 leader_high_watermark: replica.leader_high_watermark,
                 bucket_checked_epoch: replica.bucket_checked_epoch,
                 has_been_in_sync: replica.has_been_in_sync,
@@ -194,9 +200,13 @@ impl Partition {
             let min_isr = partition.min_isr(&moved.state);
             let mut replica = partition.replica().expect("a replica stays a replica");
             let now = replica.context.clock();
-            replica.isr = moved
-                .epoch_start
-                .map(|epoch_start| Isr::new(&moved.state, min_isr, epoch_start, now));
+            if let Some(epoch_start) = moved.epoch_start {
+                let mut isr = Isr::new(&moved.state, min_isr, epoch_start, now);
+                for fetch in moved.last_fetches {
+                    isr.record_fetch(fetch);
+                }
+                replica.isr = Some(isr);
+            }
             replica.state = moved.state;
             replica.leader_high_watermark = moved.leader_high_watermark;
             replica.bucket_checked_epoch = moved.bucket_checked_epoch;

@@ -158,6 +158,26 @@ fn postpone_move(cluster: &mut SimCluster) -> MoveBlocker {
     blocker.unwrap()
 }
 
+/// A fetch session does not repeat an offset, so the new shard hears nothing from the followers.
+#[test]
+fn followers_of_an_idle_partition_stay_in_sync_after_their_leader_moves() {
+    let mut spec = spec()
+        .with("log.shard.width", "0")
+        .with("replica.lag.time.max.ms", "1000");
+    spec.shards = vec![1, 2, 1, 1];
+    let mut cluster = start_with(spec, &[]);
+    let epoch = cluster.view(A).state.partition_epoch;
+
+    // The followers connect to the new shard before the partition has arrived there.
+    drop(postpone_move(&mut cluster));
+    cluster.wait_until("the move", WAIT_MAX, SimCluster::are_partitions_placed);
+    cluster.require_for(ms(3_000), "the ISR does not change", |cluster| {
+        cluster.partition_state(TOPIC, 0).unwrap().partition_epoch == epoch
+    });
+    cluster.produce(TOPIC, 0, "second");
+    cluster.check_log(&["first", "second"]);
+}
+
 /// The new shard would not know that the controller may have added the proposed member (KIP-497).
 #[test]
 pub(crate) fn leader_does_not_move_while_its_isr_proposal_is_pending() {
