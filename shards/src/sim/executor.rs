@@ -67,10 +67,12 @@ struct LiveTask {
 /// The ready tasks of all shards.
 pub(crate) struct Ready {
     queues: BTreeMap<ShardKey, ShardQueue>,
-    /// The shards that have a ready task and are not paused, sorted. A step therefore never visits
-    /// idle shards.
+    /// The shards that have a ready task and are neither paused nor working, sorted. A step
+    /// therefore never visits idle shards.
     runnable: Vec<ShardKey>,
     paused: BTreeSet<ShardKey>,
+    /// The shards that are spending the CPU time of their last poll.
+    working: BTreeSet<ShardKey>,
     rng: Rng,
     next_task: u64,
     next_arrival: u64,
@@ -82,6 +84,7 @@ impl Ready {
             queues: BTreeMap::new(),
             runnable: Vec::new(),
             paused: BTreeSet::new(),
+            working: BTreeSet::new(),
             rng,
             next_task: 0,
             next_arrival: 0,
@@ -107,8 +110,15 @@ impl Ready {
             .or_default()
             .ready
             .insert(position, runnable);
+        self.schedule(key);
+    }
 
-        if !self.paused.contains(&key)
+    /// Makes a shard runnable, if it has a ready task and is neither paused nor working.
+    fn schedule(&mut self, key: ShardKey) {
+        let queue = self.queues.get(&key);
+        if queue.is_some_and(|queue| !queue.ready.is_empty())
+            && !self.paused.contains(&key)
+            && !self.working.contains(&key)
             && let Err(at) = self.runnable.binary_search(&key)
         {
             self.runnable.insert(at, key);
@@ -125,12 +135,19 @@ impl Ready {
     pub(crate) fn resume(&mut self, process: ProcessId) {
         while let Some(&key) = self.paused.range(ShardKey::all_of(process)).next() {
             self.paused.remove(&key);
-            let queue = self.queues.get(&key);
-            if queue.is_some_and(|queue| !queue.ready.is_empty()) {
-                self.runnable.push(key);
-            }
+            self.schedule(key);
         }
-        self.runnable.sort_unstable();
+    }
+
+    /// Stops scheduling the tasks of a shard until [`Self::end_work`].
+    pub(crate) fn begin_work(&mut self, key: ShardKey) {
+        self.working.insert(key);
+        self.runnable.retain(|other| *other != key);
+    }
+
+    pub(crate) fn end_work(&mut self, key: ShardKey) {
+        self.working.remove(&key);
+        self.schedule(key);
     }
 
     pub(crate) fn is_paused(&self, process: ProcessId) -> bool {

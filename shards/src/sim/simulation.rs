@@ -1,9 +1,10 @@
 //! The simulation's main loop and process lifecycle.
 //!
 //! The loop is a sequence of [steps](Simulation::step). A step either polls one ready task or fires
-//! one event, such as a timer or a disk completion. Polls take no virtual time, so the clock moves
-//! to the next event only when no task is ready. After each step, the loop applies any injected
-//! crash and ends the processes whose `main` has returned.
+//! one event, such as a timer or a disk completion. Polls take no virtual time, unless they have a
+//! [cost](Simulation::set_poll_cost), so the clock moves to the next event only when no task is
+//! ready. After each step, the loop applies any injected crash and ends the processes whose `main`
+//! has returned.
 //!
 //! A *client task* is a task of the test itself. Client tasks run on one shard of the pseudo
 //! process `CLIENTS`, so they survive kills and power cuts. The `world` holds all simulated state
@@ -15,6 +16,7 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
@@ -24,7 +26,7 @@ use super::executor::{self, ShardKey};
 use super::io::CutKind;
 use super::machine::{Machine, MachineId};
 use super::trace::TraceKind;
-use super::world::{CLIENTS, ProcessExit, ProcessId, ProcessState, Shared};
+use super::world::{CLIENTS, Event, ProcessExit, ProcessId, ProcessState, Shared};
 use crate::ShardId;
 use crate::context::{self, ShardContext};
 use crate::engine::EngineHandle;
@@ -106,6 +108,9 @@ pub struct Simulation {
     ended_mains: EndedMains,
     next_process: ProcessId,
     on_step: Option<OnStep>,
+    poll_cost: Option<Box<dyn FnMut() -> Duration>>,
+    /// The shards that are spending CPU time, each after the time at which it can run again.
+    work_ends: BTreeSet<(u64, ShardKey)>,
     polls_this_instant: u32,
     panics_expected: bool,
     panics: u64,
@@ -122,6 +127,8 @@ impl Simulation {
             ended_mains: EndedMains::default(),
             next_process: CLIENTS + 1,
             on_step: None,
+            poll_cost: None,
+            work_ends: BTreeSet::new(),
             polls_this_instant: 0,
             panics_expected: false,
             panics: 0,
@@ -235,6 +242,13 @@ impl Simulation {
         self.on_step = Some(Box::new(check));
     }
 
+    /// Gives every shard a CPU of its own. After each poll, `cost` is called on the polled shard and
+    /// returns the CPU time of that poll. The shard runs no task for that long, while the others
+    /// continue, and the time counts as its [`BusyTime`](crate::BusyTime). Client tasks stay free.
+    pub fn set_poll_cost(&mut self, cost: impl FnMut() -> Duration + 'static) {
+        self.poll_cost = Some(Box::new(cost));
+    }
+
     /// Makes exactly one step: polls one task or fires one event. Returns false if nothing is left
     /// to do.
     pub fn step_once(&mut self) -> bool {
@@ -283,7 +297,37 @@ impl Simulation {
     fn fire_event(&mut self) -> StepKind {
         self.polls_this_instant = 0;
         self.shared.world(|world| world.next_event());
+
+        while let Some(&(end, key)) = self.work_ends.first()
+            && end <= self.shared.world(|world| world.now())
+        {
+            self.work_ends.pop_first();
+            self.shared.ready().end_work(key);
+        }
         StepKind::Event
+    }
+
+    /// Keeps a shard busy for the [cost](Self::set_poll_cost) of the poll that it has just made.
+    fn charge_poll(&mut self, key: ShardKey, context: &Rc<ShardContext>) {
+        let Some(poll_cost) = self.poll_cost.as_mut().filter(|_| key.process != CLIENTS) else {
+            return;
+        };
+        let cost = {
+            let _entered = context::enter(Rc::clone(context));
+            poll_cost()
+        };
+        if cost.is_zero() {
+            return;
+        }
+
+        let cost_nanos = u64::try_from(cost.as_nanos()).unwrap_or(u64::MAX);
+        context.metrics.busy_time.add(context.id, cost_nanos);
+        let end = self.shared.world(|world| {
+            world.after(cost, Event::WorkEnds);
+            world.now().saturating_add(cost_nanos)
+        });
+        self.work_ends.insert((end, key));
+        self.shared.ready().begin_work(key);
     }
 
     /// Polls one ready task in its shard's context.
@@ -312,6 +356,7 @@ impl Simulation {
             let _entered = context::enter(Rc::clone(&context));
             catch_unwind(AssertUnwindSafe(|| runnable.run()))
         };
+        self.charge_poll(key, &context);
 
         // A panic has either unwound to here, or the task's `CatchPanic` has caught and counted it.
         if let Err(payload) = polled {

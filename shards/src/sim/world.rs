@@ -54,6 +54,8 @@ pub(crate) enum Event {
     Io(MachineId, u64),
     /// The stall of this machine's disk ends.
     StallEnds(MachineId),
+    /// A shard has spent the CPU time of its last poll. The simulation loop resumes the shard.
+    WorkEnds,
     Net(super::net::NetEvent),
 }
 
@@ -209,6 +211,7 @@ impl World {
             }
             Event::Io(machine, id) => self.io_completes(machine, id),
             Event::StallEnds(machine) => self.io_release_stall(machine),
+            Event::WorkEnds => {}
             Event::Net(event) => self.handle_net_event(event),
         }
         true

@@ -60,7 +60,7 @@ pub(crate) struct TopicTraffic {
 }
 
 impl TopicTraffic {
-    pub(super) fn of(&self, topic: Uuid) -> Option<Traffic> {
+    pub(crate) fn of(&self, topic: Uuid) -> Option<Traffic> {
         self.totals.borrow().get(&topic).copied()
     }
 

@@ -26,6 +26,7 @@ mod routing;
 mod scaling;
 mod sessions;
 mod shard_balancing;
+mod throughput;
 mod transaction_add_partitions;
 mod transaction_power_loss;
 mod transactions;

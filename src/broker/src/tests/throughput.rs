@@ -1,0 +1,108 @@
+//! The simulated throughput of one topic with default settings, when each request costs CPU time
+//! (docs/scaling.md).
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::{Counter, counters, shard};
+
+use super::harness::{SECOND, SimMachine, batch, produce_request};
+
+/// The CPU time of a request on its partition's shard. It is far above a real one, so that few
+/// requests saturate 32 shards. The queues are correspondingly long, which slows the ramp-up.
+const APPEND_COST: Duration = Duration::from_micros(2_500);
+/// The CPU time of every poll of a task. It makes messages between shards, WAL writes, moves and
+/// the work of shard 0 count too.
+const POLL_COST: Duration = Duration::from_micros(20);
+
+const PARTITIONS: i32 = 64;
+/// The number of producers for each shard. Each has one request in flight.
+const PRODUCERS_PER_SHARD: u16 = 4;
+
+/// The time for which the topic may widen, and the time for which it is then measured.
+const RAMP_UP_SECONDS: u32 = 32;
+const MEASURED_SECONDS: u32 = 3;
+
+/// The result of a benchmark, after its ramp-up.
+#[derive(Debug)]
+struct Measurement {
+    requests: u64,
+    moves: u64,
+}
+
+/// Makes each poll cost [`POLL_COST`], and [`APPEND_COST`] for each record that it has appended.
+fn charge_for_cpu(machine: &mut SimMachine, shards: u16) {
+    let brokers: Vec<_> = (0..shards)
+        .map(|index| machine.on(index, |broker| async move { broker.downgrade() }))
+        .collect();
+    let topic = machine.on(
+        0,
+        |broker| async move { broker.image().topic("t").unwrap().id },
+    );
+
+    let mut charged_records = vec![0; brokers.len()];
+    machine.sim.set_poll_cost(move || {
+        let index = usize::from(shard().0);
+        let broker = brokers[index].upgrade().unwrap();
+        let traffic = broker.inner.traffic.of(topic).unwrap_or_default();
+        let charged = std::mem::replace(&mut charged_records[index], traffic.records_in);
+        POLL_COST + APPEND_COST * u32::try_from(traffic.records_in - charged).unwrap()
+    });
+}
+
+/// Starts the producers, each of which writes to one partition. Returns their count of
+/// acknowledged requests.
+fn start_producers(machine: &mut SimMachine, shards: u16) -> Rc<Cell<u64>> {
+    let acknowledged = Rc::new(Cell::new(0));
+    for producer in 0..shards * PRODUCERS_PER_SHARD {
+        let acknowledged = Rc::clone(&acknowledged);
+        machine.begin::<(), _>(producer % shards, move |broker| async move {
+            let topic = broker.image().resolve_name("t");
+            let records = batch(&["a"]);
+            let partition = i32::from(producer) % PARTITIONS;
+            loop {
+                let mut request = produce_request(topic, -1, vec![(partition, records.clone())]);
+                request.params.timeout = 30 * SECOND;
+                request.send(&broker).await.remove(0).unwrap();
+                acknowledged.update(|count| count + 1);
+            }
+        });
+    }
+    acknowledged
+}
+
+fn run_benchmark(shards: u16) -> Measurement {
+    let mut machine = SimMachine::with(1, shards, &[("log.shard.width", "0")]);
+    machine.create("t", PARTITIONS, &[]);
+    let counters = machine.on(0, |_| async { counters() });
+
+    // The check of all shards' invariants after every step would take most of the test's time.
+    machine.sim.on_step(|_| {});
+    charge_for_cpu(&mut machine, shards);
+    let acknowledged = start_producers(&mut machine, shards);
+    machine.sim.run_for(RAMP_UP_SECONDS * SECOND);
+
+    let requests_before = acknowledged.get();
+    let moves_before = counters.total(Counter::PartitionMoves);
+    machine.sim.run_for(MEASURED_SECONDS * SECOND);
+    Measurement {
+        requests: acknowledged.get() - requests_before,
+        moves: counters.total(Counter::PartitionMoves) - moves_before,
+    }
+}
+
+#[test]
+#[ignore = "long without optimization; .ci/full runs it"]
+fn one_topic_widens_until_its_throughput_is_nearly_linear_in_the_shards() {
+    let one = run_benchmark(1);
+    let many = run_benchmark(32);
+    println!("1 shard: {one:?}; 32 shards: {many:?}");
+
+    assert!(one.requests > 0);
+    assert!(
+        10 * many.requests >= 8 * 32 * one.requests,
+        "{many:?} is less than 0.8 of 32 times {one:?}"
+    );
+    assert_eq!(many.moves, 0, "the topic keeps moving");
+}
