@@ -101,6 +101,11 @@ struct FetchStateInner {
     verified_leader: Option<Leader>,
 }
 
+/// The fetch state of a partition between two shards. Without it, a move would be like a change of
+/// leader: the status would lose its lag and its error, and a compacted partition that lags would
+/// get a warning about tombstones.
+pub(crate) struct MovedFetchState(FetchStateInner);
+
 /// A guard that gives one fetcher exclusive access to a partition.
 pub(crate) struct Claim<'a>(&'a MirrorFetchState);
 
@@ -139,6 +144,24 @@ impl MirrorFetchState {
             topic,
             state: RefCell::default(),
         }
+    }
+
+    /// Takes the state of a partition that leaves this shard. What remains has no source leader, so
+    /// it is never fetched again.
+    pub(crate) fn release(&self) -> MovedFetchState {
+        MovedFetchState(self.state.take())
+    }
+
+    /// Continues with the state that another shard has released. This shard's fetcher has another
+    /// connection, so it must verify the partition again.
+    pub(crate) fn adopt(replica: MirrorPartition, moved: MovedFetchState) -> Self {
+        let adopted = Self::new(replica);
+        adopted.state.replace(FetchStateInner {
+            is_claimed: false,
+            verified_leader: None,
+            ..moved.0
+        });
+        adopted
     }
 
     pub(crate) fn index(&self) -> i32 {
@@ -193,7 +216,10 @@ impl MirrorFetchState {
             .topic()
             .followed()
             .is_some_and(|origin| origin.held.is_some());
-        let may_append = self.replica.follows() && !is_held && !self.replica.is_below_min_isr();
+        let may_append = self.replica.follows()
+            && !is_held
+            && !self.replica.is_below_min_isr()
+            && !self.replica.is_moving();
         if is_backing_off || state.is_claimed || !may_append {
             return None;
         }

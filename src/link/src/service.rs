@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_broker::Broker;
-use tailwater_broker::link::{LinkReport, LinkService};
+use tailwater_broker::link::{LinkReport, LinkService, MovedMirror};
 use tailwater_shards::{Task, spawn};
+use tailwater_storage::TopicPartition;
 
 use crate::Links;
 use crate::shard::{self, ShardLink};
@@ -111,5 +112,16 @@ impl LinkService for Service {
             .values()
             .filter_map(|running| running.link.routes())
             .any(|routes| routes.cluster.topics.contains_key(topic))
+    }
+
+    fn release(&self, link: &str, tp: TopicPartition) -> Option<MovedMirror> {
+        Some(Box::new(self.link(link)?.release(tp)?))
+    }
+
+    fn adopt(&self, link: &str, tp: TopicPartition, moved: MovedMirror) {
+        let moved = moved.downcast().expect("all shards run the same service");
+        if let Some(link) = self.link(link) {
+            link.adopt(tp, *moved);
+        }
     }
 }

@@ -21,7 +21,7 @@ use tailwater_metadata::request::MirrorRequest;
 use tailwater_shards::{ShardId, Task, YieldBudget, now, shard, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
-use crate::fetch_state::{Leader, MirrorFetchState};
+use crate::fetch_state::{Leader, MirrorFetchState, MovedFetchState};
 use crate::rounds::Rounds;
 use crate::shared_state::{Routes, SharedState, TICK};
 use crate::{Links, fetcher, metadata_sync, offsets, rate_limiter};
@@ -48,6 +48,8 @@ pub(crate) struct ShardLink {
     pub(crate) offset_rounds: Rounds,
     pub(crate) offset_report: RefCell<LinkReport>,
     fetch_states: RefCell<BTreeMap<TopicPartition, Rc<MirrorFetchState>>>,
+    /// Whether a partition has arrived from another shard, or has left, since the last routing.
+    has_moves: Cell<bool>,
     /// The partitions by source leader ID, grouped by topic.
     led_by: RefCell<BTreeMap<i32, Vec<Rc<MirrorFetchState>>>>,
 }
@@ -70,10 +72,12 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
     let mut version = 0;
     let mut due = now();
     while !link.is_deleted.get() {
-        // Assign the partitions to source brokers again if either cluster's metadata has changed.
+        // Assign the partitions to source brokers again if either cluster's metadata has changed,
+        // or a partition has moved between shards.
         let latest = link.shared.routes.load();
         let image = link.broker.image();
-        if !Arc::ptr_eq(&routes, &latest)
+        if link.has_moves.take()
+            || !Arc::ptr_eq(&routes, &latest)
             || version != image.version_without_marks()
             || now() >= due
         {
@@ -162,6 +166,7 @@ impl ShardLink {
             offset_rounds: Rounds::default(),
             offset_report: RefCell::default(),
             fetch_states: RefCell::default(),
+            has_moves: Cell::new(false),
             led_by: RefCell::default(),
         }
     }
@@ -207,6 +212,22 @@ impl ShardLink {
         let until = self.shared.rate_limiter.charge(charged, bytes);
         while now() < until && rate() == charged {
             sleep((until - now()).min(SLOW_TICK)).await;
+        }
+    }
+
+    /// Stops fetching a partition that leaves this shard, and returns its state.
+    pub(crate) fn release(&self, tp: TopicPartition) -> Option<MovedFetchState> {
+        let state = self.fetch_states.borrow_mut().remove(&tp)?;
+        self.has_moves.set(true);
+        Some(state.release())
+    }
+
+    /// Continues to fetch a partition that has arrived from another shard.
+    pub(crate) fn adopt(&self, tp: TopicPartition, moved: MovedFetchState) {
+        if let Some(replica) = self.broker.mirror_partition(tp) {
+            let state = Rc::new(MirrorFetchState::adopt(replica, moved));
+            self.fetch_states.borrow_mut().insert(tp, state);
+            self.has_moves.set(true);
         }
     }
 

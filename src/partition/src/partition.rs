@@ -135,6 +135,9 @@ pub struct Partition {
     /// Whether this leader has found records in the bucket that it lacks for no known reason, or
     /// has been unable to read the bucket. See [`Self::is_behind_bucket`].
     pub(crate) is_behind_bucket: Cell<bool>,
+    /// The session in which this replica last wrote a tiered manifest, or 0. It tells this
+    /// replica's manifests from those that a copy of the cluster wrote in the same leader epoch.
+    pub(crate) manifest_session: Cell<u64>,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
     pub(crate) remote_log: RemoteLogSlot,
@@ -218,6 +221,7 @@ impl Partition {
             is_remote_conflicted: Cell::new(false),
             is_manifest_lost: Cell::new(false),
             is_behind_bucket: Cell::new(false),
+            manifest_session: Cell::new(0),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),
             remote_log: RefCell::default(),

@@ -21,9 +21,11 @@ mod partition;
 mod query;
 mod status;
 
+use std::any::Any;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::Topic;
@@ -34,7 +36,9 @@ use tailwater_metadata::link::{
     HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
 };
 use tailwater_metadata::request::MirrorRequest;
+use tailwater_partition::Partition;
 use tailwater_shards::sync::{Notify, Semaphore};
+use tailwater_storage::TopicPartition;
 
 pub(crate) use self::action::action_of;
 pub use self::partition::{LogEnd, MirrorPartition};
@@ -44,6 +48,9 @@ use crate::{Broker, BrokerError, PeerCallError};
 
 /// The most queries of each kind that a shard has in flight. Further queries wait.
 const QUERIES_MAX: u64 = 2;
+
+/// What a [`LinkService`] knows about a mirror partition that is moving to another shard.
+pub type MovedMirror = Box<dyn Any + Send>;
 
 /// The tasks that run the links on one shard.
 pub trait LinkService {
@@ -56,6 +63,12 @@ pub trait LinkService {
 
     /// Returns whether a link has selected a source topic with this name.
     fn will_mirror(&self, topic: &str) -> bool;
+
+    /// Stops fetching a partition that leaves this shard. Returns its state, if it has one.
+    fn release(&self, link: &str, tp: TopicPartition) -> Option<MovedMirror>;
+
+    /// Continues to fetch a partition that the service of another shard has released.
+    fn adopt(&self, link: &str, tp: TopicPartition, moved: MovedMirror);
 }
 
 /// A shard's connections to the other nodes of its cluster.
@@ -93,6 +106,22 @@ impl Links {
 
     fn service(&self) -> Option<Rc<dyn LinkService>> {
         self.service.get()?.upgrade()
+    }
+
+    /// Returns the state of a partition that leaves this shard, if it is a mirror.
+    pub(crate) fn release_mirror(&self, partition: &Partition) -> Option<MovedMirror> {
+        let topic = Arc::clone(&partition.topic());
+        self.service()?.release(topic.link()?, partition.tp())
+    }
+
+    /// Continues to mirror a partition that has arrived on this shard.
+    pub(crate) fn adopt_mirror(&self, partition: &Partition, moved: MovedMirror) {
+        let topic = Arc::clone(&partition.topic());
+        if let Some(service) = self.service()
+            && let Some(link) = topic.link()
+        {
+            service.adopt(link, partition.tp(), moved);
+        }
     }
 
     /// Returns whether a topic must not be auto-created, because it would take the name of a

@@ -157,7 +157,8 @@ impl Broker {
                 Ok(()) => Broker::of(broker).shard_link_report(&query.link).await,
                 Err(problem) => LinkReport::failed(problem.to_string()),
             };
-        for report in self.inner.broadcast(call).await {
+        let collect = async || self.inner.broadcast(call.clone()).await;
+        for report in Box::pin(self.inner.collect_from_owners(collect)).await {
             all.merge(
                 report.unwrap_or_else(|_| LinkReport::failed("the node is stopping".to_owned())),
             );
@@ -200,7 +201,8 @@ impl Broker {
         let tp = partition.tp();
         let is_mirror = partition.topic().mirror().is_some();
         let taken = partition.check_online().and_then(|()| {
-            if is_mirror {
+            // A moving partition rejects changes, and does its takeover after the move.
+            if is_mirror && !partition.is_moving() {
                 partition.take_over_if_promoted()
             } else {
                 Ok(None)

@@ -19,9 +19,9 @@ use tailwater_shards::{Instant, ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
 
 use super::ScrapePacer;
-use crate::Broker;
 use crate::broker::BrokerShard;
-use crate::cross_shard::{CallKind, scatter_gather};
+use crate::cross_shard::CallKind;
+use crate::{Broker, BrokerError};
 
 /// The most queries in one call of [`Broker::partition_lags`].
 pub const LAG_QUERIES_MAX: usize = 256;
@@ -97,16 +97,17 @@ impl Broker {
         read_time_max: Duration,
     ) -> Vec<Option<PartitionLag>> {
         let broker = &self.inner;
-        let route = |query: LagQuery| Ok((broker.owner(query.tp), query));
-        let lags = scatter_gather(queries.into_iter().map(route), async |owner, queries| {
+        let queries = queries.into_iter().map(|query| Ok((query.tp, query)));
+        let lags = broker.call_owners(queries, async |owner, queries| {
+            let queries: Vec<LagQuery> = queries.into_iter().map(|(_, query)| query).collect();
             let look_up = async move |broker: &Rc<BrokerShard>| {
                 let lags = shard_lags(broker, &queries, read_time_max).await;
-                lags.into_iter().map(Ok).collect()
+                let or_error = |lag: Option<_>| lag.ok_or(BrokerError::NotLeaderOrFollower);
+                lags.into_iter().map(or_error).collect()
             };
-            broker.invoke_on(owner, CallKind::Internal, look_up).await
+            Ok(broker.invoke_on(owner, CallKind::Internal, look_up).await?)
         });
-        let lags = lags.await.into_iter();
-        lags.map(|lag| lag.ok().flatten()).collect()
+        lags.await.into_iter().map(Result::ok).collect()
     }
 }
 

@@ -75,21 +75,21 @@ pub(super) struct LogSize {
     pub(super) remote: Option<RemoteStats>,
 }
 
-/// Returns each partition's size; `None` if it is not on this shard.
+/// Returns each partition's size, or an error if it is not on this shard.
 pub(super) fn handle_log_sizes(
     partitions: &PartitionTable,
-    tps: &[TopicPartition],
-) -> Vec<Option<LogSize>> {
-    let size = |tp: &TopicPartition| {
-        let partition = partitions.find(*tp).ok()?;
+    tps: impl Iterator<Item = TopicPartition>,
+) -> Vec<Result<LogSize, BrokerError>> {
+    let size = |tp| {
+        let partition = partitions.find(tp)?;
         let remote = partition.remote_stats().filter(|_| partition.is_leader());
-        let local_bytes = i64::try_from(partition.size_bytes()).ok()?;
-        Some(LogSize {
+        let local_bytes = i64::try_from(partition.size_bytes()).unwrap_or(i64::MAX);
+        Ok(LogSize {
             local_bytes,
             remote,
         })
     };
-    tps.iter().map(size).collect()
+    tps.map(size).collect()
 }
 
 /// Returns the active producers of each partition, as far as they fit in `budget`.

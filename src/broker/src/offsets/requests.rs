@@ -3,7 +3,8 @@
 //!
 //! These methods run on the shard that received the request. Each resolves the request's
 //! partitions, sends one message to every shard that owns some of them, and puts the results back
-//! in request order ([`scatter_gather`]). The *bucket* is the object store behind tiered storage.
+//! in request order ([`BrokerShard::call_owners`]). The *bucket* is the object store behind tiered
+//! storage.
 
 use super::handlers::{
     handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_log_sizes,
@@ -14,7 +15,7 @@ use super::{
     TopicSizes,
 };
 use crate::broker::{Broker, BrokerShard};
-use crate::cross_shard::{CallKind, ShardStopped, scatter_gather};
+use crate::cross_shard::{CallKind, ShardStopped};
 use crate::routing::topic_with_partition;
 use crate::{BrokerError, ResponseBudget};
 use futures_util::future::LocalBoxFuture;
@@ -58,23 +59,25 @@ impl Broker {
         let deadline = now() + remote_wait_max.map_or(limit, |wait| wait.min(limit));
 
         let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
-        scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            list_offsets_on(broker, owner, isolation, queries, deadline).await
-        })
-        .await
+        broker
+            .call_owners(queries.into_iter().map(route), async |owner, queries| {
+                list_offsets_on(broker, owner, isolation, queries, deadline).await
+            })
+            .await
     }
 
     /// Handles OffsetForLeaderEpoch. Returns one result per query, in order.
     pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
         let broker = &self.inner;
         let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
-        scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            let find = async move |broker: &Rc<BrokerShard>| {
-                handle_epoch_ends(&broker.partitions, &queries).await
-            };
-            Ok(invoke_with_disk_io(broker, owner, find).await?)
-        })
-        .await
+        broker
+            .call_owners(queries.into_iter().map(route), async |owner, queries| {
+                let find = async move |broker: &Rc<BrokerShard>| {
+                    handle_epoch_ends(&broker.partitions, &queries).await
+                };
+                Ok(invoke_with_disk_io(broker, owner, find).await?)
+            })
+            .await
     }
 
     /// Durably advances log start offsets, on the leader and on all live followers. Returns one
@@ -91,20 +94,21 @@ impl Broker {
                 self.route(part.topic, part.partition, part.offset)
             };
 
-            scatter_gather(parts.into_iter().map(route), async |owner, parts| {
-                let deleted = async {
-                    let delete = async move |broker: &Rc<BrokerShard>| {
-                        handle_delete_records(&broker.partitions, parts, wait_max).await
+            broker
+                .call_owners(parts.into_iter().map(route), async |owner, parts| {
+                    let deleted = async {
+                        let delete = async move |broker: &Rc<BrokerShard>| {
+                            handle_delete_records(&broker.partitions, parts, wait_max).await
+                        };
+                        Ok(invoke_with_disk_io(broker, owner, delete).await?)
                     };
-                    Ok(invoke_with_disk_io(broker, owner, delete).await?)
-                };
-                // The owner applies `wait_max` to each partition. This timeout covers the wait for
-                // the owner.
-                timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
-                    .await
-                    .unwrap_or(Err(BrokerError::RequestTimedOut))
-            })
-            .await
+                    // The owner applies `wait_max` to each partition. This timeout covers the wait
+                    // for the owner.
+                    timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
+                        .await
+                        .unwrap_or(Err(BrokerError::RequestTimedOut))
+                })
+                .await
         })
     }
 
@@ -122,22 +126,25 @@ impl Broker {
             wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
 
             // Ask the owning shards for the sizes.
-            let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
-            let sizes: Vec<Result<_, BrokerError>> = scatter_gather(routed, async |owner, tps| {
+            let queries = wanted.iter().map(|(_, tp)| Ok((*tp, ())));
+            let sizes = broker.call_owners(queries, async |owner, queries| {
                 let measure = async move |broker: &Rc<BrokerShard>| {
-                    handle_log_sizes(&broker.partitions.borrow(), &tps)
+                    let tps = queries.into_iter().map(|(tp, ())| tp);
+                    handle_log_sizes(&broker.partitions.borrow(), tps)
                 };
-                let sizes = broker.invoke_on(owner, CallKind::Client, measure).await?;
-                Ok(sizes.into_iter().map(Ok).collect())
-            })
-            .await;
+                Ok(broker.invoke_on(owner, CallKind::Client, measure).await?)
+            });
+            let sizes = sizes.await;
 
             // Group the sizes by topic. A topic's partitions are adjacent in `wanted`.
             let mut remote = BTreeMap::new();
             let mut topics: Vec<TopicSizes> = Vec::new();
             for ((name, tp), size) in wanted.into_iter().zip(sizes) {
-                let Some(size) = size? else {
-                    continue;
+                let size = match size {
+                    Ok(size) => size,
+                    Err(BrokerError::ShuttingDown) => return Err(BrokerError::ShuttingDown),
+                    // This broker has no replica of the partition.
+                    Err(_) => continue,
                 };
                 if let Some(stats) = size.remote {
                     remote.insert((Arc::clone(&name), tp.partition), stats);
@@ -181,33 +188,34 @@ impl Broker {
     ) -> LocalBoxFuture<'a, Vec<Result<Vec<ActiveProducer>, BrokerError>>> {
         Box::pin(async move {
             let route = |(topic, partition)| self.route(topic, partition, ());
-            scatter_gather(partitions.into_iter().map(route), async |owner, queries| {
-                let tps = queries.into_iter().map(|(tp, ())| tp).collect();
-                let budget = budget.clone();
-                let describe = async move |broker: &Rc<BrokerShard>| {
-                    handle_describe_producers(&broker.partitions, tps, &budget).await
-                };
-                Ok(self
-                    .inner
-                    .invoke_on(owner, CallKind::Client, describe)
-                    .await?)
-            })
-            .await
+            self.inner
+                .call_owners(partitions.into_iter().map(route), async |owner, queries| {
+                    let tps = queries.into_iter().map(|(tp, ())| tp).collect();
+                    let budget = budget.clone();
+                    let describe = async move |broker: &Rc<BrokerShard>| {
+                        handle_describe_producers(&broker.partitions, tps, &budget).await
+                    };
+                    Ok(self
+                        .inner
+                        .invoke_on(owner, CallKind::Client, describe)
+                        .await?)
+                })
+                .await
         })
     }
 
-    /// Resolves a partition and pairs its query with the shard that owns it.
+    /// Resolves a partition that this handle serves, and pairs it with its query.
     fn route<Q>(
         &self,
         topic: TopicTarget,
         partition: i32,
         query: Q,
-    ) -> Result<(ShardId, (TopicPartition, Q)), BrokerError> {
+    ) -> Result<(TopicPartition, Q), BrokerError> {
         let broker = &self.inner;
         let topic_id = topic_with_partition(&broker.image(), topic, partition)?.id;
         let tp = TopicPartition::new(topic_id, partition);
         if self.routing.covers(broker.shard, broker.owner(tp)) {
-            Ok((broker.owner(tp), (tp, query)))
+            Ok((tp, query))
         } else {
             Err(BrokerError::NotLeaderOrFollower)
         }

@@ -16,8 +16,12 @@ use tailwater_storage::{Log, MovedLog, StorageError, TopicPartition};
 
 use super::ShardTable;
 use crate::broker::BrokerShard;
+use crate::link::MovedMirror;
+use crate::remote::MovedRemoteWork;
+use crate::share::MovedShares;
 
-/// The longest wait for queued appends, and for the followers to acknowledge the last records.
+/// The longest wait for queued appends, for the followers to acknowledge the last records, and for
+/// the commit of share groups' acknowledgements.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval between two checks during those waits.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_micros(500);
@@ -42,7 +46,16 @@ impl Handoff {
 pub(super) struct Transfer {
     pub(super) tp: TopicPartition,
     log: Option<MovedLog>,
-    partition: Option<MovedPartition>,
+    replica: Option<OpenReplica>,
+    /// Present even without an open replica, because it orders the writes of share group state.
+    shares: MovedShares,
+}
+
+/// The part of a [`Transfer`] that only an open replica has.
+struct OpenReplica {
+    partition: MovedPartition,
+    remote_work: MovedRemoteWork,
+    mirror: Option<MovedMirror>,
 }
 
 /// The source's steps.
@@ -50,6 +63,11 @@ impl BrokerShard {
     /// Does the slow work of a move while the partitions still accept appends. Returns those of
     /// `tps` that can move now.
     pub(super) async fn prepare_move(&self, mut tps: Vec<TopicPartition>) -> Vec<TopicPartition> {
+        // On a full disk no move can succeed, and uploads must continue in order to free space.
+        if self.storage.is_full() {
+            return Vec::new();
+        }
+
         for partition in self.open_replicas(&tps) {
             partition.request_move();
         }
@@ -91,12 +109,15 @@ impl BrokerShard {
             return;
         }
 
-        // Usually the followers have acknowledged the last records during the flush.
+        // Usually the followers have acknowledged the last records during the flush, and the share
+        // groups' acknowledgements have been committed.
         let partitions = self.open_replicas(tps);
-        let awaits_followers = |partition: &Rc<Partition>| {
-            partition.is_moving() && partition.can_move() && partition.has_uncommitted_appends()
+        let awaits_commit = |partition: &Rc<Partition>| {
+            let is_pending = partition.has_uncommitted_appends()
+                || self.shares.has_pending_acknowledgements(partition.tp());
+            partition.is_moving() && partition.can_move() && is_pending
         };
-        drains(|| partitions.iter().any(awaits_followers)).await;
+        drains(|| partitions.iter().any(awaits_commit)).await;
     }
 
     /// Gives up those of `tps` that are ready, and returns their state. Does no I/O.
@@ -108,16 +129,26 @@ impl BrokerShard {
                 Some(partition) => partition.can_be_released(),
                 None => log.as_ref().is_none_or(Log::can_be_released),
             };
-            if !is_ready || !self.can_move(tp) {
+            if !is_ready || !self.can_move(tp) || self.shares.has_pending_acknowledgements(tp) {
                 continue;
             }
 
+            let shares = self.shares.release(tp);
             let log = log.map(|log| self.storage.release_log(&log));
             let partition = self.partitions.borrow_mut().remove(tp);
-            let partition = partition.map(|partition| partition.release());
+            let replica = partition.map(|partition| OpenReplica {
+                remote_work: self.release_remote_work(&partition),
+                mirror: self.links.release_mirror(&partition),
+                partition: partition.release(),
+            });
             self.handoff.released.borrow_mut().insert(tp);
             self.notify_fetchers(tp);
-            transfers.push(Transfer { tp, log, partition });
+            transfers.push(Transfer {
+                tp,
+                log,
+                replica,
+                shares,
+            });
         }
 
         self.abandon_move();
@@ -139,6 +170,7 @@ impl BrokerShard {
     fn can_move(&self, tp: TopicPartition) -> bool {
         !self.is_stopping()
             && !self.replica_manager.is_being_replaced(tp)
+            && !self.shares.is_stalled(tp, DRAIN_TIMEOUT)
             && self.replica(tp).is_none_or(|replica| replica.can_move())
     }
 
@@ -149,6 +181,7 @@ impl BrokerShard {
     fn resume_after_move(&self, tp: TopicPartition) {
         if let Some(partition) = self.replica(tp) {
             partition.resume_after_move();
+            self.resume_tiering(&partition);
             self.notify_fetchers(tp);
         }
     }
@@ -166,23 +199,31 @@ impl BrokerShard {
 /// The target's steps.
 impl BrokerShard {
     /// Takes over released partitions, which serve reads at once. Does no I/O.
-    pub(super) fn adopt_partitions(&self, transfers: Vec<Transfer>) {
+    pub(super) fn adopt_partitions(self: &Rc<Self>, transfers: Vec<Transfer>) {
         for transfer in transfers {
-            let Some(log) = transfer.log else { continue };
-            let log = self.storage.adopt_log(log);
-            self.handoff.moving.borrow_mut().push(log.clone());
-
-            let Some(moved) = transfer.partition else {
-                continue;
-            };
-            let topic = Arc::clone(moved.topic());
-            log.configure(log_config(&topic));
-            let partition = Partition::adopt(log, moved, self.role_for(&topic));
-            self.hold_compaction(&partition);
-            if self.is_stopping() {
-                partition.stop();
+            if let Some(log) = transfer.log {
+                let log = self.storage.adopt_log(log);
+                self.handoff.moving.borrow_mut().push(log.clone());
+                if let Some(replica) = transfer.replica {
+                    self.adopt_replica(log, replica);
+                }
             }
-            self.partitions.borrow_mut().insert(partition);
+            self.adopt_shares(transfer.tp, transfer.shares);
+        }
+    }
+
+    fn adopt_replica(&self, log: Log, replica: OpenReplica) {
+        let topic = Arc::clone(replica.partition.topic());
+        log.configure(log_config(&topic));
+        let partition = Partition::adopt(log, replica.partition, self.role_for(&topic));
+        if self.is_stopping() {
+            partition.stop();
+        }
+        self.partitions.borrow_mut().insert(Rc::clone(&partition));
+
+        self.adopt_remote_work(&partition, &replica.remote_work);
+        if let Some(mirror) = replica.mirror {
+            self.links.adopt_mirror(&partition, mirror);
         }
     }
 

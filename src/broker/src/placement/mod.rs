@@ -9,15 +9,18 @@
 //! |---|---|
 //! | `shard_table` | the table |
 //! | `router` | a shard's copy of the table, and the requests that wait for a move |
+//! | `owner_calls` | calls to the owners of partitions, which are repeated if they meet a move |
 //! | `mover` | on shard 0: finds the misplaced partitions, and directs their moves |
 //! | `handoff` | the steps of a move on the two shards that it involves |
 
 mod handoff;
 mod mover;
+mod owner_calls;
 mod router;
 mod shard_table;
 
 pub(crate) use handoff::Handoff;
 pub(crate) use mover::Mover;
+pub(crate) use owner_calls::ErrorCode;
 pub(crate) use router::ShardRouter;
 pub use shard_table::ShardTable;

@@ -42,6 +42,8 @@ pub(crate) struct Mover {
     /// Has one permit, which metadata updates and moves hold while they change the shard table. All
     /// shards therefore have the same metadata while a partition is between two of them.
     table_lock: Semaphore,
+    /// Has one permit, which the mover holds for each batch.
+    move_lock: Semaphore,
 }
 
 /// Partitions of one topic that move from one shard to another.
@@ -57,6 +59,7 @@ impl Mover {
             unchecked: RefCell::default(),
             has_work: Notify::new(),
             table_lock: Semaphore::new(1),
+            move_lock: Semaphore::new(1),
         }
     }
 
@@ -65,6 +68,11 @@ impl Mover {
         if broker.shard == ShardId(0) && broker.has_mover() {
             spawn("partition mover", Box::pin(run(Rc::clone(broker)))).detach();
         }
+    }
+
+    /// Waits for the move in progress. No other begins while the permit is held.
+    pub(crate) async fn lock_moves(&self) -> Permit {
+        self.move_lock.acquire(1).await
     }
 
     /// Waits for the right to change the shard table.
@@ -190,6 +198,8 @@ async fn move_topic(broker: &Rc<BrokerShard>, id: Uuid) -> Result<bool, ShardSto
 
     let mut has_moved_all = true;
     for batch in broker.misplaced(topic, image.slots(broker.log_shards)) {
+        let _lock = broker.mover.lock_moves().await;
+
         // Stop if the topic has been placed again, because the remaining batches are outdated.
         if broker.mover.unchecked.borrow().contains(&id) {
             return Ok(false);

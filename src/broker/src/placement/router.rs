@@ -12,7 +12,7 @@
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use tailwater_shards::mutant::{self, Mutant};
@@ -33,29 +33,50 @@ pub(crate) struct ShardRouter {
     changed: Notify,
     /// The guard that requests have shared since the last pause.
     guard: RefCell<RouteGuard>,
+    /// The guards from before that pause. Requests may still hold several, because a pause gives up
+    /// waiting after a while.
+    earlier_guards: RefCell<Vec<Weak<GuardRelease>>>,
+    /// Notified when the last clone of a guard is dropped.
+    guard_released: Rc<Notify>,
+    /// The number of pauses that have ended.
+    ended_pauses: Cell<u32>,
 }
 
-/// The guard of [`ShardRouter::route`]. The next pause completes only when all clones are dropped.
-#[derive(Clone, Default)]
-pub(crate) struct RouteGuard(Rc<Notify>);
+/// A point in time, for [`ShardRouter::has_paused_since`].
+#[derive(Clone, Copy)]
+pub(crate) struct RouteMark(u32);
 
-impl Drop for RouteGuard {
+/// The guard of [`ShardRouter::route`]. The next pause completes only when all clones are dropped.
+#[derive(Clone)]
+pub(crate) struct RouteGuard(Rc<GuardRelease>);
+
+impl RouteGuard {
+    fn new(released: &Rc<Notify>) -> Self {
+        Self(Rc::new(GuardRelease(Rc::clone(released))))
+    }
+}
+
+/// The part that the clones of a [`RouteGuard`] share. Dropping it wakes a waiting pause.
+struct GuardRelease(Rc<Notify>);
+
+impl Drop for GuardRelease {
     fn drop(&mut self) {
-        // Two references are left when only this guard and a waiting pause remain.
-        if Rc::strong_count(&self.0) == 2 {
-            self.0.notify_all();
-        }
+        self.0.notify_all();
     }
 }
 
 impl ShardRouter {
     pub(crate) fn new(table: ShardTable) -> Self {
+        let guard_released = Rc::new(Notify::new());
         Self {
             table: RefCell::new(table),
             paused: RefCell::default(),
             has_switched: Cell::new(false),
             changed: Notify::new(),
-            guard: RefCell::default(),
+            guard: RefCell::new(RouteGuard::new(&guard_released)),
+            earlier_guards: RefCell::default(),
+            guard_released,
+            ended_pauses: Cell::new(0),
         }
     }
 
@@ -101,6 +122,25 @@ impl ShardRouter {
         self.guard.borrow().clone()
     }
 
+    /// Like [`Self::route`], for all partitions.
+    pub(crate) async fn route_all(&self) -> RouteGuard {
+        while self.has_paused_partitions() {
+            self.changed.notified().await;
+        }
+        self.guard.borrow().clone()
+    }
+
+    /// Returns the present point in time.
+    pub(crate) fn mark(&self) -> RouteMark {
+        RouteMark(self.ended_pauses.get())
+    }
+
+    /// Returns whether any partition has been paused at some time since `mark`. If not, every
+    /// partition has been on the shard that the table names.
+    pub(crate) fn has_paused_since(&self, mark: RouteMark) -> bool {
+        self.has_paused_partitions() || self.ended_pauses.get() != mark.0
+    }
+
     /// Returns whether `tp` may have left the shard that the table names.
     pub(crate) fn is_leaving(&self, tp: TopicPartition) -> bool {
         !self.has_switched.get() && self.is_paused(tp)
@@ -114,21 +154,27 @@ impl ShardRouter {
         }
     }
 
-    /// Pauses `tps`. The returned future completes when all requests that were routed earlier have
-    /// been sent.
-    pub(super) fn pause(
-        &self,
-        tps: Arc<BTreeSet<TopicPartition>>,
-    ) -> impl Future<Output = ()> + use<> {
+    /// Pauses `tps`, and waits until all requests that were routed earlier have been sent. The
+    /// partitions stay paused if the future is dropped.
+    pub(super) async fn pause(&self, tps: Arc<BTreeSet<TopicPartition>>) {
         self.paused.replace(Some(tps));
         self.has_switched.set(false);
 
-        let earlier = self.guard.take();
-        async move {
-            while Rc::strong_count(&earlier.0) > 1 {
-                earlier.0.notified().await;
-            }
+        let earlier = self.guard.replace(RouteGuard::new(&self.guard_released));
+        self.earlier_guards
+            .borrow_mut()
+            .push(Rc::downgrade(&earlier.0));
+        drop(earlier);
+
+        while self.has_earlier_guards() {
+            self.guard_released.notified().await;
         }
+    }
+
+    fn has_earlier_guards(&self) -> bool {
+        let mut guards = self.earlier_guards.borrow_mut();
+        guards.retain(|guard| guard.strong_count() > 0);
+        !guards.is_empty()
     }
 
     /// Replaces the table by one in which the paused partitions have their new owners.
@@ -141,6 +187,27 @@ impl ShardRouter {
     /// Ends the pause.
     pub(crate) fn resume(&self) {
         self.paused.take();
+        self.ended_pauses.update(|count| count.wrapping_add(1));
         self.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn pause_waits_for_a_guard_that_an_abandoned_pause_has_waited_for() {
+        let router = ShardRouter::new(ShardTable::default());
+        let guard = router.route_all().now_or_never();
+        for _ in 0..2 {
+            assert!(router.pause(Arc::default()).now_or_never().is_none());
+            router.resume();
+        }
+
+        drop(guard);
+        assert!(router.pause(Arc::default()).now_or_never().is_some());
     }
 }

@@ -10,7 +10,8 @@
 //! [`BrokerShard::hold_compaction`] therefore creates a *hold* for each compacted log at startup,
 //! and a periodic task releases the holds of the logs that have not forked.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use futures_util::{StreamExt, stream};
 use tailwater_metadata::config::BucketConflict;
 use tailwater_partition::{Partition, TieringError};
 use tailwater_shards::{sleep, spawn};
-use tailwater_storage::CompactionPause;
+use tailwater_storage::{CompactionPause, TopicPartition};
 use tailwater_tiered::RemoteError;
 
 use crate::broker::BrokerShard;
@@ -28,9 +29,42 @@ const CONCURRENT_READS: usize = 8;
 
 /// A replica that has not yet been found to agree with its snapshot. Dropping the hold lets
 /// compaction resume.
-pub(super) struct CompactionHold {
+struct CompactionHold {
     partition: Rc<Partition>,
     _pause: CompactionPause,
+}
+
+/// The holds of a shard.
+#[derive(Default)]
+pub(super) struct CompactionHolds(RefCell<BTreeMap<TopicPartition, CompactionHold>>);
+
+impl CompactionHolds {
+    /// Pauses a partition's compaction.
+    pub(super) fn insert(&self, partition: &Rc<Partition>) {
+        let hold = CompactionHold {
+            partition: Rc::clone(partition),
+            _pause: partition.pause_compaction(),
+        };
+        self.0.borrow_mut().insert(partition.tp(), hold);
+    }
+
+    /// Releases a partition's hold. Returns whether it had one.
+    pub(super) fn release(&self, partition: &Rc<Partition>) -> bool {
+        let mut holds = self.0.borrow_mut();
+        let is_held = holds
+            .get(&partition.tp())
+            .is_some_and(|hold| Rc::ptr_eq(&hold.partition, partition));
+        if is_held {
+            holds.remove(&partition.tp());
+        }
+        is_held
+    }
+
+    fn partitions(&self) -> Vec<Rc<Partition>> {
+        let holds = self.0.borrow();
+        let held = holds.values().map(|hold| Rc::clone(&hold.partition));
+        held.collect()
+    }
 }
 
 impl BrokerShard {
@@ -42,10 +76,7 @@ impl BrokerShard {
             && partition.topic().config.compact
             && self.backup.borrow().is_none()
         {
-            remote.compaction_holds.borrow_mut().push(CompactionHold {
-                partition: Rc::clone(partition),
-                _pause: partition.pause_compaction(),
-            });
+            remote.compaction_holds.insert(partition);
         }
     }
 }
@@ -74,32 +105,39 @@ async fn release_unforked(broker: &BrokerShard) {
     // After one failed request, the rest of the round keeps its holds without asking the bucket.
     let is_unavailable = Cell::new(false);
 
-    // Returning early drops the hold.
-    let check = async |hold: CompactionHold| {
-        let open = broker.partitions.borrow().find(hold.partition.tp());
-        let is_still_open = open.is_ok_and(|open| Rc::ptr_eq(&open, &hold.partition));
+    let needs_hold = async |partition: &Rc<Partition>| {
+        let open = broker.replica(partition.tp());
+        let is_still_open = open.is_some_and(|open| Rc::ptr_eq(&open, partition));
         // `Detached` means that the operator has given up the bucket, so a fork no longer
         // matters.
         if !is_still_open || broker.settings().bucket_conflict == BucketConflict::Detached {
-            return;
+            return false;
+        }
+        if is_unavailable.get() {
+            return true;
         }
 
-        if !is_unavailable.get() {
-            match hold.partition.is_forked(&bucket).await {
-                // A damaged manifest must not stop compaction for good.
-                Ok(false)
-                | Err(TieringError::Remote(
-                    RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
-                )) => return,
-                Err(TieringError::Remote(_)) => is_unavailable.set(true),
-                Ok(true) | Err(_) => {}
+        match partition.is_forked(&bucket).await {
+            // A damaged manifest must not stop compaction for good.
+            Ok(false)
+            | Err(TieringError::Remote(
+                RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
+            )) => false,
+            Err(TieringError::Remote(_)) => {
+                is_unavailable.set(true);
+                true
             }
+            Ok(true) | Err(_) => true,
         }
-
-        remote.compaction_holds.borrow_mut().push(hold);
     };
 
-    stream::iter(remote.compaction_holds.take())
+    // A hold stays registered during its check, so that a move to another shard takes it along.
+    let check = async |partition: Rc<Partition>| {
+        if !needs_hold(&partition).await {
+            remote.compaction_holds.release(&partition);
+        }
+    };
+    stream::iter(remote.compaction_holds.partitions())
         .for_each_concurrent(CONCURRENT_READS, &check)
         .await;
 }

@@ -13,7 +13,8 @@
 //!
 //! [`RemoteLogManager::run`] periodically starts a task for each tiered partition that has none.
 //! The task repeats [`RemoteLogManager::step`], which maintains the manifest and uploads at most
-//! one segment, so a partition's steps are serial.
+//! one segment, so a partition's steps are serial. A partition moves to another shard only between
+//! two steps. Its task then ends, and the other shard starts one.
 //!
 //! The tasks wait in order for permits, and release their permit after each segment, so a partition
 //! with a backlog does not starve the others. Tasks end by themselves instead of being cancelled,
@@ -231,6 +232,7 @@ impl RemoteLogManager {
         let broker = &self.broker;
         let partition = &task.partition;
         let permit = self.maintenance.acquire(1).await;
+        let _blocker = partition.block_moves().ok_or(PartitionError::WrongRole)?;
 
         // Forget the state of a leadership that has ended.
         task.leader.take_if(|leader| !leader.is_current());
@@ -414,8 +416,9 @@ impl RemoteLogManager {
         self.broker.partitions.borrow().find(tp).ok()
     }
 
-    /// Waits for one interval, or until a diskless partition has a new leader that needs its task.
-    /// Returns `false` if the broker stops.
+    /// Waits for one interval, or until a partition needs its task at once: a diskless partition
+    /// that has a new leader, or a partition that has arrived from another shard. Returns `false`
+    /// if the broker stops.
     async fn wait_for_scan(&self) -> bool {
         if let Some(remote) = &self.broker.remote {
             select(

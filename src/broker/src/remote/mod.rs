@@ -14,6 +14,7 @@
 //!   there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `topic_deletion` removes the objects of deleted topics.
+//! - `moving` hands a partition's pending work to another shard.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
 //!
 //! A cluster that is started from disk snapshots, or restored, has the same ID and bucket as its
@@ -31,6 +32,7 @@ mod journal_marks;
 mod journal_sweep;
 pub(crate) mod journal_views;
 mod log_manager;
+mod moving;
 pub(crate) mod read_only;
 mod snapshot;
 mod startup_check;
@@ -49,6 +51,7 @@ use tailwater_shards::{Counter, ShardId, count, sleep, spawn};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteConfig};
 
+pub(crate) use self::moving::MovedRemoteWork;
 use crate::Broker;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
@@ -66,7 +69,7 @@ pub(crate) struct RemoteStorage {
     /// cluster owns the bucket. Uploads and deletions are stopped while that generation lasts.
     halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
-    compaction_holds: RefCell<Vec<compaction_hold::CompactionHold>>,
+    compaction_holds: compaction_hold::CompactionHolds,
     access_probe: access_probe::AccessProbe,
     diskless: diskless::DisklessState,
     pub(crate) diskless_quota: DisklessQuota,
@@ -88,7 +91,7 @@ impl RemoteStorage {
             bucket: OnceCell::new(),
             halted_in: Cell::new(None),
             pending_snapshots: RefCell::default(),
-            compaction_holds: RefCell::default(),
+            compaction_holds: compaction_hold::CompactionHolds::default(),
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct PendingSnapshots {
 
 /// A snapshot that is due.
 #[derive(Clone, Copy)]
-struct PendingSnapshot {
+pub(super) struct PendingSnapshot {
     /// The high watermark that the snapshot must reach.
     offset: i64,
     /// When that high watermark was seen.
@@ -56,9 +56,14 @@ impl PendingSnapshots {
         self.by_partition.get(&tp).copied()
     }
 
+    /// Removes the entry of a partition that leaves this shard.
+    pub(super) fn remove(&mut self, tp: TopicPartition) -> Option<PendingSnapshot> {
+        self.by_partition.remove(&tp)
+    }
+
     /// Adds a partition if it needs a snapshot. `previous` is the partition's entry from the last
     /// round, which stays in effect until a snapshot has reached it.
-    fn add(&mut self, partition: &Partition, previous: Option<PendingSnapshot>) {
+    pub(super) fn add(&mut self, partition: &Partition, previous: Option<PendingSnapshot>) {
         let topic = partition.topic();
         let end = partition.high_watermark().0;
         let is_copied =
@@ -202,6 +207,11 @@ async fn update(
     if !may_write {
         return Ok(snapshot);
     }
+
+    // A writer on the partition's next shard must not overlap with this one.
+    let Some(_blocker) = partition.block_moves() else {
+        return Ok(snapshot);
+    };
 
     let kind = manifest_kind(&partition.topic());
     let mut snapshot = match (kind, snapshot) {

@@ -51,6 +51,8 @@ impl Broker {
         let notifier = Rc::clone(&round_ended);
 
         let task = async move {
+            // A partition that moved during a round could be missed by both of its shards.
+            let no_moves = broker.mover.lock_moves().await;
             for round in 0..ROUNDS_MAX {
                 let check = async move |broker: &Rc<BrokerShard>| {
                     Box::pin(check_shard(broker, round == 0)).await
@@ -66,6 +68,7 @@ impl Broker {
                 sleep(interval.min(PAUSE_MAX)).await;
             }
 
+            drop(no_moves);
             backup::start(&broker, interval);
         };
 

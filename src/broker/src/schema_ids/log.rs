@@ -117,11 +117,13 @@ pub(super) async fn read_on_owner(
     }
 
     let tp = TopicPartition::new(request.topic_id, 0);
-    let call = async move |broker: &Rc<BrokerShard>| Box::pin(read(broker, tp, request)).await;
     let limit = &broker.schema_ids.reads;
-    let owner = broker.owner(tp);
-    let reply = broker.invoke_limited(limit, owner, CallKind::Internal, call);
-    reply.await?
+    let read_on = async |owner| {
+        let call = async move |broker: &Rc<BrokerShard>| Box::pin(read(broker, tp, request)).await;
+        let reply = broker.invoke_limited(limit, owner, CallKind::Internal, call);
+        reply.await?
+    };
+    Box::pin(broker.call_owner(tp, read_on)).await
 }
 
 /// Reads one chunk on the owning shard. See [`Broker::read_schema_log`].

@@ -1,11 +1,13 @@
 //! Applies a session's acknowledgements (KIP-932) on the shard that leads their partitions.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tailwater_codec::messages::AcknowledgementBatch;
 use tailwater_group::{GroupError, HolderId};
 use tailwater_shards::YieldBudget;
+use tailwater_storage::TopicPartition;
 
 use super::partition::SharePartition;
 use super::{ShareError, ShareKey};
@@ -16,24 +18,18 @@ use crate::broker::BrokerShard;
 /// Returns, for each item in order, the number of records that the session still holds there.
 pub(super) async fn acknowledge_local(
     broker: &BrokerShard,
+    group: &Arc<str>,
     id: HolderId,
-    items: Vec<(ShareKey, Vec<AcknowledgementBatch>)>,
+    items: Vec<(TopicPartition, Arc<[AcknowledgementBatch]>)>,
     is_renewal: bool,
 ) -> Vec<Result<i64, ShareError>> {
     // Apply all before waiting for any, so that their writes can share a commit.
     let mut commits = Vec::new();
     let mut work = YieldBudget::default();
-    for (key, batches) in items {
-        let applied = find(broker, &key).and_then(|share| {
-            let version = share.acknowledge(broker, id, &batches, is_renewal)?;
-            Ok((share, version))
-        });
-        commits.push(async move {
-            let (share, version) = applied?;
-            share.wait_until_stored(version).await?;
-            let held = share.window.borrow().held_by(id);
-            Ok(held)
-        });
+    for (tp, batches) in items {
+        let applied = find(broker, &ShareKey::new(group, tp))
+            .and_then(|share| share.acknowledge(broker, id, &batches, is_renewal));
+        commits.push(async move { applied?.committed().await });
 
         let types = batches.iter().map(|batch| batch.acknowledge_types.len());
         work.spend(types.sum()).await;

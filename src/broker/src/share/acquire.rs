@@ -72,6 +72,7 @@ pub(super) fn new_acquisition(
 
 /// What a fetch asks of one partition. The session has reserved memory for both byte limits, and
 /// for the larger buffers that the records are slices of.
+#[derive(Clone)]
 pub(super) struct AcquireRequest {
     pub(super) key: ShareKey,
     /// The principal to charge if the share partition has to be opened.

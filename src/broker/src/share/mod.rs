@@ -11,12 +11,14 @@
 //!   records, and `acknowledge` ends the locks.
 //! - `dead_letters` copies failed records to another topic, and `status` reports a group's
 //!   progress.
+//! - `moving` hands share partitions to another shard, together with their partition.
 //! - `peer` reaches the group coordinator and other leaders, on whichever node they are.
 
 mod acknowledge;
 mod acquire;
 mod dead_letters;
 mod held_records;
+mod moving;
 mod partition;
 mod peer;
 mod session;
@@ -39,6 +41,7 @@ use tailwater_storage::TopicPartition;
 
 pub use self::dead_letters::encode_owner;
 pub use self::held_records::HELD_RECORDS_MAX;
+pub(crate) use self::moving::MovedShares;
 use self::partition::SharePartition;
 pub use self::peer::{ShareChannel, ShareLane, ShareMessageError};
 pub use self::session::{DetachedShareSessions, ShareOutcome, ShareSessions};
@@ -46,6 +49,7 @@ use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::coordinator::MemoryReservation;
 use crate::cross_shard::ShardStopped;
+use crate::placement::ErrorCode;
 
 /// The most cross-shard calls that wait for a commit, so that they cannot fill the queues between
 /// the shards. Further calls wait.
@@ -61,6 +65,12 @@ pub struct ShareError {
     pub code: i16,
     /// The message for the client.
     pub message: Arc<str>,
+}
+
+impl ErrorCode for ShareError {
+    fn error_code(&self) -> i16 {
+        self.code
+    }
 }
 
 impl From<BrokerError> for ShareError {
@@ -99,18 +109,18 @@ impl From<ShardStopped> for ShareError {
     }
 }
 
-/// The identity of a share partition.
+/// The identity of a share partition. The keys of one partition are adjacent in their order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ShareKey {
-    group: Arc<str>,
     tp: TopicPartition,
+    group: Arc<str>,
 }
 
 impl ShareKey {
     fn new(group: &Arc<str>, tp: TopicPartition) -> Self {
         Self {
-            group: Arc::clone(group),
             tp,
+            group: Arc::clone(group),
         }
     }
 }
@@ -121,7 +131,7 @@ pub(crate) struct Shares {
     /// The number of each principal's sessions on this shard. Only memory limits their total.
     session_counts: RefCell<FairBudget<Arc<str>>>,
     /// The sequence number of this shard's latest read or write of a share partition's stored
-    /// state.
+    /// state. It is at least that of any shard from which a partition has moved here.
     sequence: Cell<i64>,
     /// The memory of all share partitions and sessions, which is part of the coordinators' memory.
     pub(crate) bytes: Rc<Cell<u64>>,

@@ -95,6 +95,10 @@ pub(super) struct SharePartition {
     load_error: RefCell<Option<ShareError>>,
     /// The latest version of the window that the coordinator has committed.
     stored_version: Cell<u64>,
+    /// When the first write after the last successful write began, if there has been one.
+    writing_since: Cell<Option<Instant>>,
+    /// The number of [`PendingAcknowledgement`]s.
+    pending_acknowledgements: Cell<usize>,
     lease_end: Cell<Instant>,
     next_gap_warning: Cell<Instant>,
     holders: RefCell<BTreeMap<HolderId, Holder>>,
@@ -109,6 +113,42 @@ pub(super) struct SharePartition {
     changed: Notify,
     /// Wakes the acknowledgements that wait for a write.
     stored: Notify,
+}
+
+/// The state of a share partition between two shards.
+pub(super) struct MovedSharePartition {
+    key: ShareKey,
+    window: DeliveryWindow,
+    state_epoch: Option<i32>,
+    stored_version: u64,
+    lease_end: Instant,
+    holders: BTreeMap<HolderId, Holder>,
+    dead_letter_error: Option<ShareError>,
+    /// The principal to which the memory is charged.
+    owner: Option<Owner>,
+}
+
+/// An acknowledgement that has been applied. The partition stays on its shard while this exists.
+pub(super) struct PendingAcknowledgement {
+    share: Rc<SharePartition>,
+    holder: HolderId,
+    /// The version of the window that has the acknowledgement.
+    version: u64,
+}
+
+impl PendingAcknowledgement {
+    /// Waits for the commit, and returns the number of records that the session still holds.
+    pub(super) async fn committed(self) -> Result<i64, ShareError> {
+        self.share.wait_until_stored(self.version).await?;
+        Ok(self.share.window.borrow().held_by(self.holder))
+    }
+}
+
+impl Drop for PendingAcknowledgement {
+    fn drop(&mut self) {
+        let pending = &self.share.pending_acknowledgements;
+        pending.update(|count| count - 1);
+    }
 }
 
 impl SharePartition {
@@ -133,14 +173,22 @@ impl SharePartition {
             .map_err(|error| BrokerError::MemoryFull(error.to_string()))?;
         memory.set(PARTITION_BYTES);
 
-        let share = Rc::new(Self {
-            key: key.clone(),
+        let share = Rc::new(Self::new(key.clone(), log, memory));
+        share.start(broker);
+        Ok(share)
+    }
+
+    fn new(key: ShareKey, log: Rc<Partition>, memory: ShareMemory) -> Self {
+        Self {
+            key,
             leader_epoch: log.leader_epoch(),
             log,
             window: RefCell::default(),
             state_epoch: Cell::new(None),
             load_error: RefCell::default(),
             stored_version: Cell::new(0),
+            writing_since: Cell::new(None),
+            pending_acknowledgements: Cell::new(0),
             lease_end: Cell::new(now()),
             next_gap_warning: Cell::new(now()),
             holders: RefCell::default(),
@@ -151,19 +199,74 @@ impl SharePartition {
             memory,
             changed: Notify::new(),
             stored: Notify::new(),
-        });
+        }
+    }
 
+    /// Registers the share partition with its shard, and starts its task.
+    fn start(self: &Rc<Self>, broker: &Rc<BrokerShard>) {
         // Replace the share partition of an earlier leader epoch, if there still is one.
         let replaced = broker
             .shares
             .partitions
             .borrow_mut()
-            .insert(key.clone(), share.clone());
+            .insert(self.key.clone(), self.clone());
         if let Some(replaced) = replaced {
             replaced.close();
         }
-        spawn("share partition", share.clone().run(broker.clone())).detach();
-        Ok(share)
+        spawn("share partition", self.clone().run(broker.clone())).detach();
+    }
+
+    /// Closes the share partition, and returns its state for [`Self::adopt`] on another shard. The
+    /// sessions are woken, so they ask that shard next.
+    pub(super) fn release(&self) -> MovedSharePartition {
+        self.close();
+
+        // A write may be in flight, so it is unknown which changes the coordinator has.
+        let mut window = self.window.take();
+        window.require_snapshot();
+        MovedSharePartition {
+            key: self.key.clone(),
+            window,
+            state_epoch: self.state_epoch.get(),
+            stored_version: self.stored_version.get(),
+            lease_end: self.lease_end.get(),
+            holders: self.holders.take(),
+            dead_letter_error: self.dead_letter_error.take(),
+            owner: self.memory.owner.clone(),
+        }
+    }
+
+    /// Continues a share partition that another shard has released. Its memory is charged even
+    /// above this shard's limit, because the locks must not be lost.
+    pub(super) fn adopt(broker: &Rc<BrokerShard>, log: Rc<Partition>, moved: MovedSharePartition) {
+        for (id, holder) in &moved.holders {
+            let in_session = true;
+            log.watch(id.0, holder.marker.clone(), in_session);
+        }
+
+        let memory = ShareMemory::new(broker, moved.owner);
+        let share = Rc::new(Self {
+            window: RefCell::new(moved.window),
+            state_epoch: Cell::new(moved.state_epoch),
+            stored_version: Cell::new(moved.stored_version),
+            lease_end: Cell::new(moved.lease_end),
+            holders: RefCell::new(moved.holders),
+            dead_letter_error: RefCell::new(moved.dead_letter_error),
+            ..Self::new(moved.key, log, memory)
+        });
+        share.charge_memory(&share.window.borrow());
+        share.start(broker);
+    }
+
+    /// Returns whether an acknowledgement has been applied, and waits for its commit.
+    pub(super) fn has_pending_acknowledgements(&self) -> bool {
+        self.pending_acknowledgements.get() > 0
+    }
+
+    /// Returns for how long the task has been trying to write the state, or zero if it is not.
+    pub(super) fn write_age(&self) -> Duration {
+        let since = self.writing_since.get();
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Skips the offsets below the log start offset, and warns if any of them awaited delivery.
@@ -333,21 +436,25 @@ impl SharePartition {
             self.wake_all_holders();
         }
 
-        let holder_bytes = HOLDER_BYTES * self.holders.borrow().len();
-        self.memory
-            .set(PARTITION_BYTES + self.key.group.len() + holder_bytes + window.bytes());
+        self.charge_memory(&window);
         self.changed.notify_one();
         result
     }
 
-    /// Applies acknowledgements, and returns the version of the window that has them.
+    fn charge_memory(&self, window: &DeliveryWindow) {
+        let holder_bytes = HOLDER_BYTES * self.holders.borrow().len();
+        self.memory
+            .set(PARTITION_BYTES + self.key.group.len() + holder_bytes + window.bytes());
+    }
+
+    /// Applies acknowledgements. The caller must wait for their commit.
     pub(super) fn acknowledge(
-        &self,
+        self: Rc<Self>,
         broker: &BrokerShard,
         id: HolderId,
         batches: &[AcknowledgementBatch],
         is_renewal: bool,
-    ) -> Result<u64, ShareError> {
+    ) -> Result<PendingAcknowledgement, ShareError> {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
             // When no memory is left, accept only an acknowledgement that cannot split a range of
@@ -366,11 +473,17 @@ impl SharePartition {
             window.acknowledge(id, batches, may_renew, since_start(now()), rules)?;
             Ok(window.version())
         })?;
-        Ok(mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0))
+
+        self.pending_acknowledgements.update(|count| count + 1);
+        Ok(PendingAcknowledgement {
+            share: self,
+            holder: id,
+            version: mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0),
+        })
     }
 
     /// Waits until a version of the window is committed. After a timeout that may still happen.
-    pub(super) async fn wait_until_stored(&self, version: u64) -> Result<(), ShareError> {
+    async fn wait_until_stored(&self, version: u64) -> Result<(), ShareError> {
         let stored = async {
             while self.stored_version.get() < version {
                 if self.is_closed.get() {
@@ -477,6 +590,11 @@ impl SharePartition {
         kind: i8,
         state: ShareState,
     ) -> Result<ShareState, ShareError> {
+        // After a move to another shard, a further sequence number could fence that shard.
+        if self.is_closed.get() {
+            return Err(BrokerError::NotLeaderOrFollower.into());
+        }
+
         broker.shares.sequence.update(|sequence| sequence + 1);
         let state = ShareState {
             leader_epoch: self.leader_epoch,
@@ -496,6 +614,7 @@ impl SharePartition {
     /// for the write.
     async fn store(&self, broker: &Rc<BrokerShard>, state_epoch: i32) -> Result<(), ShareError> {
         let began = now();
+        self.writing_since.update(|since| since.or(Some(began)));
         if !broker.image().has_feature(SHARE_FEATURE, DELTAS_LEVEL) {
             self.window.borrow_mut().require_snapshot();
         }
@@ -516,6 +635,7 @@ impl SharePartition {
             return Err(error);
         }
 
+        self.writing_since.set(None);
         self.lease_end.set(began + LEASE);
         let previous_version = self.stored_version.replace(version);
         self.wake_holders(previous_version + 1);

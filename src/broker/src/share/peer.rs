@@ -396,6 +396,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
             };
             let kind = call.kind;
             let report = async move |shard: &Rc<BrokerShard>| status::of_leader(shard, &key, kind);
+            let _route = shard.router.route(|| std::iter::once(tp)).await;
             return shard
                 .invoke_on(shard.owner(tp), CallKind::Internal, report)
                 .await?;

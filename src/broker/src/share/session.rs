@@ -33,9 +33,7 @@ use tailwater_codec::messages::{
 };
 use tailwater_group::{GroupError, HolderId};
 use tailwater_metadata::TopicTarget;
-use tailwater_shards::{
-    Instant, ReadySet, ShardId, YieldBudget, now, sleep, spawn, timeout, yield_now,
-};
+use tailwater_shards::{Instant, ReadySet, YieldBudget, now, sleep, spawn, timeout, yield_now};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -46,7 +44,7 @@ use super::held_records::HeldRecords;
 use super::partition::COMMIT_WAIT_MAX;
 use super::{SettingsCache, ShareError, ShareKey, ShareMemory};
 use crate::broker::BrokerShard;
-use crate::cross_shard::{CallKind, scatter_gather};
+use crate::cross_shard::CallKind;
 use crate::response_memory::{ResponseReservation, SLACK_BYTES};
 use crate::routing::topic_with_partition;
 use crate::{Broker, BrokerError};
@@ -370,17 +368,15 @@ impl ShareSession {
         Ok(())
     }
 
-    /// Returns the shard that owns a partition, if the partition exists and this connection may
-    /// read it.
-    fn route(&self, tp: TopicPartition, authorize: Authorize<'_>) -> Result<ShardId, ShareError> {
+    /// Checks that a partition exists, and that this connection may read it.
+    fn check_access(&self, tp: TopicPartition, authorize: Authorize<'_>) -> Result<(), ShareError> {
         let Broker { inner, routing, .. } = &self.broker;
         topic_with_partition(&inner.image(), authorize(tp.topic), tp.partition)?;
 
-        let owner = inner.owner(tp);
-        if !routing.covers(inner.shard, owner) {
+        if !routing.covers(inner.shard, inner.owner(tp)) {
             return Err(BrokerError::NotLeaderOrFollower.into());
         }
-        Ok(owner)
+        Ok(())
     }
 
     /// Applies acknowledgements on the partitions' shards, waits for their commit, and records any
@@ -409,17 +405,22 @@ impl ShareSession {
             }
         }
 
-        // Send one call to each owning shard.
+        // Wait for the partitions that are moving, because a move waits for all acknowledgements
+        // that its source has applied. The guard is not kept, because a commit can take long.
         let broker = &self.broker.inner;
-        let id = self.id;
         let partitions = Vec::from_iter(all.keys().copied());
-        let routed = all.into_iter().map(|(tp, batches)| {
-            let owner = self.route(tp, authorize)?;
-            Ok((owner, (ShareKey::new(&self.group, tp), batches)))
+        drop(broker.router.route(|| partitions.iter().copied()).await);
+
+        // Send one call to each owning shard.
+        let id = self.id;
+        let items = all.into_iter().map(|(tp, batches)| {
+            self.check_access(tp, authorize)?;
+            Ok((tp, Arc::from(batches)))
         });
-        let results = scatter_gather(routed, async |owner, items| {
+        let results = broker.call_owners(items, async |owner, items| {
+            let group = Arc::clone(&self.group);
             let call = async move |broker: &Rc<BrokerShard>| {
-                acknowledge_local(broker, id, items, is_renewal).await
+                acknowledge_local(broker, &group, id, items, is_renewal).await
             };
             if owner == broker.shard {
                 Ok(call(broker).await)
@@ -654,12 +655,15 @@ impl ShareSession {
         part: AcquireRequest,
         authorize: Authorize<'_>,
     ) -> Result<Acquired, ShareError> {
-        let owner = self.route(part.key.tp, authorize)?;
-        let call = async move |broker: &Rc<BrokerShard>| acquire(broker, part).await;
-        self.broker
-            .inner
-            .invoke_on(owner, CallKind::Client, call)
-            .await?
+        self.check_access(part.key.tp, authorize)?;
+
+        let broker = &self.broker.inner;
+        let acquire_on = async |owner| {
+            let part = part.clone();
+            let call = async move |broker: &Rc<BrokerShard>| acquire(broker, part).await;
+            broker.invoke_on(owner, CallKind::Client, call).await?
+        };
+        broker.call_owner(part.key.tp, acquire_on).await
     }
 
     /// Empties the session, and returns a future that removes its watches and releases its locks on
@@ -668,13 +672,17 @@ impl ShareSession {
         let broker = self.broker.inner.clone();
         let group = self.group.clone();
         let id = self.id;
-
-        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
-        for Slot { tp, .. } in self.slots.drain(..) {
-            by_shard.entry(broker.owner(tp)).or_default().push(tp);
-        }
+        let slots = std::mem::take(&mut self.slots);
 
         async move {
+            // Keep the partitions from moving, or their locks would stay until they expire.
+            let tps = || slots.iter().map(|slot| slot.tp);
+            let _route = broker.router.route(tps).await;
+            let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+            for tp in tps() {
+                by_shard.entry(broker.owner(tp)).or_default().push(tp);
+            }
+
             for (owner, partitions) in by_shard {
                 let group = group.clone();
                 let detach = async move |broker: &Rc<BrokerShard>| {

@@ -18,7 +18,7 @@ use tailwater_storage::TopicPartition;
 use super::MarkerTarget;
 use crate::broker::BrokerShard;
 use crate::coordinator::CoordinatorKind;
-use crate::cross_shard::{CallKind, scatter_gather};
+use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
 
 /// The number of markers of a WriteTxnMarkers request that are appended between yields.
@@ -121,15 +121,17 @@ pub(super) async fn append_markers(
     targets: impl Iterator<Item = LocalTarget>,
     deadline: Option<Instant>,
 ) -> MarkerResults {
-    let routed = targets.map(|target| Ok((broker.owner(target.tp), target)));
-    scatter_gather(routed, async |owner, targets: Vec<_>| {
-        let append = async move |broker: &Rc<BrokerShard>| {
-            let waits = append_markers_local(broker, marker, targets.into_iter());
-            wait_for_markers(waits, deadline).await
-        };
-        Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
-    })
-    .await
+    let targets = targets.map(|target| Ok((target.tp, target)));
+    broker
+        .call_owners(targets, async |owner, targets| {
+            let append = async move |broker: &Rc<BrokerShard>| {
+                let targets = targets.into_iter().map(|(_, target)| target);
+                let waits = append_markers_local(broker, marker, targets);
+                wait_for_markers(waits, deadline).await
+            };
+            Ok(broker.invoke_on(owner, CallKind::Internal, append).await?)
+        })
+        .await
 }
 
 /// Appends a marker to partitions of this shard. Returns the wait for each marker's commit.

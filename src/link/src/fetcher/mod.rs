@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_broker::BrokerError;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::{FetchRequest, FetchResponse};
 use tailwater_client::{Connection, Runtime};
@@ -345,6 +346,12 @@ impl Fetcher {
     /// records, for example, soon has new records at the same offsets. For those problems, this
     /// also *holds* the topic, which stops its mirroring until an operator decides.
     async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
+        // A replica that is moving to another shard, or has stopped leading, is not fetched anyway.
+        // If it continues here, nothing is wrong with it.
+        if problem == LinkError::Local(BrokerError::NotLeaderOrFollower) {
+            return self.session.reset();
+        }
+
         let fetch_state = &fetch.fetch_state;
         let must_hold = match problem {
             LinkError::SourceLoss(_) | LinkError::TombstonesMissed => true,

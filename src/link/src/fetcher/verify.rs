@@ -140,6 +140,8 @@ impl Fetcher {
             let end = fetch.position.offset;
             let compared = compare_last_batch(&self.shard.broker, fetch, *data, version, deadline);
             let result = match compared.await {
+                // The replica has left this shard during the read, which may have found nothing.
+                _ if !fetch_state.replica.follows() => continue,
                 Ok(Comparison::Passed) => Ok(()),
                 Ok(Comparison::NoBatch) if may_be_cut => continue,
                 // No comparison is possible. Record a warning for the operator, and go on

@@ -58,6 +58,7 @@ pub struct MovedPartition {
     is_remote_conflicted: bool,
     is_manifest_lost: bool,
     is_behind_bucket: bool,
+    manifest_session: u64,
     appended_bytes: u64,
     read_bytes: u64,
     /// Present in a cluster.
@@ -169,6 +170,7 @@ impl Partition {
             is_remote_conflicted: self.is_remote_conflicted.get(),
             is_manifest_lost: self.is_manifest_lost.get(),
             is_behind_bucket: self.is_behind_bucket.get(),
+            manifest_session: self.manifest_session.get(),
             appended_bytes: self.appended_bytes.get(),
             read_bytes: self.read_bytes.get() + self.tail.read_bytes(),
             replica,
@@ -187,6 +189,7 @@ impl Partition {
         partition.transactional_end.set(moved.transactional_end);
         partition.is_manifest_lost.set(moved.is_manifest_lost);
         partition.is_behind_bucket.set(moved.is_behind_bucket);
+        partition.manifest_session.set(moved.manifest_session);
         partition.appended_bytes.set(moved.appended_bytes);
         partition.read_bytes.set(moved.read_bytes);
         partition
@@ -220,6 +223,7 @@ impl Partition {
     /// Does what had to wait while the log rejected changes. Call this when a move has ended, on
     /// whichever shard has the partition then.
     pub fn resume_after_move(&self) {
+        self.move_blockers.requested_until.set(None);
         if self.check_available().is_ok() {
             self.try_take_over_if_promoted();
             self.resume_serving();

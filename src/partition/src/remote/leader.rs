@@ -32,16 +32,15 @@ use crate::Partition;
 /// sweep's duration. A sweep lists the whole partition, and no upload runs meanwhile.
 const SWEEP_PAUSE_FACTOR: u32 = 10;
 
-/// The tiering state of a leader in one leader epoch. It is the only writer of the partition's
-/// manifest, and its steps run one at a time.
+/// The tiering state of a leader in one leader epoch, on one shard. It is the only writer of the
+/// partition's manifest, and its steps run one at a time. The caller must
+/// [block moves](Partition::block_moves) during a step.
 pub struct LeaderTiering {
     partition: Rc<Partition>,
     bucket: Bucket,
     version: ReplicaVersion,
     /// `None` before the fence and after a failed commit.
     writer: Option<ManifestWriter>,
-    /// The last writer session, or 0.
-    session: u64,
     /// Whether the recorded manifest has been confirmed in this leader epoch, so that local
     /// retention may rely on it.
     is_reconciled: bool,
@@ -66,7 +65,6 @@ impl LeaderTiering {
             partition,
             bucket,
             writer: None,
-            session: 0,
             is_reconciled: false,
             is_purged: false,
             first_segment: None,
@@ -244,7 +242,6 @@ impl LeaderTiering {
             partition: &self.partition,
             bucket: &self.bucket,
             version: self.version,
-            session: &mut self.session,
         };
         let result = Box::pin(reconciliation.run(latest)).await;
         // If only a request failed, keep `is_reconciled` as it is. The bucket still has what was

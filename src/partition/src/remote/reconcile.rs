@@ -147,8 +147,6 @@ pub(super) struct Reconciliation<'a> {
     pub(super) partition: &'a Partition,
     pub(super) bucket: &'a Bucket,
     pub(super) version: ReplicaVersion,
-    /// This replica's last session in the current leader epoch, or 0. Updated by the fence.
-    pub(super) session: &'a mut u64,
 }
 
 impl Reconciliation<'_> {
@@ -189,7 +187,7 @@ impl Reconciliation<'_> {
             ManifestKind::Tiered,
         )
         .await?;
-        *self.session = writer.manifest().session;
+        partition.manifest_session.set(writer.manifest().session);
         partition.check_version(version)?;
 
         if mutant::is_injected(Mutant::DivergedManifestNotCut) {
@@ -249,7 +247,8 @@ impl Reconciliation<'_> {
         // A manifest that is only a fence does not count: it may be this replica's own, after a
         // fence that seemed to fail but took effect.
         let is_only_fence = latest.session == latest.number;
-        let is_other_session = latest.session != *self.session && !is_only_fence;
+        let own_session = self.partition.manifest_session.get();
+        let is_other_session = latest.session != own_session && !is_only_fence;
 
         // A standalone broker that mirrors another cluster keeps its leader epoch over a restart,
         // so the other session may be its own.

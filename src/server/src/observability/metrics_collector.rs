@@ -7,12 +7,13 @@
 //! *limit* in the comments below).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tailwater_broker::metrics::LogMetrics;
 use tailwater_security::Buckets;
+use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::consumer_lag::{GroupLag, LOOKUP_TIME_MAX, LagReport};
@@ -141,8 +142,14 @@ impl BrokerTotals {
     }
 
     /// Adds one shard's traffic and logs to `topics`, and lists its replicas. Topics that are not
-    /// in `topics` have been deleted, and are ignored.
-    fn add_topics(&mut self, report: &ShardReport, topics: &mut BTreeMap<Uuid, TopicSeries>) {
+    /// in `topics` have been deleted, and are ignored. So are the replicas in `seen`, which two
+    /// shards have reported because they moved during the scrape.
+    fn add_topics(
+        &mut self,
+        report: &ShardReport,
+        topics: &mut BTreeMap<Uuid, TopicSeries>,
+        seen: &mut BTreeSet<TopicPartition>,
+    ) {
         for (id, traffic) in &report.topics.traffic {
             if let Some(topic) = topics.get_mut(id) {
                 topic.traffic += *traffic;
@@ -153,6 +160,9 @@ impl BrokerTotals {
             let Some(topic) = topics.get_mut(&log.tp.topic) else {
                 continue;
             };
+            if !seen.insert(log.tp) {
+                continue;
+            }
             topic.size_bytes += log.size_bytes;
             if let Some(remote) = log.remote {
                 if remote.is_conflicted {
@@ -260,9 +270,10 @@ impl MetricsCollector {
         for topic in image.topics() {
             topics.entry(topic.id).or_default().name = Arc::clone(&topic.name);
         }
+        let mut seen = BTreeSet::new();
         for report in reports {
             totals.add_shard(report);
-            totals.add_topics(report, &mut topics);
+            totals.add_topics(report, &mut topics, &mut seen);
         }
 
         totals.topics = self.topic_selection.update(&topics, self.limits.topics_max);

@@ -37,6 +37,7 @@ mod node;
 mod operator;
 mod replicas;
 mod requests;
+mod shard_moves;
 mod share_session;
 pub(crate) mod trace;
 
@@ -48,6 +49,7 @@ pub use history::{HistoryStats, run_history};
 pub use node::{CLIENT_PORT, CLUSTER_PORT};
 pub use replicas::ReplicaView;
 pub use requests::{FetchFrom, Fetched, PartitionName, ProducerSession};
+pub use shard_moves::RepeatedMoves;
 pub use share_session::ShareSession;
 pub use tailwater_client::kafka_protocol::{ResponseError, messages};
 pub use tailwater_partition::Isolation;

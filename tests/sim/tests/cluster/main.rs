@@ -21,6 +21,7 @@ mod pipelining;
 mod promotion;
 mod quorum_loss;
 mod read_your_writes;
+mod requests_during_moves;
 mod scale;
 mod scenario;
 mod scenario_mutants;

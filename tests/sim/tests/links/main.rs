@@ -14,6 +14,7 @@ mod fixture;
 mod histories;
 mod metadata;
 mod model;
+mod moves;
 mod restores;
 mod security;
 mod sites;

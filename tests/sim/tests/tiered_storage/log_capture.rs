@@ -72,3 +72,13 @@ pub(crate) fn assert_logged(phrase: &str) {
         "{phrase:?} is not among the log messages {messages:#?}"
     );
 }
+
+/// Asserts that no warning or error containing `phrase` was logged since [`start`].
+#[track_caller]
+pub(crate) fn assert_not_logged(phrase: &str) {
+    let messages = MESSAGES.with_borrow(BTreeSet::clone);
+    assert!(
+        !messages.iter().any(|message| message.contains(phrase)),
+        "{phrase:?} is among the log messages {messages:#?}"
+    );
+}

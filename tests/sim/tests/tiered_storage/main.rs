@@ -10,6 +10,7 @@ mod fixture;
 mod histories;
 mod log_capture;
 mod log_manager;
+mod moves;
 mod mutants;
 mod pausing_store;
 mod read_only;

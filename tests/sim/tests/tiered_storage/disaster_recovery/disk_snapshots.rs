@@ -9,6 +9,7 @@ use tailwater_sim::cluster::{ClusterSpec, RequestError, ResponseError};
 
 use super::*;
 use crate::log_capture::assert_logged;
+use crate::moves::with_two_shards;
 
 /// Stopped nodes with disks from offset 6, and a bucket at offset 12. Also returns the disks at
 /// offset 12.
@@ -191,7 +192,7 @@ fn standalone_copy_rejects_writes_until_it_is_detached() {
 /// and during an outage. Returns the copy as the only node of a cluster, after checking that it has
 /// left the bucket alone.
 fn fork(table_configs: &[(&str, &str)], write: fn(&mut Tiered)) -> Tiered {
-    let mut tiered = Tiered::new(ClusterSpec::new(1), false);
+    let mut tiered = Tiered::new(with_two_shards(ClusterSpec::new(1)), false);
     let mut cluster = tiered.config_mut(BROKER).cluster.take().unwrap();
     let mut tiered = tiered.started();
     tiered.create(&[]);
@@ -341,6 +342,17 @@ fn copy_with_a_shorter_interval_and_many_restarts_is_rejected_too() {
 #[test]
 fn compaction_does_not_hide_a_fork() {
     fork(&COMPACTED, |tiered| {
+        for _ in 0..3 {
+            put(tiered, "key", Some("value"));
+            tiered.run_for(ms(16_000));
+        }
+    });
+}
+
+#[test]
+fn compaction_on_another_shard_does_not_hide_a_fork() {
+    fork(&COMPACTED, |tiered| {
+        tiered.move_to_other_shard(BROKER, TABLE);
         for _ in 0..3 {
             put(tiered, "key", Some("value"));
             tiered.run_for(ms(16_000));
