@@ -54,7 +54,9 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
         wait_ms: fetch.wait_ms,
     });
     let lags = client.unread.get() > 0;
-    let (outcome, held) = broker.fetch_with_reservation(request, &move || lags).await;
+    let (outcome, held) = broker
+        .fetch_with_reservation(request, None, &move || lags)
+        .await;
     world.report(Event::Replied {
         client: client.index,
         bytes: kept_bytes(&outcome),
