@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -38,13 +38,20 @@ impl From<f64> for SampleValue {
     }
 }
 
-/// A counter or a gauge with its samples.
+/// A counter or a gauge with its samples, or a histogram.
 #[derive(Clone, Debug)]
 pub struct MetricFamily {
     name: &'static str,
     help: &'static str,
-    is_counter: bool,
+    kind: Kind,
     samples: Vec<Sample>,
+}
+
+#[derive(Clone, Debug)]
+enum Kind {
+    Gauge,
+    Counter,
+    Histogram { sum: f64, buckets: Vec<(f64, u64)> },
 }
 
 #[derive(Clone, Debug)]
@@ -60,7 +67,7 @@ impl MetricFamily {
         Self {
             name,
             help,
-            is_counter: false,
+            kind: Kind::Gauge,
             samples: Vec::new(),
         }
     }
@@ -68,7 +75,21 @@ impl MetricFamily {
     /// Like [`Self::gauge`], for a counter. `_total` is appended to `name`.
     pub fn counter(name: &'static str, help: &'static str) -> Self {
         Self {
-            is_counter: true,
+            kind: Kind::Counter,
+            ..Self::gauge(name, help)
+        }
+    }
+
+    /// Creates a histogram without labels, which takes no samples. `sum` is the sum of the observed
+    /// values. Each bucket has its upper limit and its own count, and the last limit is infinite.
+    pub fn histogram(
+        name: &'static str,
+        help: &'static str,
+        sum: f64,
+        buckets: Vec<(f64, u64)>,
+    ) -> Self {
+        Self {
+            kind: Kind::Histogram { sum, buckets },
             ..Self::gauge(name, help)
         }
     }
@@ -98,12 +119,17 @@ impl MetricFamily {
     }
 
     pub(crate) fn encode(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let kind = if self.is_counter {
-            MetricType::Counter
-        } else {
-            MetricType::Gauge
+        let kind = match self.kind {
+            Kind::Gauge => MetricType::Gauge,
+            Kind::Counter => MetricType::Counter,
+            Kind::Histogram { .. } => MetricType::Histogram,
         };
         let mut family = out.encode_descriptor(self.name, self.help, None, kind)?;
+
+        if let Kind::Histogram { sum, buckets } = &self.kind {
+            let count = buckets.iter().map(|(_, count)| count).sum();
+            return family.encode_histogram::<NoLabelSet>(*sum, count, buckets, None);
+        }
 
         // A single sample without labels is written without braces.
         if let [Sample { labels, value }] = &self.samples[..]
@@ -119,9 +145,10 @@ impl MetricFamily {
     }
 
     fn encode_value(&self, value: SampleValue, out: MetricEncoder<'_>) -> fmt::Result {
+        let is_counter = matches!(self.kind, Kind::Counter);
         match value {
-            SampleValue::Integer(value) if self.is_counter => ConstCounter::new(value).encode(out),
-            SampleValue::Float(value) if self.is_counter => ConstCounter::new(value).encode(out),
+            SampleValue::Integer(value) if is_counter => ConstCounter::new(value).encode(out),
+            SampleValue::Float(value) if is_counter => ConstCounter::new(value).encode(out),
             SampleValue::Integer(value) => ConstGauge::new(value).encode(out),
             SampleValue::Float(value) => ConstGauge::new(value).encode(out),
         }

@@ -350,6 +350,11 @@ impl Broker {
         self.inner.image()
     }
 
+    /// Returns the broker ID under which this shard is advertised.
+    pub fn broker_id(&self) -> i32 {
+        self.inner.broker_id()
+    }
+
     /// Returns the shards that own the partitions at present.
     pub fn shard_table(&self) -> ShardTable {
         self.inner.router.table().clone()

@@ -51,7 +51,7 @@ pub use cluster::BrokerHealth;
 pub use control_plane::{BudgetWarning, ControlPlane};
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, PeerCallError, code_of};
-pub use placement::ShardTable;
+pub use placement::{CompletedMove, MovePauses, ShardTable};
 pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
 pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;

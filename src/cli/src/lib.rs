@@ -57,6 +57,7 @@ mod quotas;
 mod registry;
 mod schemas;
 mod service_url;
+mod shard_moves;
 mod share_groups;
 mod shell;
 mod shell_history;
@@ -159,7 +160,8 @@ pub(crate) enum Command {
     /// Replay the records of a dead-letter topic
     #[command(subcommand)]
     Dlq(dlq::Dlq),
-    /// Show live throughput and latency by shard, stage, topic, partition, client or group
+    /// Show live throughput and latency by shard, stage, topic, partition, client or group, or the
+    /// latest moves between shards
     Top(top::Top),
     /// Measure throughput and latency with a predefined workload, on a temporary topic
     Bench(bench::Bench),

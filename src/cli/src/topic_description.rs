@@ -1,6 +1,8 @@
-//! `topics describe`: shows a topic's partitions, configuration, traffic or most frequent keys. The
-//! flags select one of those four tables.
+//! `topics describe`: shows a topic's partitions, configuration, traffic, most frequent keys or
+//! moves. The flags select one of those five tables.
 //!
+//! - A *shard* is one of a broker's threads (one per CPU). A *move* gives partitions to another
+//!   shard of the same broker.
 //! - A topic's *load* is the recent traffic of each partition.
 //! - A *hot key* is a key that has a large share of a partition's newest records.
 //! - *Advice* is a hint that the client may derive from the load. It is printed below the table.
@@ -13,14 +15,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{HotKey, Topic, TopicPartition, block_on};
+use tailwater_client::{HotKey, Topic, TopicPartition, TopicShards, block_on};
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
-use crate::completions;
 use crate::output::ClusterArgs;
+use crate::{completions, shard_moves};
 
 #[derive(Debug, Args)]
 pub(crate) struct Describe {
@@ -42,11 +44,14 @@ pub(crate) struct Describe {
     /// Show the most frequent keys among the newest records of the busiest partitions
     #[arg(long, conflicts_with_all = ["configs", "load"])]
     hot_keys: bool,
+    /// Show the latest moves of the topic's partitions between shards, and their reasons
+    #[arg(long, conflicts_with_all = ["configs", "load", "hot_keys"])]
+    moves: bool,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
 
-const PARTITIONS: [Column; 14] = [
+const PARTITIONS: [Column; 15] = [
     Column("partition", "partition number"),
     Column("leader", "leader's broker ID"),
     Column("leader_epoch", "leader epoch"),
@@ -55,6 +60,7 @@ const PARTITIONS: [Column; 14] = [
     Column("log_start_offset", "first available offset"),
     Column("log_end_offset", "offset of the next record to be written"),
     Column("size_bytes", "size on the local disk"),
+    Column("shard", "on Tailwater: the leader's shard that owns it"),
     Column("remote_bytes", "if tiered: size in the bucket"),
     Column("local_start_offset", "if tiered: first offset on disk"),
     Column("remote_end_offset", "if tiered: next offset to upload"),
@@ -114,6 +120,8 @@ impl Describe {
             cluster_args.show(&CONFIGS, |client| self.configs(client))?;
         } else if self.hot_keys {
             cluster_args.show(&HOT_KEYS, |client| self.hot_keys(client))?;
+        } else if self.moves {
+            cluster_args.show(&shard_moves::COLUMNS, |client| self.moves(client))?;
         } else if self.load {
             cluster_args.show(&LOAD, |client| self.load(client, &mut advice))?;
         } else {
@@ -133,7 +141,10 @@ impl Describe {
         self.cluster_args
             .show_present_columns(&PARTITIONS, |client| {
                 let topic = block_on(client.topic(&self.topic))?;
-                let rows = Self::partitions(client, &topic)?;
+                // Ignore errors, so that a failed follower does not hide the other columns.
+                // `--moves` reports them.
+                let shards = block_on(client.topic_shards(&topic)).unwrap_or_default();
+                let rows = Self::partitions(client, &topic, shards.as_ref())?;
                 for (name, link) in block_on(client.mirror_links(&[&self.topic]))? {
                     notice!("{name} is a read-only mirror: see `tailwater links status {link}`");
                 }
@@ -143,6 +154,12 @@ impl Describe {
                     // them.
                     let load = block_on(client.topic_load(&topic)).unwrap_or_default();
                     *advice = load.and_then(|load| load.advice());
+                    if let Some(moved) = shards.as_ref().and_then(|shards| shards.moves.first()) {
+                        notice!(
+                            "latest move between shards: {}. Use --moves to list the moves.",
+                            moved.reason
+                        );
+                    }
                     if !self.print_partitions {
                         overrides = Some(self.configs(client));
                     }
@@ -208,6 +225,12 @@ impl Describe {
         Ok(keys.iter().map(hot_key_row).collect())
     }
 
+    fn moves(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
+        let topic = block_on(client.topic(&self.topic))?;
+        let shards = block_on(client.topic_shards(&topic))?.context(shard_moves::NOT_REPORTED)?;
+        Ok(shard_moves::rows(&shards.moves))
+    }
+
     fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         // Check that the topic exists, because some brokers return configurations for unknown
         // topics.
@@ -234,8 +257,12 @@ impl Describe {
     }
 
     /// Returns the rows of [`PARTITIONS`]. The tiered storage columns are omitted unless the topic
-    /// is tiered.
-    fn partitions(client: &mut BlockingClient, topic: &Topic) -> anyhow::Result<Vec<Row>> {
+    /// is tiered, and then also the shard unless it is known.
+    fn partitions(
+        client: &mut BlockingClient,
+        topic: &Topic,
+        shards: Option<&TopicShards>,
+    ) -> anyhow::Result<Vec<Row>> {
         let bounds = block_on(client.bounds(topic))?;
         // Not every broker reports sizes.
         let sizes = block_on(client.sizes()).unwrap_or_default();
@@ -262,6 +289,10 @@ impl Describe {
                     partition.index
                 ))),
             ];
+            if shards.is_some() || !statuses.is_empty() {
+                let shard = shards.and_then(|shards| shards.shards.get(&partition.index));
+                row.push(json!(shard));
+            }
             if !statuses.is_empty() {
                 let remote = statuses.get(&partition.index);
                 row.extend([

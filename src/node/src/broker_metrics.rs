@@ -76,6 +76,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(broker(totals));
         families.extend(topics(totals));
         families.push(clients(totals));
+        families.push(move_pauses(totals));
         families.extend(partitions(totals));
         families.extend(quotas(totals));
         families.extend(tiered_storage(totals));
@@ -85,6 +86,15 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(share_groups(lag));
     }
     families
+}
+
+fn move_pauses(totals: &BrokerTotals) -> MetricFamily {
+    MetricFamily::histogram(
+        "tailwater_partition_move_pause_seconds",
+        "Time for which a move to another shard made the produces of its partitions wait.",
+        totals.move_pauses.total.as_secs_f64(),
+        totals.move_pauses.buckets(),
+    )
 }
 
 fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {

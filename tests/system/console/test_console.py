@@ -160,6 +160,23 @@ def test_every_page_renders(site):
         site.browser.wait_for("Slowest Produce requests from", "#slow")
 
 
+def test_shards_and_moves_are_shown(site):
+    site.create("placed", 2)
+    pages = ("/topic?name=placed", "/brokers")
+    if not site.broker.is_tailwater:
+        assert not any(text in site.open.get(page) for page in pages for text in ("s shard", "Moves between shards"))
+        return
+
+    site.cli.run("topics", "alter", "placed", "-c", "shard.width=2")
+    for page in pages:
+        site.open.shows(page, "shard.width was set to 2")
+    site.visit(pages[0])
+    site.screenshot("moves")
+    shards = [str(row["shard"]) for row in site.cli.rows("topics", "describe", "placed")]
+    cells = "[...document.querySelector('table').querySelectorAll('tbody td:last-child')].map(cell => cell.innerText)"
+    assert site.browser.evaluate(cells) == shards and sorted(shards) == ["0", "1"]
+
+
 def test_topic_is_created_searched_and_deleted_after_confirmation(site):
     browser = site.browser
     site.visit("/topic?name=orders&tab=configs")

@@ -63,7 +63,8 @@ class Workloads:
         self.connections = [Connection(address, APIS, timeout=60) for _ in range(WIDTH)]
         self.requests, self.topics, self.ends = 0, 0, [0] * WIDTH
         self.record = one_record()
-        self.create_topic("t", WIDTH)
+        # The topic is on all shards, as it would be under a load that needs them.
+        self.create_topic("t", WIDTH, [{"name": "shard.width", "value": str(WIDTH)}])
         self.produce(WIDTH)
         for key_type in (0, 1):
             call(self.connection(), "FindCoordinator", 1, key="any", key_type=key_type)
@@ -142,7 +143,7 @@ class Workloads:
         self.connections.append(Connection(self.address, APIS, timeout=60))
         call(self.connections[-1], "ApiVersions", 0)
 
-    def create_topic(self, name=None, partitions=1):
+    def create_topic(self, name=None, partitions=1, configs=()):
         self.topics += 1
         topic = {"name": name or f"topic-{self.topics}", "num_partitions": partitions, "replication_factor": 1}
-        call(self.connection(), "CreateTopics", 2, topics=[topic], timeout_ms=60_000)
+        call(self.connection(), "CreateTopics", 2, topics=[{**topic, "configs": list(configs)}], timeout_ms=60_000)

@@ -12,14 +12,17 @@
 //! | `owner_calls` | calls to the owners of partitions, which are repeated if they meet a move |
 //! | `mover` | on shard 0: finds the misplaced partitions, and directs their moves |
 //! | `handoff` | the steps of a move on the two shards that it involves |
+//! | `history` | the latest moves and their reasons, for operators |
 
 mod handoff;
+mod history;
 mod mover;
 mod owner_calls;
 mod router;
 mod shard_table;
 
 pub(crate) use handoff::Handoff;
+pub use history::{CompletedMove, MovePauses};
 pub(crate) use mover::Mover;
 pub(crate) use owner_calls::ErrorCode;
 pub(crate) use router::ShardRouter;

@@ -20,6 +20,7 @@ use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::ShardTable;
+use super::history::MoveHistory;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{CallKind, ShardStopped};
 
@@ -44,6 +45,7 @@ pub(crate) struct Mover {
     table_lock: Semaphore,
     /// Has one permit, which the mover holds for each batch.
     move_lock: Semaphore,
+    pub(crate) history: MoveHistory,
 }
 
 /// Partitions of one topic that move from one shard to another.
@@ -60,6 +62,7 @@ impl Mover {
             has_work: Notify::new(),
             table_lock: Semaphore::new(1),
             move_lock: Semaphore::new(1),
+            history: MoveHistory::default(),
         }
     }
 
@@ -225,6 +228,7 @@ async fn move_batch(
         target,
         tps,
     } = batch;
+    let reason = broker.mover.history.reason(topic);
 
     let prepare = async move |broker: &Rc<BrokerShard>| broker.prepare_move(tps).await;
     let tps = broker.invoke_on(source, CallKind::Control, prepare).await?;
@@ -235,10 +239,14 @@ async fn move_batch(
     // From here on, produces wait. They must resume whatever becomes of the move.
     let paused_at = now();
     let switched = pause_and_switch(broker, source, target, tps).await;
-    let Ok(moved @ 1..) = switched else {
-        resume(broker).await;
-        return switched;
+    let partitions = match switched {
+        Ok(partitions) if !partitions.is_empty() => partitions,
+        abandoned => {
+            resume(broker).await;
+            return abandoned.map(|_| 0);
+        }
     };
+    let moved = partitions.len();
 
     // Wait for the target's checkpoint, but do not hold the produces for long.
     let store = async |broker: &Rc<BrokerShard>| broker.store_adopted_partitions().await.is_ok();
@@ -260,8 +268,11 @@ async fn move_batch(
         from_shard = source.0,
         to_shard = target.0,
         pause_us = pause.as_micros(),
+        reason,
         "moved partitions to another shard"
     );
+    let history = &broker.mover.history;
+    history.record(topic, partitions, source, target, pause, reason);
 
     // The source may forget the logs once the target's WAL shows their move too.
     let sync = async |broker: &Rc<BrokerShard>| broker.storage.sync_wal().await;
@@ -273,13 +284,13 @@ async fn move_batch(
     Ok(moved)
 }
 
-/// Pauses the partitions, and gives those that become ready to the target. Returns their number.
+/// Pauses the partitions, and gives those that become ready to the target. Returns their indexes.
 async fn pause_and_switch(
     broker: &Rc<BrokerShard>,
     source: ShardId,
     target: ShardId,
     tps: Vec<TopicPartition>,
-) -> Result<usize, ShardStopped> {
+) -> Result<Vec<i32>, ShardStopped> {
     // Each shard sends its produces to the source in order. When the source has replied to a later
     // message, it has therefore received them all.
     let paused = Arc::new(tps.iter().copied().collect());
@@ -290,7 +301,7 @@ async fn pause_and_switch(
     };
     for is_paused in broker.broadcast(pause).await {
         if !is_paused? {
-            return Ok(0);
+            return Ok(Vec::new());
         }
     }
 
@@ -305,7 +316,7 @@ async fn pause_and_switch(
     let release = async move |broker: &Rc<BrokerShard>| broker.release_partitions(&tps);
     let transfers = broker.invoke_on(source, CallKind::Control, release).await?;
     let Some(topic) = transfers.first().map(|transfer| transfer.tp.topic) else {
-        return Ok(0);
+        return Ok(Vec::new());
     };
 
     let partitions: Vec<i32> = transfers
@@ -324,7 +335,7 @@ async fn pause_and_switch(
     broker.invoke_on(target, CallKind::Control, adopt).await?;
     let switch = async move |broker: &Rc<BrokerShard>| broker.switch_table(table);
     broker.broadcast(switch).await;
-    Ok(partitions.len())
+    Ok(partitions)
 }
 
 /// Lets the waiting produces continue on all shards.

@@ -90,6 +90,12 @@ impl BrokerShard {
         let table = self.table_with_new_partitions(&update).await;
         let topics_to_place = update.topics_to_place();
         let has_deletions = !update.deleted_topics.is_empty();
+        self.mover.history.note_changes(
+            &self.image(),
+            &update.image,
+            topics_to_place.iter().chain(&update.deleted_topics),
+            self.log_shards,
+        );
 
         let apply = async move |broker: &Rc<BrokerShard>| {
             broker.router.set_table(table);

@@ -19,7 +19,7 @@ use super::views::{Sample, Totals, View};
 use crate::nodes::Partial;
 
 /// Each tab's title and table. The overview shows charts above its table.
-pub(super) const TABS: [(&str, View); 7] = [
+pub(super) const TABS: [(&str, View); 8] = [
     ("Overview", View::Shard),
     ("Shards", View::Shard),
     ("Stages", View::Stage),
@@ -27,6 +27,7 @@ pub(super) const TABS: [(&str, View); 7] = [
     ("Partitions", View::Partition),
     ("Clients", View::Client),
     ("Groups", View::Group),
+    ("Moves", View::Move),
 ];
 pub(super) const OVERVIEW: usize = 0;
 
@@ -130,8 +131,8 @@ impl App {
         let rows = self.rows_status.problem(now);
         match self.view() {
             View::Topic | View::Partition => sample,
-            // Groups come from the Kafka API, so they also work without an admin API.
-            View::Group => rows,
+            // These come from the Kafka API, so they also work without an admin API.
+            View::Group | View::Move => rows,
             View::Shard | View::Stage | View::Client => sample.or(rows),
         }
     }
@@ -179,7 +180,7 @@ impl App {
             KeyCode::BackTab | KeyCode::Left => {
                 self.select((self.tab + TABS.len() - 1) % TABS.len(), now);
             }
-            KeyCode::Char(digit @ '1'..='7') => self.select(digit as usize - '1' as usize, now),
+            KeyCode::Char(digit @ '1'..='8') => self.select(digit as usize - '1' as usize, now),
             KeyCode::Down | KeyCode::Char('j') => self.table().scroll(1),
             KeyCode::Up | KeyCode::Char('k') => self.table().scroll(-1),
             KeyCode::PageDown | KeyCode::Char(' ') => self.table().scroll_pages(1),

@@ -96,9 +96,9 @@ impl Top {
             }
         }
 
-        // Print plain tables, after a warning if a broker is a debug build. The view of groups
-        // skips that check, because it has no latencies and needs no admin API.
-        if view != View::Group {
+        // Print plain tables, after a warning if a broker is a debug build. That check needs the
+        // admin API.
+        if view.needs_admin_api() {
             unoptimized::warn_of_nodes(&*source.nodes()?);
         }
         if self.once {

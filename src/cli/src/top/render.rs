@@ -40,7 +40,7 @@ const KEY_HINTS: [(&str, &str); 6] = [
 ];
 
 const KEYS: [(&str, &str); 7] = [
-    ("← → Tab 1-7", "select a tab"),
+    ("← → Tab 1-8", "select a tab"),
     ("↑ ↓ k j", "scroll by one row"),
     ("PgUp PgDn", "scroll by one page"),
     ("Home End g G", "scroll to the first or last row"),

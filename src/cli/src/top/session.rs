@@ -85,10 +85,10 @@ fn restore_terminal() {
 /// arrives.
 pub(super) fn run(source: &Source, view: Option<View>) -> anyhow::Result<()> {
     // Check the arguments and run one query before entering the full screen. Errors and warnings
-    // then appear on the normal screen, with the usual exit status. The view of groups skips the
-    // query, because it needs no admin API.
+    // then appear on the normal screen, with the usual exit status. A view that needs no admin API
+    // skips the query.
     source.target.config()?;
-    if view != Some(View::Group) {
+    if view.is_none_or(View::needs_admin_api) {
         source.rows(View::Stage)?;
     }
     let app = App::new(source.address()?, source.api.clone(), view);
@@ -158,7 +158,13 @@ fn spawn_threads(
 
     // The topics and partitions are part of each sample. Query the other views only while they are
     // shown.
-    for view in [View::Shard, View::Stage, View::Client, View::Group] {
+    for view in [
+        View::Shard,
+        View::Stage,
+        View::Client,
+        View::Group,
+        View::Move,
+    ] {
         let source = source.clone();
         let current_view = Arc::clone(current_view);
         spawn_poller(events.clone(), move || {

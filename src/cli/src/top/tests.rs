@@ -151,7 +151,7 @@ fn narrow_window_shows_the_sort_column() {
 fn keys_select_tabs_open_help_and_quit() {
     let mut app = app(None);
     press(&mut app, KeyCode::Left);
-    assert_eq!(app.view(), View::Group);
+    assert_eq!(app.view(), View::Move);
     press(&mut app, KeyCode::Char('4'));
     assert_shows(&screen(&mut app, (80, 24), NOW), &["Nothing to show"]);
     press(&mut app, KeyCode::Char('?'));

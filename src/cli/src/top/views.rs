@@ -1,7 +1,7 @@
 //! The tables of `top`, and the queries that fill them.
 //!
-//! [`Source::rows`] returns the rows of one [`View`]. The view of groups uses the Kafka protocol.
-//! All other views query every node's admin API and merge the responses.
+//! [`Source::rows`] returns the rows of one [`View`]. The views of groups and moves use the Kafka
+//! protocol. All other views query every node's admin API and merge the responses.
 //!
 //! A *shard* is one of a broker's threads (one per CPU). A *stage* is one step in the
 //! processing of a request, such as waiting for replication. A result is a [`Partial`], which also
@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tailwater_client::{block_on, now_ms};
@@ -21,7 +22,7 @@ use super::record_ages::RecordAges;
 use crate::admin_api::{longest, shard_values, us};
 use crate::groups;
 use crate::nodes::{Node, NodeArgs, Nodes, Partial};
-use crate::unoptimized;
+use crate::{shard_moves, unoptimized};
 
 /// A table, named after what each of its rows describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -32,6 +33,7 @@ pub(super) enum View {
     Partition,
     Client,
     Group,
+    Move,
 }
 
 impl View {
@@ -43,7 +45,13 @@ impl View {
             View::Partition => &PARTITIONS,
             View::Client => &CLIENTS,
             View::Group => &GROUPS,
+            View::Move => &shard_moves::COLUMNS,
         }
+    }
+
+    /// Returns whether the rows come from the admin API, as opposed to the Kafka protocol.
+    pub(super) fn needs_admin_api(self) -> bool {
+        !matches!(self, View::Group | View::Move)
     }
 }
 
@@ -281,6 +289,10 @@ impl Source {
                 found: self.groups()?,
                 missing: Vec::new(),
             },
+            View::Move => Partial {
+                found: self.moves()?,
+                missing: Vec::new(),
+            },
         })
     }
 
@@ -409,6 +421,13 @@ impl Source {
         Ok(rows
             .filter(|row| row.iter().skip(2).any(|us| !us.is_null()))
             .collect())
+    }
+
+    /// Returns one row for each recent move between shards, newest first.
+    fn moves(&self) -> anyhow::Result<Rows> {
+        let mut client = self.target.connect()?;
+        let moves = block_on(client.shard_moves())?.context(shard_moves::NOT_REPORTED)?;
+        Ok(shard_moves::rows(&moves))
     }
 
     /// Returns one row of [`GROUPS`] for each group, highest lag first.

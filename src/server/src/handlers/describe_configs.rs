@@ -8,8 +8,10 @@
 //! A request can repeat a resource many times, so a `ResponseBudget` limits the size of the
 //! response. The resources that no longer fit get POLICY_VIOLATION.
 
-use tailwater_broker::{BrokerError, ResponseBudget};
-use tailwater_client::{AdminListener, split_config_value};
+use std::sync::Arc;
+
+use tailwater_broker::{BrokerError, CompletedMove, ResponseBudget};
+use tailwater_client::{AdminListener, ShardMove, TopicShards, split_config_value};
 use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::{
     BrokerProblem, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType,
@@ -26,9 +28,10 @@ use tailwater_wire::messages::describe_configs_response::{
 use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
-use super::broker_loggers;
 use super::common::{authorize_config, config_resource, text};
+use super::{broker_loggers, shard_status};
 use crate::request::RequestContext;
+use crate::security::Authorizer;
 use crate::shard::Shard;
 
 /// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
@@ -44,6 +47,16 @@ const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
 struct StatusCache {
     problems: Option<ConfigEntry>,
     budgets: Option<Result<Vec<ConfigEntry>, BrokerError>>,
+    moves: Option<Vec<Arc<CompletedMove>>>,
+}
+
+impl StatusCache {
+    async fn moves(&mut self, shard: &Shard) -> Result<&[Arc<CompletedMove>], BrokerError> {
+        if self.moves.is_none() {
+            self.moves = Some(shard.broker.recent_moves().await?);
+        }
+        Ok(self.moves.as_deref().unwrap_or_default())
+    }
 }
 
 pub(crate) async fn handle(
@@ -69,7 +82,7 @@ pub(crate) async fn handle(
         let denied = authorize_config(&authorizer, required_operation(&query), &query.resource);
         let outcomes = if let Some(error) = denied {
             vec![(query.resource, Err(error))]
-        } else if let Some(entries) = status_entries(shard, &query, &mut cache).await {
+        } else if let Some(entries) = status_entries(shard, &authorizer, &query, &mut cache).await {
             vec![(query.resource, entries)]
         } else if query.resource.kind == ResourceKind::BROKER_LOGGER {
             let entries = broker_loggers::describe(shard, &query);
@@ -99,6 +112,7 @@ pub(crate) async fn handle(
 /// query.
 async fn status_entries(
     shard: &Shard,
+    authorizer: &Authorizer<'_>,
     query: &ConfigQuery,
     cache: &mut StatusCache,
 ) -> Option<Result<Vec<ConfigEntry>, BrokerError>> {
@@ -113,6 +127,12 @@ async fn status_entries(
             cache.budgets = Some(Box::pin(budget_status(shard)).await);
         }
         return cache.budgets.clone();
+    }
+    if requests_only(query, ResourceKind::Topic, TopicShards::CONFIG) {
+        return Some(Box::pin(topic_shards(shard, &query.resource.name, cache)).await);
+    }
+    if requests_only(query, ResourceKind::Broker, ShardMove::CONFIG) {
+        return Some(Box::pin(shard_moves(shard, authorizer, cache)).await);
     }
 
     let entries = if requests_only(query, ResourceKind::Broker, BalancerStatus::CONFIG) {
@@ -148,14 +168,16 @@ fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
 /// Returns the permission that a query needs.
 ///
 /// The `link.` keys of a mirrored topic say where the topic's offsets come from. Any consumer may
-/// learn that, so a query for only those keys needs just `Describe`.
+/// learn that, so a query for only those keys needs just `Describe`. So does a query for the
+/// shards of a topic's partitions, like Metadata for their brokers.
 fn required_operation(query: &ConfigQuery) -> Operation {
     let is_about_origin = query
         .names
         .as_ref()
         .is_some_and(|names| names.iter().all(|name| name.starts_with("link.")));
+    let is_about_shards = requests_only(query, ResourceKind::Topic, TopicShards::CONFIG);
     match query.resource.kind {
-        ResourceKind::Topic if is_about_origin => Operation::Describe,
+        ResourceKind::Topic if is_about_origin || is_about_shards => Operation::Describe,
         _ => Operation::DescribeConfigs,
     }
 }
@@ -185,6 +207,28 @@ async fn budget_status(shard: &Shard) -> Result<Vec<ConfigEntry>, BrokerError> {
     let status = shard.broker.budget_status().await?;
     let json = serde_json::to_string(&status).expect("the status is plain data");
     Ok(vec![read_only(BudgetStatus::CONFIG, json)])
+}
+
+/// Returns the shards of a topic's partitions on this broker, and the topic's latest moves.
+async fn topic_shards(
+    shard: &Shard,
+    topic: &str,
+    cache: &mut StatusCache,
+) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let moves = cache.moves(shard).await?;
+    let json = shard_status::topic_shards(shard, topic, moves)?;
+    Ok(vec![read_only(TopicShards::CONFIG, json)])
+}
+
+/// Returns this broker's latest moves between shards.
+async fn shard_moves(
+    shard: &Shard,
+    authorizer: &Authorizer<'_>,
+    cache: &mut StatusCache,
+) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let moves = cache.moves(shard).await?;
+    let json = shard_status::visible_moves(shard, authorizer, moves).await;
+    Ok(vec![read_only(ShardMove::CONFIG, json)])
 }
 
 /// Returns the status of the balancer, which moves replicas between brokers automatically. Only the

@@ -53,6 +53,7 @@ pub(crate) mod partition_reassignments;
 pub(crate) mod produce;
 pub(crate) mod quorum;
 pub(crate) mod sasl_authenticate;
+mod shard_status;
 pub(crate) mod share_fetch;
 pub(crate) mod share_group_state;
 pub(crate) mod share_groups;

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tailwater_broker::MovePauses;
 use tailwater_broker::metrics::LogMetrics;
 use tailwater_security::Buckets;
 use tailwater_storage::TopicPartition;
@@ -107,6 +108,8 @@ pub struct BrokerTotals {
     pub recovering_partitions: usize,
     /// The number of times that a share group has skipped records because they were deleted.
     pub share_gaps: u64,
+    /// The times for which moves between shards have paused their partitions.
+    pub move_pauses: MovePauses,
 }
 
 impl BrokerTotals {
@@ -117,6 +120,7 @@ impl BrokerTotals {
         self.recovering_partitions += report.topics.recovering_partitions;
         self.share_gaps += report.topics.share_gaps;
         self.snapshot_lag = self.snapshot_lag.max(report.topics.snapshot_lag);
+        self.move_pauses = report.move_pauses.unwrap_or(self.move_pauses);
 
         for (pool, bytes) in report.memory {
             *self.memory.entry(pool).or_default() += bytes;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::Broker;
 use tailwater_broker::metrics::TopicMetrics;
+use tailwater_broker::{Broker, MovePauses};
 use tailwater_metadata::MetadataImage;
 use tailwater_shards::{ShardId, dir, shard, timeout};
 use tailwater_storage::Storage;
@@ -41,6 +41,8 @@ pub(crate) struct ShardReport {
     pub(super) memory: [(&'static str, u64); 4],
     /// Measured by shard 0 only.
     pub(super) disk: Option<DiskSpace>,
+    /// Known to shard 0 only.
+    pub(super) move_pauses: Option<MovePauses>,
 }
 
 impl ShardReport {
@@ -90,6 +92,7 @@ impl ShardReport {
                 ),
             ],
             disk,
+            move_pauses: broker.move_pauses(),
         }
     }
 }

@@ -12,6 +12,7 @@ use maud::{Markup, html};
 use tailwater_client::{Broker, Cluster, TopicPartition};
 
 use super::configs;
+use super::shard_moves::moves_card;
 use crate::admin_api::Shards;
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -19,7 +20,7 @@ use crate::kafka::{self, Disk, Kafka};
 use crate::location::Location;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, card, format, or_problem, stats};
+use crate::view::{Tone, card, format, or_problem, problem, stats};
 
 /// The cluster's metadata, with the state of each broker.
 pub(super) struct Brokers {
@@ -135,6 +136,12 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let shards = or_problem(shards(cx).await);
     let reassignments = or_problem(reassignments(cx).await);
 
+    // Apache Kafka has no moves between shards to show.
+    let moves = match Box::pin(cx.client.shard_moves()).await {
+        Ok(moves) => moves.map(|moves| moves_card(&cx.location, &moves)),
+        Err(error) => Some(card("Moves between shards", "", &problem(&error.into()))),
+    };
+
     // A standalone broker has no quorum to show.
     let quorum = match brokers.cluster.brokers.len() + brokers.fenced.len() {
         1 => None,
@@ -144,6 +151,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let body = html! {
         section.card { (brokers.table(&cx.location)) }
         (card("Shards", "one thread each, with its own connections and partitions", &shards))
+        @if let Some(moves) = moves { (moves) }
         (card("Reassignments", "", &reassignments))
         @if let Some(quorum) = quorum { (card("Metadata quorum", "", &quorum)) }
     };

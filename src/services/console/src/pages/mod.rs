@@ -19,6 +19,7 @@ mod overview;
 pub(crate) mod query;
 pub(crate) mod schemas;
 mod security;
+mod shard_moves;
 mod topic_load;
 mod topics;
 

@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, OffsetQuery, RemoteStatus, Topic, TopicPartition};
+use tailwater_client::{Cluster, OffsetQuery, RemoteStatus, Topic, TopicPartition, TopicShards};
 
 use super::groups::GroupLags;
 use super::overview::throughput_charts;
+use super::shard_moves::moves_card;
 use super::{configs, topic_load};
 use crate::context::Context;
 use crate::error::Result;
@@ -211,6 +212,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let logs = Logs::load(&mut cx.client, &cluster, &kafka::online(&topic)).await;
 
     let tab = cx.location.get("tab").unwrap_or("partitions").to_owned();
+    let mut shards = None;
     let content = match tab.as_str() {
         "consumers" => or_problem(
             GroupLags::load(&mut cx.client)
@@ -221,7 +223,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         "load" => topic_load::tab(cx, &topic).await,
         _ => {
             let advice = topic_load::advice(cx, &topic).await;
-            html! { (advice) (partitions(cx, &topic, &logs)) }
+            shards = Box::pin(cx.client.topic_shards(&topic))
+                .await
+                .unwrap_or_default();
+            html! { (advice) (partitions(cx, &topic, &logs, shards.as_ref())) }
         }
     };
 
@@ -261,6 +266,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("load", "Load"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
         @if has_charts { div.grid { (throughput_charts(points, period, "No traffic was recorded in this period.")) } }
         section.card { (content) }
+        @if let Some(shards) = shards.filter(|shards| !shards.moves.is_empty()) { (moves_card(&cx.location, &shards.moves)) }
         (form::dialog(&cx.session, "add-partitions", "Add partitions", &fields))
     };
 
@@ -279,7 +285,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     }))
 }
 
-fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
+fn partitions(cx: &Context, topic: &Topic, logs: &Logs, shards: Option<&TopicShards>) -> Markup {
     let is_tiered = logs.remote_bytes(topic).is_some();
     let rows = topic.partitions.iter().map(|partition| {
         let position = TopicPartition::new(topic.name.clone(), partition.index);
@@ -322,6 +328,10 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
                 format::bytes,
             ));
         }
+        if let Some(shards) = shards {
+            let shard = shards.shards.get(&partition.index);
+            cells.push(Cell::integer(shard.copied().map(i64::from)));
+        }
         cells
     });
 
@@ -337,6 +347,9 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
         columns.extend(["Local size", "Remote size", "Upload lag"])
     } else {
         columns.push("Size")
+    }
+    if shards.is_some() {
+        columns.push("Leader's shard");
     }
     Table {
         id: "partitions",
