@@ -268,8 +268,8 @@ impl File {
 
     /// Returns whether [`DsyncFile::overwrite`] is faster than [`File::write_durable`] for this
     /// file. It is on ext4 and XFS, if the device has FUA (force unit access) or no volatile cache.
-    pub fn is_dsync_faster(&self) -> LocalBoxFuture<'_, io::Result<bool>> {
-        Box::pin(async move { dispatch!(self, file => file.descriptor().is_dsync_faster().await) })
+    pub fn has_fast_dsync(&self) -> LocalBoxFuture<'_, io::Result<bool>> {
+        Box::pin(async move { dispatch!(self, file => file.descriptor().has_fast_dsync().await) })
     }
 
     /// Returns a handle for DSYNC writes to this file, which must be [locked](File::try_lock). The

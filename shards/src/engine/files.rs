@@ -33,7 +33,7 @@ impl Descriptor<'_> {
         )?)
     }
 
-    pub(crate) async fn is_dsync_faster(self) -> io::Result<bool> {
+    pub(crate) async fn has_fast_dsync(self) -> io::Result<bool> {
         dsync::is_single_operation(self.0).await
     }
 

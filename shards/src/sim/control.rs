@@ -194,7 +194,7 @@ impl Simulation {
         Machine::add(&self.shared)
     }
 
-    /// Sets whether the disks have FUA (force unit access), which `File::is_dsync_faster` reports.
+    /// Sets whether the disks have FUA (force unit access), which `File::has_fast_dsync` reports.
     /// By default, they do with half of the seeds.
     pub fn set_disks_have_fua(&mut self, have_fua: bool) {
         self.shared.world(|world| world.disks_have_fua = have_fua);

@@ -126,7 +126,7 @@ impl File {
         .await
     }
 
-    pub(crate) async fn is_dsync_faster(&self) -> io::Result<bool> {
+    pub(crate) async fn has_fast_dsync(&self) -> io::Result<bool> {
         Ok(self
             .descriptor
             .shard

@@ -125,27 +125,10 @@ fn log_record<'a>(
             );
         }
         MetadataRecord::SetOrigin { id, origin } => {
-            let phase = match origin.phase {
-                Phase::Following => "following",
-                Phase::Promoting { .. } => "promoting",
-                Phase::Promoted { .. } => "promoted",
-            };
+            let phase = phase_name(&origin.phase);
             info!(target: STATE_TARGET, topic = name_of(id), phase, "mirror topic changed");
         }
-        MetadataRecord::SetPlacement {
-            id,
-            placement,
-            cause,
-        } if cause.reason != PlacementReason::Created => {
-            info!(
-                target: STATE_TARGET,
-                topic = name_of(id),
-                first = placement.first,
-                width = placement.width,
-                reason = %cause.reason,
-                "topic placement changed"
-            );
-        }
+        MetadataRecord::SetPlacement { id, .. } => log_placement(after, *id),
         MetadataRecord::SetFeatureLevel { name, level } => {
             info!(target: STATE_TARGET, feature = name, to = level, "feature level changed");
         }
@@ -161,9 +144,32 @@ fn log_record<'a>(
         | MetadataRecord::GrantProducerIds { .. }
         | MetadataRecord::SetJournalMarks { .. }
         | MetadataRecord::SetOwner { .. }
-        | MetadataRecord::SetPlacement { .. }
         | MetadataRecord::SetBroker(_)
         | MetadataRecord::RemoveBroker { .. } => {}
+    }
+}
+
+fn phase_name(phase: &Phase) -> &'static str {
+    match phase {
+        Phase::Following => "following",
+        Phase::Promoting { .. } => "promoting",
+        Phase::Promoted { .. } => "promoted",
+    }
+}
+
+/// Logs a topic's placement, unless it is the one that the topic was created with.
+fn log_placement(image: &MetadataImage, id: Uuid) {
+    if let Some(topic) = image.topic_by_id(id)
+        && topic.placement_cause.reason != PlacementReason::Created
+    {
+        info!(
+            target: STATE_TARGET,
+            topic = &*topic.name,
+            first = topic.placement.first,
+            width = topic.placement.width,
+            reason = %topic.placement_cause.reason,
+            "topic placement changed"
+        );
     }
 }
 

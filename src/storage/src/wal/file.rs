@@ -449,7 +449,7 @@ impl WalFile {
 /// Returns a handle for DSYNC writes to a locked WAL file, if they are faster than a write and an
 /// fsync. The WAL works without the handle, so a failure is only logged.
 async fn open_dsync_if_faster(file: &File, path: &Path) -> Option<DsyncFile> {
-    let opened = match file.is_dsync_faster().await {
+    let opened = match file.has_fast_dsync().await {
         Ok(true) => file.open_dsync().await,
         Ok(false) => return None,
         Err(error) => Err(error),
