@@ -167,7 +167,7 @@ fn large_fetches_from_segments_copy_no_records() {
     let options = Options::new(&dir.path().join("data")).log(&log, "tailwater::counters=info");
     let options = options.flag("--memory", "1GiB");
     let broker = options.start();
-    Admin::new(&broker.bootstrap()).create("history", PARTITIONS, &[]);
+    Admin::new(&broker.bootstrap()).create("history", PARTITIONS, &[("shard.width", "2")]);
     let record = Record {
         value: Some(Numbers(1).bytes(90_000)),
         timestamp: EPOCH_MS,

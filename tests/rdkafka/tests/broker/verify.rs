@@ -12,7 +12,10 @@ use crate::common::{self, Options, disk, run_verify, scratch, verify};
 fn filled(data: &Path, killed: bool) {
     let broker = Options::new(data).start();
     let bootstrap = broker.bootstrap();
-    Admin::new(&bootstrap).create("t", 4, &[("segment.bytes", "1048576")]);
+
+    // The topic uses both shards, so that both WALs have batches.
+    let configs = [("segment.bytes", "1048576"), ("shard.width", "2")];
+    Admin::new(&bootstrap).create("t", 4, &configs);
     let producer = Producer::new(&bootstrap, &[("batch.num.messages", "20")]);
     let large = |n: u64| Record {
         value: Some(common::raw::Numbers(n + 1).bytes(8_000)),
