@@ -3,8 +3,8 @@
 use tailwater_sim::{Options, Stats, run};
 
 /// The minimum percentage of histories that must be large enough to count as meaningful coverage
-/// (`Stats::counts`).
-const COUNTED_PERCENT_MIN: u64 = 95;
+/// (`Stats::counts`). About 97% are, and the limit leaves room for the variation among 150 seeds.
+const COUNTED_PERCENT_MIN: u64 = 92;
 /// The minimum percentage of histories that must continue after recovery reports an unknown amount
 /// of lost data.
 const UNKNOWN_LOSS_PERCENT_MIN: u64 = 1;

@@ -522,7 +522,8 @@ impl Partition {
     ) -> Option<Corrupt> {
         if self.lacks_truncation {
             let FileLocation { file, position } = replay.fallback_location();
-            let what = format!("the checkpoint that records a truncation of {tp} is missing");
+            let what =
+                format!("the checkpoint that records a truncation or move of {tp} is missing");
             return Some(Corrupt {
                 file,
                 position,

@@ -71,7 +71,14 @@ impl Property for Corruption {
                 if !damage.is_empty() && !named {
                     return Err(format!("{path} was corrupted but not reported: {damage:?}"));
                 }
-                let taken = started.out_of_service.len();
+
+                // One checkpoint can record the moves of several logs, which all depend on it.
+                let lost_moves = started.damage.iter();
+                let lost_moves = lost_moves.filter(|damage| damage.contains("truncation or move"));
+                let taken = started
+                    .out_of_service
+                    .len()
+                    .saturating_sub(lost_moves.count());
                 let costs = |corrupted: &&InjectedCorruption| corrupted.kind != Kind::Snapshot;
                 let most = model.corruption.iter().filter(costs).count();
                 // Decryption turns one flipped bit into 16 random bytes.
