@@ -253,7 +253,7 @@ def test_delegation_tokens_share_their_owners_limits(stack):
     stack.cli.run("tokens", "create", "--to", file, "-F", stack.broker.properties(owner))
     as_token = ":".join(re.search('username="(.*?)" password="(.*?)"', file.read_text()).groups())
     create_instance(as_token).ok()
-    assert [create_instance(owner).status for _ in range(279)] == [200] * 278 + [429]
+    assert [create_instance(owner).status for _ in range(480)] == [200] * 479 + [429]
     assert create_instance(as_token).status == 429
 
 
