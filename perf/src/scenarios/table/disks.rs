@@ -96,10 +96,10 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
         with_engine(t, engine);
         let id = |shards| format!("cloud/{engine}/shards-{shards}");
         t.row(id(1), settled(4000, 48));
-        for (shards, ratio_max) in [(4, 1.5), (16, 4.0)] {
+        for shards in [4, 16] {
             t.row(id(shards), settled(4000, 48))
                 .shards(shards)
-                .target(metric(P50).over(&id(1)).at_most(ratio_max));
+                .target(metric(P50).over(&id(1)).at_most(1.5));
         }
         disturbed(
             t,

@@ -262,6 +262,15 @@ fn lifecycle(t: &mut Table<'_>) {
             .shards(shards)
             .flags("--wal-size=64MiB");
     }
+
+    // One shard can carry this load, so more shards must not make it more expensive.
+    let keyed = Traffic::open(4, 500).parked().partitions(32).keyed(32);
+    t.load("shards/keyed-1", keyed).placement(Shared);
+    t.load("shards/keyed-32", keyed)
+        .placement(Shared)
+        .shards(32)
+        .target(metric(RECORD_CPU).over("shards/keyed-1").at_most(1.5));
+
     t.row("start", startup::empty)
         .target(metric(ELAPSED).at_most(20.0))
         .target(metric(RESIDENT).at_most(20.0));
