@@ -146,9 +146,12 @@ impl MemoryPlan {
             kept_bytes + (equal_bytes - kept_bytes) * self.shards / u64::from(log_shards)
         };
 
+        // Share sessions belong to connections, so they use the coordinators' budget on any shard.
+        let share_sessions_bytes = (self.coordinators_bytes / 4).max(MIB);
+
         Self {
             caches_bytes: part_of(self.caches_bytes, 3 * MIB),
-            coordinators_bytes: part_of(self.coordinators_bytes, MIB),
+            coordinators_bytes: part_of(self.coordinators_bytes, share_sessions_bytes),
             remote_bytes: part_of(self.remote_bytes, 4 * MIB),
             cluster: ClusterMemory {
                 fetchers_bytes: part_of(self.cluster.fetchers_bytes, 4 * MIB),
@@ -211,6 +214,7 @@ mod tests {
         assert!(plans[3].caches_bytes > 15 * equal.caches_bytes);
         assert!(plans[3].coordinators_bytes < plans[3].caches_bytes / 2);
         assert_eq!(plans[4].caches_bytes, 3 * MIB);
+        assert_eq!(plans[4].coordinators_bytes, equal.coordinators_bytes / 4);
         assert_eq!(plans[4].requests_bytes, equal.requests_bytes);
     }
 
