@@ -5,7 +5,8 @@
 //! Acknowledgements wait while the partition is paused, and the move waits for the commit of those
 //! that were applied earlier. Any other write of the state may still be in flight. The target then
 //! repeats it with a higher sequence number, so the coordinator rejects the source's write if that
-//! arrives later. A batch of dead letters blocks the move.
+//! arrives later. A batch of dead letters blocks the move, and so does a new leader's wait for the
+//! old leader's lease.
 
 use std::rc::Rc;
 use std::sync::Arc;

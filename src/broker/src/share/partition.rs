@@ -659,6 +659,8 @@ impl SharePartition {
             && has_earlier_writer
             && !mutant::is_injected(Mutant::ShareLeaseNotAwaited)
         {
+            // A move to another shard would start this wait again.
+            let _blocker = self.log.block_moves();
             sleep(LEASE + LEASE_MARGIN).await;
         }
         state = mutant::mutate(Mutant::ShareStateNotRestored, state, |state| {

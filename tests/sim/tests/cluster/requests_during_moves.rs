@@ -141,6 +141,24 @@ fn closed_share_partition_opens_on_its_new_shard() {
     }
 }
 
+/// A new leader waits for the lease of the old one. Each move once started that wait again.
+#[test]
+fn new_leader_delivers_although_moves_are_more_frequent_than_leases() {
+    let mut cluster = start_with_group(1, &[]);
+    drop(member_with(&mut cluster, "first", &[0]));
+    cluster.run_for(ms(500));
+    cluster.move_leader(TOPIC, 0, B);
+    cluster.move_leader(TOPIC, 0, A);
+    let _moves = cluster.keep_moving(A, TOPIC, ms(200));
+
+    let client = cluster.client();
+    cluster.run(async move |_| {
+        let mut member = Member::join(client, "second").await;
+        member.session.request.max_wait_ms = 5000;
+        assert_eq!(member.fetch().await, [0]);
+    });
+}
+
 #[test]
 fn each_record_is_delivered_and_dead_lettered_once_during_moves() {
     const RECORDS: i64 = 200;
