@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use tailwater_broker::{Broker, WeakBroker};
 use tailwater_server::{
@@ -72,6 +73,8 @@ pub(super) struct Node {
     pub(super) machine: Machine,
     /// The configuration for the next startup.
     pub(super) config: ServerConfig,
+    /// The interval at which client connections migrate to random shards, from the next startup.
+    pub(super) migration_interval: Option<Duration>,
     /// Whether the process may exit by itself without failing the test.
     pub(super) may_exit: bool,
     /// Whether a graceful shutdown of the current process was requested.
@@ -123,6 +126,7 @@ impl Node {
         Self {
             machine,
             config,
+            migration_interval: None,
             may_exit: false,
             is_stopping: false,
             counters: Vec::new(),
@@ -133,6 +137,9 @@ impl Node {
     pub(super) fn start(&mut self, sim: &mut Simulation) -> Result<(), StartError> {
         let (context, started) = ServerContext::new(self.config.clone())?;
         context.on_broker_started(register_broker);
+        if let Some(interval) = self.migration_interval {
+            context.migrate_connections_every(interval);
+        }
         BROKERS.with_borrow_mut(|brokers| {
             brokers.retain(|(machine, _), _| *machine != self.machine.id())
         });

@@ -47,6 +47,11 @@ impl SimCluster {
         });
     }
 
+    /// Makes the client connections of `node` migrate between its shards, from its next startup.
+    pub fn migrate_connections_every(&mut self, node: i32, interval: Duration) {
+        self.node_mut(node).migration_interval = Some(interval);
+    }
+
     /// Returns the number of partitions that have moved between the shards of `node`.
     pub fn shard_moves(&self, node: i32) -> u64 {
         self.counter(node, Counter::PartitionMoves)

@@ -114,7 +114,7 @@ impl Run {
                 .with("balancer.dead.broker.timeout.ms", rng.pick(&["0", "500"]))
                 .with("balancer.throttled.rate", rng.pick(&["200000", "50000000"]));
         }
-        let placements = PlacementSchedule::of_seed(seed);
+        let mut placements = PlacementSchedule::of_seed(seed);
         if placements.is_some() {
             spec = spec.with("log.shard.width", "0");
         }
@@ -126,6 +126,9 @@ impl Run {
                 .volume_limits(crate::runner::volume_limits(seed));
             cluster.config_mut(node).staging_dir = rng.one_in(3).then(|| "staging".into());
             cluster.config_mut(node).encryption = features.is_encrypted.then(master_keys);
+        }
+        if let Some(placements) = &mut placements {
+            placements.configure(&mut cluster);
         }
         if rng.one_in(2) {
             cluster.use_host_names(CLUSTER_PORT);

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tailwater_server::LogShards;
 use tailwater_shards::{ShardId, shard};
 
 use crate::choices::Rng;
@@ -27,6 +28,19 @@ impl PlacementSchedule {
             rng,
             next_change: Duration::ZERO,
         })
+    }
+
+    /// Gives some nodes fewer log shards than shards, and lets the connections of some migrate.
+    pub(super) fn configure(&mut self, cluster: &mut SimCluster) {
+        for node in cluster.node_ids() {
+            if self.rng.one_in(3) {
+                cluster.config_mut(node).log_shards = LogShards::Fixed(self.rng.pick(&[1, 2]));
+            }
+            if self.rng.one_in(2) {
+                let interval = Duration::from_millis(self.rng.pick(&[20, 200]));
+                cluster.migrate_connections_every(node, interval);
+            }
+        }
     }
 
     /// Has a random node request a change, if one is due.
