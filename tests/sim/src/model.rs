@@ -118,6 +118,8 @@ pub(crate) struct Model {
     /// The bucket, if the broker uses tiered storage.
     pub(crate) bucket: Option<SimBucket>,
     pub(crate) is_encrypted: bool,
+    /// Whether the disk has fewer IOPS than the history needs.
+    pub(crate) is_volume_limited: bool,
     pub(crate) now_ns: u64,
     pub(crate) wall_ms: i64,
     pub(crate) wall_ms_min: i64,
@@ -149,6 +151,7 @@ impl Model {
             disk,
             bucket: None,
             is_encrypted: false,
+            is_volume_limited: false,
             now_ns: 0,
             wall_ms,
             wall_ms_min: wall_ms,

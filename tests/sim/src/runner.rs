@@ -95,6 +95,7 @@ pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violati
     let mut model = Model::new(sim.durable_view(), sim.wall_clock_ms());
     let features = options.features;
     model.is_encrypted = features.is_encrypted;
+    model.is_volume_limited = volume_limits(history.seed).is_some();
     model.bucket = features
         .is_tiered
         .then(|| SimBucket::new(features.is_encrypted));

@@ -11,6 +11,10 @@ use crate::model::Model;
 /// response memory.
 const SLACK_NS: u64 = 100_000_000;
 
+/// The same on a volume that the history saturates. Each read of old data then waits for the WAL's
+/// writes, and a fetch may need dozens of reads, one after the other.
+const SATURATED_VOLUME_SLACK_NS: u64 = 1_000_000_000;
+
 struct Parked {
     wants: Vec<(Tp, i64)>,
     /// The deadline for the response.
@@ -30,13 +34,19 @@ impl Property for FetchWakeup {
     }
 
     fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
+        let slack_ns = if model.is_volume_limited {
+            SATURATED_VOLUME_SLACK_NS
+        } else {
+            SLACK_NS
+        };
+
         match event {
             Event::FetchBegan {
                 fetch,
                 wants,
                 wait_ms,
             } => {
-                let due_ns = model.now_ns + u64::from(*wait_ms) * 1_000_000 + SLACK_NS;
+                let due_ns = model.now_ns + u64::from(*wait_ms) * 1_000_000 + slack_ns;
                 let wants = wants.clone();
                 self.parked.insert(
                     *fetch,
@@ -63,7 +73,7 @@ impl Property for FetchWakeup {
                         parked
                             .woken_ns
                             .entry(sent.tp)
-                            .or_insert(model.now_ns + SLACK_NS);
+                            .or_insert(model.now_ns + slack_ns);
                     }
                 }
             }
