@@ -291,8 +291,8 @@ impl ServiceContext {
         Some(reason.to_string())
     }
 
-    /// Serves `router` until `shutdown` completes, and then lets requests finish for up to half a
-    /// second.
+    /// Serves `router` until `shutdown` completes, and then lets requests and upgraded connections
+    /// finish for up to half a second.
     ///
     /// Adds the Host and Origin checks, CORS, `GET /health`, `/ready` and `/metrics`, and the
     /// limits on bodies and time. A handler's panic becomes status 500. Every request that reaches

@@ -41,8 +41,8 @@ const KEEPALIVE_IDLE: Duration = Duration::from_mins(5);
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// Time that requests in flight have to finish at shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time that requests in flight and upgraded connections have to finish at shutdown.
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The limits of a server's connections.
 #[derive(Debug, Clone, Copy)]
@@ -166,9 +166,10 @@ pub(crate) async fn accept<H, F>(
     }
 
     // Stop listening, tell the connections to finish their requests, and wait briefly for them.
+    // Wait for their permits instead of their tasks. A WebSocket has moved to another task, and
+    // must send its close frame before the process exits.
     drop((listener, stopping));
-    let finished = async { while connections.join_next().await.is_some() {} };
-    if timeout(SHUTDOWN_TIMEOUT, finished).await.is_err() {
+    if timeout(SHUTDOWN_TIMEOUT, table.all_closed()).await.is_err() {
         tracing::debug!("HTTP requests were cancelled at shutdown");
     }
 }

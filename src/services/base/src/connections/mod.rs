@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
 
 pub(crate) use self::eviction::Eviction;
 use self::table::{ConnectionId, State, Table};
@@ -46,6 +47,8 @@ pub fn limit_key(client: IpAddr) -> IpAddr {
 pub struct ConnectionTable {
     table: Arc<Mutex<Table>>,
     open: Gauge,
+    /// Each connection holds a receiver of this channel, on which nothing is sent.
+    alive: watch::Sender<()>,
 }
 
 /// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is
@@ -66,6 +69,7 @@ struct CountedConnection {
     is_active: AtomicBool,
     is_kept_open: AtomicBool,
     _open: GaugeGuard,
+    _alive: watch::Receiver<()>,
 }
 
 impl Drop for CountedConnection {
@@ -82,6 +86,7 @@ impl ConnectionTable {
         Self {
             table: Arc::new(Mutex::new(Table::new(total_max, per_address_max))),
             open,
+            alive: watch::Sender::new(()),
         }
     }
 
@@ -102,7 +107,13 @@ impl ConnectionTable {
             is_active: AtomicBool::new(false),
             is_kept_open: AtomicBool::new(false),
             _open: GaugeGuard::new(&self.open),
+            _alive: self.alive.subscribe(),
         })))
+    }
+
+    /// Completes when the permits of all connections have been dropped.
+    pub(crate) async fn all_closed(&self) {
+        self.alive.closed().await;
     }
 }
 
@@ -221,6 +232,8 @@ impl ConnectionPermit {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
     use crate::Administrator;
 
@@ -240,6 +253,18 @@ mod tests {
         let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
         assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
         assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
+    }
+
+    #[test]
+    fn connection_is_open_until_the_last_clone_of_its_permit_is_dropped() {
+        let mut table = ConnectionTable::new(16, 16, Gauge::default());
+        let permit = connect(&mut table, 1, "user").unwrap();
+        let clone = permit.clone();
+
+        drop(permit);
+        assert!(table.all_closed().now_or_never().is_none());
+        drop(clone);
+        assert!(table.all_closed().now_or_never().is_some());
     }
 
     #[test]

@@ -8,10 +8,12 @@ use axum::http::StatusCode;
 use futures_util::future::{FutureExt as _, join_all};
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::broker::Broker;
 use super::*;
 use crate::WorkerPool;
+use crate::server::SHUTDOWN_TIMEOUT;
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -199,6 +201,17 @@ async fn request_in_flight_finishes_at_shutdown() {
     read_to_end(idle).await;
     drop(started);
     assert_eq!(status(&read_to_end(busy).await), 200);
+}
+
+#[tokio::test]
+async fn shutdown_waits_for_an_upgraded_connection() {
+    let (service, _client, _upgraded) = upgrade(Setup::anonymous()).await;
+    let stopped_at = Instant::now();
+    service.stop.notify_one();
+    service.server.await.unwrap();
+
+    // The connection is still open, so only the timeout can have ended the wait.
+    assert!(stopped_at.elapsed() >= SHUTDOWN_TIMEOUT);
 }
 
 #[tokio::test]

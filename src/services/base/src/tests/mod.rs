@@ -14,6 +14,7 @@ use tailwater_client::{Address, Config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 use crate::context::Timeouts;
 use crate::{AuditLog, Caller, ServerOptions, ServiceConfig, ServiceContext};
@@ -66,7 +67,7 @@ impl Setup {
         let stop = Arc::new(Notify::new());
         let context = Arc::clone(&self.context);
         let shutdown = Arc::clone(&stop).notified_owned();
-        tokio::spawn(self.context.serve_with(
+        let server = tokio::spawn(self.context.serve_with(
             listener,
             self.router,
             self.options,
@@ -78,6 +79,7 @@ impl Setup {
             context,
             address,
             stop,
+            server,
         }
     }
 }
@@ -86,6 +88,7 @@ struct Service {
     context: Arc<ServiceContext>,
     address: SocketAddr,
     stop: Arc<Notify>,
+    server: JoinHandle<()>,
 }
 
 impl Service {
