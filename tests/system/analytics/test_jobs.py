@@ -160,10 +160,12 @@ def test_new_sink_of_an_existing_table_reads_added_partitions_from_their_start(b
     jobs.assert_delivered(name, range(2))
     jobs.act(name, "pause")
     service.request("DELETE", f"/v1/sinks/{name}")
-    broker.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
-    wait_until("the partition exists", lambda: len(broker.admin.list_topics(topic).topics[topic].partitions) == 2)
+    # With many partitions, the sink reports a status before it has started to read. That status must show the lag.
+    broker.admin.create_partitions([NewPartitions(topic, 1000)])[topic].result()
+    wait_until("the partitions exist", lambda: len(broker.admin.list_topics(topic).topics[topic].partitions) == 1000)
     broker.produce(topic, orders(2, 4), partition=1)
     jobs.assert_delivered(jobs.create({**spec, "start": "latest"}), range(4))
+    broker.delete_topic(topic)
 
 
 def test_sink_waits_for_a_record_with_its_partition_column(broker, service, jobs):

@@ -187,7 +187,18 @@ impl<'a> Session<'a> {
         };
         session.check_log_against_output().await?;
         session.report_warnings(warnings);
+        session.report_resume_offsets();
         Ok(session)
+    }
+
+    /// Shows in the status where the session continues. That must precede the state `running`.
+    /// Until now the status has the job's start offsets or those of an earlier session, which hide
+    /// the lag if the output is further behind.
+    fn report_resume_offsets(&self) {
+        let topic = &self.context.topic;
+        let mut offsets = self.start_of_uncommitted_partitions(topic);
+        offsets.extend(&self.committed);
+        set_committed_offsets(&mut lock(&self.runner.status), &topic.name, &offsets);
     }
 
     /// Fails if the log has replaced records of the output, unless a user has accepted that.
