@@ -249,7 +249,8 @@ pub type ItemResults<K, T> = Vec<(K, Result<T, MetadataError>)>;
 /// A request to create topics.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CreateTopicsRequest {
-    /// Each topic, with the new random ID that it gets.
+    /// Each topic, with the new random ID that it gets. A topic that already exists with that ID
+    /// counts as created, so the request can be repeated.
     pub topics: Vec<(CreateTopic, Uuid)>,
     /// Whether to validate the request without changing anything.
     pub validate_only: bool,

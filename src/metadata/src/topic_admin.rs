@@ -22,7 +22,7 @@ pub struct CreateTopic {
 }
 
 /// A topic that was created, or only validated (`validate_only`).
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedTopic {
     /// The topic's ID; nil with `validate_only`.
     pub id: Uuid,

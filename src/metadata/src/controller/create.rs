@@ -76,6 +76,10 @@ impl Controller {
         requester: &Requester,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<CreatedTopic, MetadataError> {
+        if let Some(created) = self.created_by_earlier_attempt(&topic.name, id) {
+            return Ok(created);
+        }
+
         self.check_name(&topic.name, existing)?;
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
@@ -145,6 +149,22 @@ impl Controller {
             self.write(placement, records);
         }
         Ok(created)
+    }
+
+    /// Returns the topic if an earlier attempt of the same request has created it.
+    ///
+    /// A broker repeats a request whose response was lost, for example in a controller failover. It
+    /// chooses a random ID before the first attempt, so no other request has the same ID.
+    fn created_by_earlier_attempt(&self, name: &str, id: Uuid) -> Option<CreatedTopic> {
+        let image = self.state.image();
+        let topic = image.topic(name).filter(|topic| topic.id == id)?;
+        let replicas = topic.state(0).map_or(1, |state| state.replicas.len());
+        Some(CreatedTopic {
+            id,
+            partitions: topic.partitions,
+            replication_factor: i16::try_from(replicas).expect("replica count is limited"),
+            overrides: topic.overrides.clone(),
+        })
     }
 
     /// Checks that a name is valid, and that it neither equals nor collides with the name of an

@@ -6,7 +6,8 @@ use tailwater_sim::cluster::messages::offset_for_leader_epoch_request::{
 };
 use tailwater_sim::cluster::messages::{MetadataRequest, OffsetForLeaderEpochRequest};
 use tailwater_sim::cluster::{
-    ClusterSpec, FetchFrom, Isolation, RequestError, ResponseError, SimCluster, WAIT_MAX, text,
+    ClusterSpec, FetchFrom, Isolation, KafkaClient, RequestError, ResponseError, SimCluster,
+    WAIT_MAX, text,
 };
 
 use crate::nodes::wait_for_voters;
@@ -102,6 +103,36 @@ fn producing_continues_when_the_controller_only_sends_or_only_receives() {
         cluster.heal();
         producer.finish(&mut cluster);
     }
+}
+
+#[test]
+fn create_topics_succeeds_if_the_controller_dies_between_commit_and_response() {
+    let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
+    let controller = cluster.controller();
+    let broker = controller % 3 + 1;
+    let create = move |topic: &'static str| {
+        async move |client: &mut KafkaClient| {
+            client.create_topic(broker, topic, &[&[1, 2, 3]], &[]).await
+        }
+    };
+
+    // The first request opens the broker's connection to the controller.
+    cluster.run(create("first")).unwrap();
+
+    // The controller commits the topic with the third node's vote, but its response is lost. The
+    // broker then repeats the request at the next controller.
+    cluster.block(controller, broker);
+    let creating = cluster.spawn(create(TOPIC));
+    cluster.wait_until("the topic to be committed", WAIT_MAX, |cluster| {
+        let image = cluster.image(controller);
+        image.is_some_and(|image| image.topic(TOPIC).is_some())
+    });
+    assert!(!creating.is_done());
+    cluster.kill(controller);
+    cluster.join(&creating).unwrap();
+
+    let error = cluster.run(create(TOPIC)).unwrap_err();
+    assert_eq!(error, RequestError::Code(ResponseError::TopicAlreadyExists));
 }
 
 #[test]

@@ -148,6 +148,22 @@ fn configured_replication_factors_replace_automatic_ones() {
 }
 
 #[test]
+fn repeated_create_topics_gets_the_same_response_and_changes_nothing() {
+    let mut cluster = Cluster::new(3);
+    let request = CreateTopicsRequest {
+        topics: vec![(topic("t", 4, 2), Uuid::from_u128(77))],
+        validate_only: false,
+        requester: Requester::Administrator,
+    };
+    let first = cluster.call(request.clone()).remove(0).1.unwrap();
+    let version = cluster.image().version();
+
+    let repeated = cluster.call(request).remove(0).1.unwrap();
+    assert_eq!(repeated, first);
+    assert_eq!(cluster.image().version(), version);
+}
+
+#[test]
 fn nil_or_duplicate_topic_id_is_rejected() {
     let mut cluster = Cluster::with_topic();
     for id in [Uuid::nil(), cluster.image().topic("t").unwrap().id] {
