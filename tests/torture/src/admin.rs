@@ -6,28 +6,30 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{
+    AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication,
+};
 use rdkafka::client::DefaultClientContext;
-use rdkafka::config::ClientConfig;
 
 use crate::failure::{Failure, fail};
+use crate::load::config;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a request that may be sent while the broker is down.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Admin(AdminClient<DefaultClientContext>);
 
 impl Admin {
     pub(crate) fn new(bootstrap: &str) -> Result<Self, Failure> {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", bootstrap);
-        Ok(Self(config.create()?))
+        Ok(Self(config(bootstrap).create()?))
     }
 
     pub(crate) fn create(
         &self,
         topic: &str,
         partitions: i32,
-        configs: &[(&str, &str)],
+        configs: &[(&str, String)],
     ) -> Result<(), Failure> {
         let new = NewTopic::new(topic, partitions, TopicReplication::Fixed(1));
         let new = configs
@@ -36,6 +38,24 @@ impl Admin {
         for result in wait(self.0.create_topics([&new], &options()))? {
             if let Err((topic, code)) = result {
                 return fail(format!("topic {topic} was not created: {code}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces a topic's configuration if the broker responds in time. Fails only if the broker
+    /// rejects the request.
+    pub(crate) fn try_alter(&self, topic: &str, configs: &[(&str, String)]) -> Result<(), Failure> {
+        let mut change = AlterConfig::new(ResourceSpecifier::Topic(topic));
+        for (key, value) in configs {
+            change = change.set(key, value);
+        }
+
+        let options = AdminOptions::new().request_timeout(Some(ATTEMPT_TIMEOUT));
+        let results = wait(self.0.alter_configs([&change], &options));
+        for result in results.unwrap_or_default() {
+            if let Err((_, code)) = result {
+                return fail(format!("topic {topic} was not altered: {code}"));
             }
         }
         Ok(())

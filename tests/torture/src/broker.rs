@@ -8,7 +8,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::failure::{Failure, fail};
 use crate::rng::Rng;
@@ -22,6 +25,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(1);
 /// Prefix of the line that marks each startup in the log.
 const START_MARK: &str = "-- start with ";
+
+/// The process of the one broker that runs at a time.
+static RUNNING: Mutex<Option<Pid>> = Mutex::new(None);
 
 /// The I/O engine to start the broker with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -107,6 +113,8 @@ pub(crate) struct BrokerSetup {
     pub(crate) binary: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) address: SocketAddr,
+    /// Address of the admin API, which serves the metrics.
+    pub(crate) admin_address: SocketAddr,
     pub(crate) engines: Engines,
     /// Staging directory on tmpfs, which outlives the broker process.
     pub(crate) staging: PathBuf,
@@ -172,16 +180,19 @@ impl BrokerSetup {
         command
             .args(["serve", "--listen", &self.address.to_string(), "--data-dir"])
             .arg(&self.data)
+            .args(["--admin", &self.admin_address.to_string()])
             .args(["--set", "auto.create.topics.enable=false"]);
         for (name, value) in &flags.0 {
             command.args([name, value.as_str()]);
         }
+        let mut running = lock_running();
         let started = Instant::now();
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()?;
+        *running = Some(Pid::from_child(&child));
         let stdout = child.stdout.take().expect("piped");
         Ok(Broker {
             watch: StartupMonitor::start(child.id(), self.address, &self.data),
@@ -296,19 +307,22 @@ impl Broker {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<(), Failure> {
-        if let Some(status) = self.child.try_wait()? {
-            return fail(format!("the broker exited before it was killed: {status}"));
-        }
-        self.child.kill()?;
+        self.send_kill()?;
         self.child.wait()?;
         Ok(())
     }
 
+    /// Sends SIGKILL without waiting for the process to exit.
+    pub(crate) fn send_kill(&mut self) -> Result<(), Failure> {
+        if let Some(status) = self.child.try_wait()? {
+            return fail(format!("the broker exited before it was killed: {status}"));
+        }
+        Ok(self.child.kill()?)
+    }
+
     /// Sends SIGTERM and checks that the broker exits successfully.
     pub(crate) fn stop(mut self) -> Result<(), Failure> {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM)
-            .map_err(io::Error::from)?;
+        kill_process(Pid::from_child(&self.child), Signal::TERM).map_err(io::Error::from)?;
         let status = self.child.wait()?;
         if status.success() {
             Ok(())
@@ -320,10 +334,25 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
+        *lock_running() = None;
         // Harmless if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+fn lock_running() -> MutexGuard<'static, Option<Pid>> {
+    RUNNING.lock().expect("the lock is not poisoned")
+}
+
+/// Kills the running broker, if any. No other broker starts until the result is dropped.
+pub(crate) fn kill_running() -> MutexGuard<'static, Option<Pid>> {
+    let running = lock_running();
+    if let Some(pid) = *running {
+        // The broker may have exited already.
+        let _ = kill_process(pid, Signal::KILL);
+    }
+    running
 }
 
 /// Sends an ApiVersions v0 request without a client id and checks the response.

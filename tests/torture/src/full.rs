@@ -13,7 +13,7 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rdkafka::types::RDKafkaErrorCode;
 
 use crate::admin::Admin;
-use crate::broker::{Broker, BrokerSetup, Flags};
+use crate::broker::{BrokerSetup, Flags};
 use crate::disk::{Disk, Mount};
 use crate::failure::{Failure, fail};
 use crate::kill::sleep;
@@ -95,10 +95,10 @@ type Kept = Vec<u64>;
 
 impl FullRun {
     pub(crate) fn run(self, summary: &mut Summary) -> Result<(), Failure> {
-        let mut disk = Disk::new(None);
+        let mut disk = Disk::new();
         disk.capacity_bytes = CAPACITY_BYTES;
         let disk = Arc::new(Mutex::new(disk));
-        let mount = Mount::new(&disk, &self.mountpoint)?;
+        let _mount = Mount::new(&disk, &self.mountpoint)?;
         let mut rng = Rng::new(self.seed);
         let bootstrap = self.setup.bootstrap();
         let mut flags = self.flags(&mut rng);
@@ -116,12 +116,7 @@ impl FullRun {
             println!("round {round}: {line}; after kill -9 all {read} records are present");
             summary.round(&recovery, 1, read);
         }
-        self.end(broker, mount)
-    }
-
-    fn end(&self, broker: Broker, mount: Mount) -> Result<(), Failure> {
-        broker.stop()?;
-        mount.unmount(&self.mountpoint)
+        broker.stop()
     }
 
     fn flags(&self, rng: &mut Rng) -> Flags {
@@ -164,7 +159,7 @@ impl FullRun {
         let bootstrap = self.setup.bootstrap();
         let admin = Admin::new(&bootstrap)?;
         let sending = SyncProducer::new(&bootstrap)?;
-        admin.create(BALLAST, 1, &[("segment.bytes", "16777216")])?;
+        admin.create(BALLAST, 1, &[("segment.bytes", "16777216".to_owned())])?;
         let free = || disk.lock().expect("the lock is not poisoned").free_bytes() >> 20;
         let ballast = vec![7; BALLAST_BYTES];
         let mut sent = 0u64;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::broker::{Broker, BrokerSetup, Flags, Recovery};
+use crate::counters::Counters;
 use crate::failure::Failure;
 use crate::java::Java;
 use crate::rng::Rng;
@@ -28,6 +29,7 @@ pub(crate) struct KillRun {
 #[derive(Default)]
 struct Round {
     load: Duration,
+    counters: Counters,
     kills_in_start: u64,
     verify: Duration,
     recovery: Recovery,
@@ -54,9 +56,10 @@ impl KillRun {
                 let (after, did) = self.round(&mut rng, broker, &mut workload, &next)?;
                 let observed = workload.ledger.lock();
                 println!(
-                    "round {round}: {flags}; killed after {load} ms{more}; verify {verify} ms; \
+                    "round {round}: {flags}; {counters}; killed after {load} ms{more}; verify {verify} ms; \
                      first response {took} ms after restart ({observed}); {checked} records read",
                     flags = flags.words(),
+                    counters = did.counters,
                     load = did.load.as_millis(),
                     more = match did.kills_in_start {
                         0 => String::new(),
@@ -70,6 +73,7 @@ impl KillRun {
                 drop(observed);
                 did.recovery.print_if_slow();
                 summary.round(&did.recovery, 1 + did.kills_in_start, did.checked);
+                summary.counters += did.counters;
                 broker = after;
                 flags = next;
             }
@@ -86,7 +90,7 @@ impl KillRun {
         }
         broker.stop()?;
         self.setup.verify()?;
-        Ok(())
+        summary.check_coverage()
     }
 
     fn round(
@@ -100,6 +104,7 @@ impl KillRun {
         workload.pause(self.java.as_mut(), false)?;
         did.load = Duration::from_micros(rng.between(20_000, 700_000));
         sleep(did.load);
+        did.counters = Counters::scrape(self.setup.admin_address)?;
         broker.kill()?;
         did.verify = self.setup.verify()?;
         while rng.chance(30) && did.kills_in_start < 4 {

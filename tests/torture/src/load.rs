@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Returns the base client configuration, tuned to reconnect quickly after a broker restart.
-fn config(bootstrap: &str) -> ClientConfig {
+pub(crate) fn config(bootstrap: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", bootstrap)

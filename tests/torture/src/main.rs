@@ -13,6 +13,7 @@
 mod admin;
 mod broker;
 mod check;
+mod counters;
 mod disk;
 mod failure;
 mod full;
@@ -20,11 +21,14 @@ mod java;
 mod kill;
 mod ledger;
 mod load;
+mod loop_device;
+mod moves;
 mod power;
 mod record;
 mod rng;
 mod slow_startup;
 mod summary;
+mod volume;
 mod workload;
 
 use std::net::SocketAddr;
@@ -42,6 +46,7 @@ use java::Java;
 use kill::KillRun;
 use power::PowerRun;
 use summary::Summary;
+use volume::FileSystem;
 
 #[derive(Parser)]
 #[command(about = "Test the broker's durability under kill -9, power cuts and full disks")]
@@ -58,8 +63,11 @@ enum Scenario {
     Power {
         #[command(flatten)]
         common: Common,
+        /// The file system that the broker runs on.
+        #[arg(long, value_enum, default_value_t = FileSystem::Model)]
+        file_system: FileSystem,
         /// Make the disk acknowledge but skip this kind of sync. The run then passes only if it
-        /// detects the resulting failure.
+        /// detects the resulting failure. On ext4 and XFS, the only kind is `flush`.
         #[arg(long)]
         injected_bug: Option<InjectedBug>,
     },
@@ -88,8 +96,9 @@ struct Common {
     #[arg(long, value_enum, default_value_t = Engines::Glommio)]
     engine: Engines,
     /// The broker's port. Choose one outside the ephemeral range: otherwise a reconnecting client
-    /// may be assigned it while the broker is down, which delays the restart.
-    #[arg(long, default_value_t = 19_392)]
+    /// may be assigned it while the broker is down, which delays the restart. The admin API
+    /// uses the next port.
+    #[arg(long, default_value_t = 19_392, value_parser = clap::value_parser!(u16).range(1..65_535))]
     port: u16,
 }
 
@@ -123,8 +132,19 @@ fn run(what: &Scenario) -> Result<u64, Failure> {
     let (result, injected_bug) = match what {
         Scenario::Kill(_) => (kill(common, setup.clone(), seed, &mut summary), None),
         Scenario::Full(_) => (fill(common, setup.clone(), seed, &mut summary), None),
-        Scenario::Power { injected_bug, .. } => (
-            cut(common, setup.clone(), seed, *injected_bug, &mut summary),
+        Scenario::Power {
+            file_system,
+            injected_bug,
+            ..
+        } => (
+            cut(
+                common,
+                setup.clone(),
+                seed,
+                *file_system,
+                *injected_bug,
+                &mut summary,
+            ),
             *injected_bug,
         ),
     };
@@ -146,6 +166,8 @@ fn run(what: &Scenario) -> Result<u64, Failure> {
         (Ok(()), Some(injected_bug)) => {
             fail(format!("injected bug {injected_bug:?} was not detected"))
         }
+        // A run that fails before the broker's data is checked has not detected anything.
+        (Err(failure), Some(_)) if !summary.has_remounted => Err(failure),
         (Err(failure), Some(injected_bug)) => {
             println!(
                 "injected bug {injected_bug:?} was detected after {} rounds: {failure}",
@@ -161,6 +183,7 @@ fn setup(common: &Common, scratch: &Path, staging: &Path) -> BrokerSetup {
         binary: broker::binary(),
         data: scratch.join("data"),
         address: SocketAddr::from(([127, 0, 0, 1], common.port)),
+        admin_address: SocketAddr::from(([127, 0, 0, 1], common.port + 1)),
         engines: common.engine,
         staging: staging.to_owned(),
         log: scratch.join("broker.log"),
@@ -213,12 +236,18 @@ fn cut(
     common: &Common,
     mut setup: BrokerSetup,
     seed: u64,
+    file_system: FileSystem,
     injected_bug: Option<InjectedBug>,
     summary: &mut Summary,
 ) -> Result<(), Failure> {
+    let needs_file_names = injected_bug.is_some_and(|bug| bug != InjectedBug::Flush);
+    if needs_file_names && file_system != FileSystem::Model {
+        return fail("the disk below ext4 or XFS sees no files: use --injected-bug flush");
+    }
+
     let java = java(common, &setup, seed)?;
     println!(
-        "power cuts under load: {} rounds, seed {seed}, {}, injected bug: {injected_bug:?}",
+        "power cuts under load on {file_system:?}: {} rounds, seed {seed}, {}, injected bug: {injected_bug:?}",
         common.rounds,
         producers(java.as_ref())
     );
@@ -226,6 +255,7 @@ fn cut(
     let run = PowerRun {
         setup,
         mountpoint,
+        file_system,
         seed,
         rounds: common.rounds,
         delete: common.delete_topics,

@@ -1,16 +1,19 @@
 //! The power-cut scenario: rounds of power cuts under load, on a disk that guarantees only synced
 //! data.
 
-use std::sync::{Arc, Mutex};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::broker::{Broker, BrokerSetup, Flags, Recovery};
-use crate::disk::{Disk, InjectedBug, Mount, PowerCutStats};
+use crate::broker::{Broker, BrokerSetup, Recovery};
+use crate::counters::Counters;
+use crate::disk::{InjectedBug, PowerCutStats};
 use crate::failure::Failure;
 use crate::java::Java;
 use crate::kill::sleep;
+use crate::loop_device::WriteCache;
 use crate::rng::Rng;
 use crate::summary::Summary;
+use crate::volume::{FileSystem, Volume};
 use crate::workload::{Workload, WorkloadPlan};
 
 const ROUNDS_PER_WORKLOAD: u64 = 5;
@@ -19,11 +22,12 @@ const IDS_PER_WORKLOAD: u32 = 10;
 pub(crate) struct PowerRun {
     /// The broker setup, whose data directory is below `mountpoint`.
     pub(crate) setup: BrokerSetup,
-    pub(crate) mountpoint: std::path::PathBuf,
+    pub(crate) mountpoint: PathBuf,
+    pub(crate) file_system: FileSystem,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
     /// Whether to delete the topics after each workload, instead of restarting on an empty
-    /// directory.
+    /// disk.
     pub(crate) delete: bool,
     pub(crate) injected_bug: Option<InjectedBug>,
     pub(crate) java: Option<Java>,
@@ -31,20 +35,17 @@ pub(crate) struct PowerRun {
 
 struct Power {
     run: PowerRun,
-    disk: Arc<Mutex<Disk>>,
-    mount: Option<Mount>,
+    volume: Volume,
 }
 
 impl PowerRun {
     pub(crate) fn run(self, summary: &mut Summary) -> Result<(), Failure> {
-        let disk = Arc::new(Mutex::new(Disk::new(self.injected_bug)));
-        let mount = Mount::new(&disk, &self.mountpoint)?;
         let power = Power {
-            disk,
-            mount: Some(mount),
+            volume: Volume::new(self.file_system, &self.mountpoint)?,
             run: self,
         };
-        power.rounds(summary)
+        power.rounds(summary)?;
+        summary.check_coverage()
     }
 }
 
@@ -53,6 +54,7 @@ impl Power {
         let mut rng = Rng::new(self.run.seed);
         let bootstrap = self.run.setup.bootstrap();
         let mut flags = self.run.setup.flags(&mut rng);
+        self.format(1)?;
         let (mut broker, _) = self.run.setup.start(&flags)?;
         let mut first = 1;
         let mut round = 0;
@@ -64,22 +66,39 @@ impl Power {
             for _ in 0..ROUNDS_PER_WORKLOAD.min(self.run.rounds - round) {
                 round += 1;
                 let next = self.run.setup.flags(&mut rng);
+                if let Some(bug) = self.run.injected_bug {
+                    self.volume.inject(bug);
+                }
                 workload.pause(self.run.java.as_mut(), false)?;
                 let load = Duration::from_micros(rng.between(20_000, 500_000));
                 sleep(load);
-                let stats = self.cut(&mut rng, broker)?;
+                let counters = Counters::scrape(self.run.setup.admin_address)?;
+
+                let stats = self.cut(&mut rng, broker, round, summary)?;
                 let mut more = 0;
                 while rng.chance(30) && more < 3 {
                     let broker = self.run.setup.spawn(&next)?;
                     sleep(Duration::from_micros(rng.below(100_000)));
-                    self.cut(&mut rng, broker)?;
+                    self.cut(&mut rng, broker, round, summary)?;
                     more += 1;
                 }
+
                 let (after, recovery) = self.run.setup.start(&next)?;
                 let checked = workload.check(&bootstrap, self.run.java.as_mut(), rng.chance(50))?;
-                report(round, &flags, load, &stats, more, &recovery, checked);
+
+                let mut settings = flags.words();
+                if self.run.file_system != FileSystem::Model {
+                    let cache = WriteCache::of_round(round);
+                    settings = format!("{settings}, device {cache}");
+                    if cache.suits_dsync() {
+                        summary.dsync_device_counters += counters;
+                    }
+                }
+                print!("round {round}: {settings}; {counters}; ");
+                report_cut(load, &stats, more, &recovery, checked);
                 recovery.print_if_slow();
                 summary.round(&recovery, 1 + more, checked);
+                summary.counters += counters;
                 broker = after;
                 flags = next;
             }
@@ -91,42 +110,53 @@ impl Power {
             summary.workload(observed.0, observed.1);
             println!("after round {round}: all {read} records of the current topics are present");
             if !self.run.delete {
-                broker = self.run.setup.restart_empty(broker, &flags)?;
+                broker.stop()?;
+                self.run.setup.verify()?;
+                self.format(round + 1)?;
+                (broker, _) = self.run.setup.start(&flags)?;
             }
         }
         drop(broker);
         Ok(())
     }
 
-    /// Simulates a power cut: kills the broker, discards unsynced data at random, remounts the disk
-    /// and verifies it.
-    fn cut(&mut self, rng: &mut Rng, broker: Broker) -> Result<PowerCutStats, Failure> {
-        broker.kill()?;
-        self.run.setup.clear_staging()?;
-        if let Some(mount) = self.mount.take() {
-            mount.unmount(&self.run.mountpoint)?;
+    /// Mounts an empty file system, on which `next_round` will run.
+    fn format(&mut self, next_round: u64) -> Result<(), Failure> {
+        self.volume.format(WriteCache::of_round(next_round))?;
+
+        // Flushes are ignored only once the load starts. The file system and the topics then
+        // survive, so that the check of the records has to detect the bug.
+        if let Some(bug) = self.run.injected_bug
+            && bug != InjectedBug::Flush
+        {
+            self.volume.inject(bug);
         }
-        let stats = self.disk.lock().expect("the lock is not poisoned").cut(rng);
-        self.mount = Some(Mount::new(&self.disk, &self.run.mountpoint)?);
+        Ok(())
+    }
+
+    /// Ends `round` with a power cut, and verifies the data that has survived.
+    fn cut(
+        &self,
+        rng: &mut Rng,
+        broker: Broker,
+        round: u64,
+        summary: &mut Summary,
+    ) -> Result<PowerCutStats, Failure> {
+        let next_cache = WriteCache::of_round(round + 1);
+        let stats = self.volume.cut(rng, broker, next_cache)?;
+        summary.has_remounted = true;
+
+        self.run.setup.clear_staging()?;
         self.run.setup.verify()?;
         Ok(stats)
     }
 }
 
-fn report(
-    round: u64,
-    flags: &Flags,
-    load: Duration,
-    stats: &PowerCutStats,
-    more: u64,
-    recovery: &Recovery,
-    checked: u64,
-) {
+fn report_cut(load: Duration, stats: &PowerCutStats, more: u64, recovery: &Recovery, checked: u64) {
     println!(
-        "round {round}: {flags}; cut after {load} ms: unsynced blocks {kept} kept, {lost} lost, \
+        "cut after {load} ms: unsynced blocks {kept} kept, {lost} lost, \
          {torn} torn, {sizes} size changes lost, directory entries {names_kept} kept, {names_lost} lost; cut {more} \
          more times during startup; first response after {took} ms ({observed}); {checked} records read",
-        flags = flags.words(),
         load = load.as_millis(),
         kept = stats.blocks_kept,
         lost = stats.blocks_lost,

@@ -9,6 +9,7 @@ use crate::failure::{Failure, fail};
 use crate::java::Java;
 use crate::ledger::Ledger;
 use crate::load::{Reader, Writer};
+use crate::moves::WidthChanger;
 use crate::rng::Rng;
 
 /// Timeout for the clients to receive all responses once the broker stays up.
@@ -31,6 +32,13 @@ pub(crate) struct Topic {
 impl Topic {
     pub(crate) fn name(self) -> String {
         format!("torture-{}", self.number)
+    }
+
+    pub(crate) fn configs(self) -> Vec<(&'static str, String)> {
+        vec![
+            ("segment.bytes", self.segment_bytes.to_string()),
+            ("write.caching", self.write_caching.to_string()),
+        ]
     }
 }
 
@@ -129,10 +137,11 @@ pub(crate) struct Workload {
     checker: Checker,
     writers: Vec<Writer>,
     reader: Reader,
+    width_changer: WidthChanger,
 }
 
 impl Workload {
-    /// Creates the topics and starts the clients, paused.
+    /// Creates the topics and starts the clients, with the writers paused.
     pub(crate) fn begin(
         bootstrap: &str,
         seed: u64,
@@ -143,13 +152,7 @@ impl Workload {
         let ledger = Arc::new(Ledger::default());
         let admin = Admin::new(bootstrap)?;
         for topic in &plan.topics {
-            let segment_bytes = topic.segment_bytes.to_string();
-            let write_caching = topic.write_caching.to_string();
-            let configs = [
-                ("segment.bytes", segment_bytes.as_str()),
-                ("write.caching", &write_caching),
-            ];
-            admin.create(&topic.name(), topic.partitions, &configs)?;
+            admin.create(&topic.name(), topic.partitions, &topic.configs())?;
         }
         let natives = plan.writers.iter().filter(|writer| !writer.java);
         let writers = natives
@@ -162,6 +165,7 @@ impl Workload {
             checker: Checker::new(seed, &plan),
             writers,
             reader: Reader::start(bootstrap, seed, &plan, &ledger)?,
+            width_changer: WidthChanger::start(bootstrap, seed, &plan, &ledger)?,
             plan,
             ledger,
         })
@@ -233,6 +237,7 @@ impl Workload {
     ) -> Result<u64, Failure> {
         let sent = self.finish(java)?;
         self.reader.stop();
+        drop(self.width_changer);
         let checked = self.checker.check_all(bootstrap, &self.ledger, &sent)?;
         let admin = Admin::new(bootstrap)?;
         for topic in self.plan.topics.iter().filter(|_| delete) {

@@ -42,6 +42,15 @@ fn write(into: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 }
 
 impl Content {
+    /// Returns `bytes` durable zeros. They take no memory until they are overwritten.
+    pub(crate) fn zeroed(bytes: usize) -> Self {
+        Self {
+            now: vec![0; bytes],
+            durable: vec![0; bytes],
+            unsynced: Vec::new(),
+        }
+    }
+
     pub(crate) fn write(&mut self, number: u64, at: usize, bytes: &[u8]) {
         write(&mut self.now, at, bytes);
         let bytes = bytes.to_vec();
@@ -67,9 +76,12 @@ impl Content {
     /// Simulates a power cut: any subset of the unsynced changes may survive, regardless of their
     /// order.
     pub(crate) fn cut(&mut self, rng: &mut Rng, odds: &SurvivalOdds, stats: &mut PowerCutStats) {
+        let mut written = Vec::new();
+        let mut is_resized = false;
         for (_, change) in std::mem::take(&mut self.unsynced) {
             match change {
                 Change::Length(length) => {
+                    is_resized = true;
                     if rng.chance(odds.sizes) {
                         self.durable.resize(length, 0);
                     } else {
@@ -78,7 +90,9 @@ impl Content {
                 }
                 Change::Write { at, bytes } => {
                     let end = at + bytes.len();
+                    written.push(at..end);
                     if self.durable.len() < end {
+                        is_resized = true;
                         if rng.chance(odds.sizes) {
                             self.durable.resize(end, 0);
                         } else {
@@ -91,7 +105,15 @@ impl Content {
                 }
             }
         }
-        self.now.clone_from(&self.durable);
+
+        // Reads now see the durable bytes. A disk image is too large to copy as a whole.
+        if is_resized {
+            self.now.clone_from(&self.durable);
+        } else {
+            for range in written {
+                self.now[range.clone()].copy_from_slice(&self.durable[range]);
+            }
+        }
     }
 
     /// Keeps, loses or tears one unsynced block.

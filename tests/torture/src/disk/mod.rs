@@ -40,7 +40,6 @@ impl SurvivalOdds {
         }
     }
 
-    #[cfg(test)]
     const fn all(percent: u64) -> Self {
         Self {
             data: percent,
@@ -63,11 +62,15 @@ pub(crate) enum InjectedBug {
     Segment,
     /// Skip syncs of checkpoints.
     Checkpoint,
+    /// Skip all syncs once the load has started, like a device that ignores cache flushes, and lose
+    /// all writes since then.
+    Flush,
 }
 
 impl InjectedBug {
     fn hits(self, path: &str, directory: bool) -> bool {
         match self {
+            Self::Flush => true,
             Self::Directory => directory,
             Self::Wal => !directory && path.ends_with(".wal"),
             Self::Segment => !directory && path.ends_with(".log"),
@@ -99,7 +102,9 @@ pub(crate) struct Disk {
     next_inode: u64,
     /// Sequence counter for changes and syncs, in arrival order.
     arrivals: u64,
-    injected_bug: Option<InjectedBug>,
+    pub(crate) injected_bug: Option<InjectedBug>,
+    /// Whether each write is synced before it completes, as on a device without a volatile cache.
+    pub(crate) is_write_through: bool,
     /// Number of power cuts so far.
     cuts: u64,
     /// Maximum total size of all files.
@@ -111,7 +116,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(injected_bug: Option<InjectedBug>) -> Self {
+    pub(crate) fn new() -> Self {
         let root = Inode {
             content: None,
             mode: 0o755,
@@ -122,13 +127,23 @@ impl Disk {
             names: DirEntries::default(),
             next_inode: ROOT + 1,
             arrivals: 0,
-            injected_bug,
+            injected_bug: None,
+            is_write_through: false,
             cuts: 0,
             capacity_bytes: CAPACITY_BYTES,
             rejected: 0,
             syncs: 0,
             syncs_skipped: 0,
         }
+    }
+
+    /// Creates a durable file of `bytes` zeros in the root directory.
+    pub(crate) fn create_image(&mut self, name: &str, bytes: usize) {
+        let inode = self.make((ROOT, name.into()), 0o600, false);
+        *self.content(inode).expect("a file") = Content::zeroed(bytes);
+
+        let number = self.arrive();
+        self.sync(ROOT, number);
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
@@ -237,7 +252,11 @@ impl Disk {
     /// Simulates a power cut.
     pub(crate) fn cut(&mut self, rng: &mut Rng) -> PowerCutStats {
         self.cuts += 1;
-        let odds = SurvivalOdds::random(rng);
+        let odds = match self.injected_bug {
+            // A random part of the writes would corrupt ext4 or XFS, and the broker would not run.
+            Some(InjectedBug::Flush) => SurvivalOdds::all(0),
+            _ => SurvivalOdds::random(rng),
+        };
         let mut stats = PowerCutStats::default();
         self.names.cut(rng, &odds, &mut stats);
         let held: std::collections::BTreeSet<u64> = self.names.now.values().copied().collect();

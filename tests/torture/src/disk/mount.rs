@@ -2,8 +2,7 @@
 //! disk.
 
 use std::ffi::OsStr;
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,6 +13,8 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
     TimeOrNow, WriteFlags,
 };
+use rustix::fs::FallocateFlags;
+use rustix::mount::{UnmountFlags, unmount};
 
 use super::entries::EntryKey;
 use super::{Disk, ROOT};
@@ -25,38 +26,67 @@ const SYNC_TIME: Duration = Duration::from_micros(300);
 
 type Shared = Arc<Mutex<Disk>>;
 
-/// Queue of in-flight syncs, processed in order. Each has an inode, a sequence number and a reply
-/// handle.
-type Syncs = Sender<(u64, u64, ReplyEmpty)>;
+/// A sync in flight.
+struct PendingSync {
+    inode: u64,
+    /// The sequence number below which the sync makes changes durable.
+    number: u64,
+    reply: SyncReply,
+}
+
+/// The request that completes with a sync.
+enum SyncReply {
+    Fsync(ReplyEmpty),
+    /// A write of this many bytes to a write-through disk.
+    Write(ReplyWrite, u32),
+}
+
+impl SyncReply {
+    fn succeed(self) {
+        match self {
+            Self::Fsync(reply) => reply.ok(),
+            Self::Write(reply, bytes) => reply.written(bytes),
+        }
+    }
+
+    fn fail(self) {
+        match self {
+            Self::Fsync(reply) => reply.error(Errno::EIO),
+            Self::Write(reply, _) => reply.error(Errno::EIO),
+        }
+    }
+}
 
 struct FuseDisk {
     disk: Shared,
     /// The disk's power cut count at mount time.
     cuts: u64,
-    syncs: Syncs,
+    /// Queue of the syncs in flight, which complete in order.
+    syncs: Sender<PendingSync>,
 }
 
 /// A mount of the simulated disk, unmounted on drop.
 pub(crate) struct Mount {
-    session: Option<BackgroundSession>,
+    at: PathBuf,
+    _session: BackgroundSession,
 }
 
 impl Mount {
     pub(crate) fn new(disk: &Shared, at: &Path) -> Result<Self, Failure> {
-        let (syncs, requested) = channel::<(u64, u64, ReplyEmpty)>();
+        let (syncs, requested) = channel::<PendingSync>();
         let theirs = Arc::clone(disk);
         let cuts = lock(disk).cuts;
         std::thread::spawn(move || {
-            for (inode, number, reply) in requested {
+            for sync in requested {
                 std::thread::sleep(SYNC_TIME);
                 let mut disk = lock(&theirs);
                 if disk.cuts != cuts {
-                    reply.error(Errno::EIO);
+                    sync.reply.fail();
                     continue;
                 }
-                disk.sync(inode, number);
+                disk.sync(sync.inode, sync.number);
                 drop(disk);
-                reply.ok();
+                sync.reply.succeed();
             }
         });
         let served = FuseDisk {
@@ -71,7 +101,8 @@ impl Mount {
         ];
         match fuser::spawn_mount(served, at, &config) {
             Ok(session) => Ok(Self {
-                session: Some(session),
+                at: at.to_owned(),
+                _session: session,
             }),
             Err(error) => fail(format!(
                 "cannot mount the simulated disk at {}: {error}. This needs /dev/fuse \
@@ -80,14 +111,15 @@ impl Mount {
             )),
         }
     }
+}
 
-    /// Detaches the mount immediately. The kernel may still hold files of a killed process open,
-    /// but they can no longer modify the disk once `Disk::cut` has been called.
-    pub(crate) fn unmount(mut self, at: &Path) -> Result<(), Failure> {
-        rustix::mount::unmount(at, rustix::mount::UnmountFlags::DETACH).map_err(io::Error::from)?;
-        // The FUSE session's thread exits when the last open file is closed.
-        drop(self.session.take());
-        Ok(())
+impl Drop for Mount {
+    /// Aborts the FUSE connection and detaches the mount. The kernel may still hold files open, for
+    /// a killed process or a loop device, but their I/O fails from now on.
+    fn drop(&mut self) {
+        if let Err(error) = unmount(&self.at, UnmountFlags::FORCE | UnmountFlags::DETACH) {
+            eprintln!("cannot unmount {}: {error}", self.at.display());
+        }
     }
 }
 
@@ -142,13 +174,18 @@ impl FuseDisk {
         }
     }
 
-    fn synced(&self, inode: INodeNo, reply: ReplyEmpty) {
+    fn synced(&self, inode: INodeNo, reply: SyncReply) {
         let requested = self.powered().and_then(|mut disk| disk.begin_sync(inode.0));
         let Some(number) = requested else {
-            return reply.error(Errno::EIO);
+            return reply.fail();
         };
-        if let Err(unsent) = self.syncs.send((inode.0, number, reply)) {
-            unsent.0.2.error(Errno::EIO);
+        let sync = PendingSync {
+            inode: inode.0,
+            number,
+            reply,
+        };
+        if let Err(unsent) = self.syncs.send(sync) {
+            unsent.0.reply.fail();
         }
     }
 }
@@ -299,7 +336,9 @@ impl Filesystem for FuseDisk {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let mut disk = self.disk();
+        let Some(mut disk) = self.powered() else {
+            return reply.error(Errno::EIO);
+        };
         let Some(content) = disk.content(ino.0) else {
             return reply.error(Errno::ENOENT);
         };
@@ -323,11 +362,17 @@ impl Filesystem for FuseDisk {
         reply: ReplyWrite,
     ) {
         let at = usize::try_from(offset).expect("64 bits");
-        match self
-            .powered()
-            .and_then(|mut disk| disk.write(ino.0, at, data))
-        {
-            Some(true) => reply.written(u32::try_from(data.len()).expect("at most 16 MiB")),
+        let bytes = u32::try_from(data.len()).expect("at most 16 MiB");
+        let Some(mut disk) = self.powered() else {
+            return reply.error(Errno::EIO);
+        };
+        let written = disk.write(ino.0, at, data);
+        let is_write_through = disk.is_write_through;
+        drop(disk);
+
+        match written {
+            Some(true) if is_write_through => self.synced(ino, SyncReply::Write(reply, bytes)),
+            Some(true) => reply.written(bytes),
             Some(false) => reply.error(Errno::ENOSPC),
             None => reply.error(Errno::ENOENT),
         }
@@ -338,11 +383,11 @@ impl Filesystem for FuseDisk {
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.synced(ino, reply);
+        self.synced(ino, SyncReply::Fsync(reply));
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.synced(ino, reply);
+        self.synced(ino, SyncReply::Fsync(reply));
     }
 
     fn readdir(
@@ -394,10 +439,16 @@ impl Filesystem for FuseDisk {
         _: FileHandle,
         _offset: u64,
         _length: u64,
-        _mode: i32,
+        mode: i32,
         reply: ReplyEmpty,
     ) {
-        // `fallocate` is a no-op: the simulated disk need not reserve space, and KEEP_SIZE leaves
+        // A loop device uses these modes to zero a range. Without them, the kernel writes zeros.
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if mode.cast_unsigned() & zeroing.bits() != 0 {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+
+        // Allocation is a no-op: the simulated disk need not reserve space, and KEEP_SIZE leaves
         // the file size unchanged.
         reply.ok();
     }
@@ -413,7 +464,7 @@ mod tests {
 
     #[test]
     fn mount_failure_explains_requirements() {
-        let disk = Arc::new(Mutex::new(Disk::new(None)));
+        let disk = Arc::new(Mutex::new(Disk::new()));
         let Err(Failure(message)) = Mount::new(&disk, Path::new("/nowhere/to/be/found")) else {
             panic!("the mount unexpectedly succeeded");
         };
