@@ -60,6 +60,11 @@ pub struct Topic {
     pub placement_cause: PlacementCause,
 }
 
+/// Returns whether `name` is one of the coordinators' topics.
+pub(crate) fn is_internal_topic(name: &str) -> bool {
+    matches!(name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC)
+}
+
 impl Topic {
     /// Returns whether a broker with a bucket copies this topic's records to it. A tiered topic
     /// uploads its segments, and a compacted topic uploads snapshots as a backup.
@@ -138,7 +143,7 @@ impl Topic {
 
     /// Returns whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
-        matches!(&*self.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC)
+        is_internal_topic(&self.name)
     }
 
     /// Returns whether responses mark this topic as internal. That includes the topics of services

@@ -13,10 +13,11 @@ use super::{
 use crate::MetadataError;
 use crate::cluster::{TEST_LEVEL, TEST_LEVEL_TOPIC};
 use crate::config::{Overrides, tiering, topic_overrides};
+use crate::image::is_internal_topic;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::{can_collide, check_topic_name, collision_key};
-use crate::{CreateTopic, CreatedTopic, OFFSETS_TOPIC, Requester, TRANSACTIONS_TOPIC};
+use crate::{CreateTopic, CreatedTopic, Requester};
 use std::collections::{BTreeMap, BTreeSet};
 use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
@@ -130,7 +131,7 @@ impl Controller {
         }
 
         // The coordinators' topics use all slots, and do not take a turn among the other topics.
-        let is_internal = matches!(&*topic.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC);
+        let is_internal = is_internal_topic(&topic.name);
         let placement = (!is_internal).then(|| self.first_placement(id, partitions));
 
         let created = created(id);

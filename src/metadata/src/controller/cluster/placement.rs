@@ -1,4 +1,5 @@
-//! Replica placement for new partitions.
+//! Chooses the brokers for the replicas of new partitions. A topic's [`Placement`](crate::Placement)
+//! separately chooses the shards on those brokers.
 //!
 //! A manual assignment is only validated. Otherwise a [`Placer`] chooses each partition's leader
 //! round robin, starting at a position that depends on the topic ID. It then adds one follower at a
@@ -12,7 +13,8 @@ use uuid::Uuid;
 use super::REPLICAS_MAX;
 use super::brokers::Health;
 use super::partition_change::without;
-use crate::config::{LEADER_RACK_CONFIG, MIN_ISR_CONFIG, Overrides};
+use crate::config::{LEADER_RACK_CONFIG, MIN_ISR_CONFIG, Overrides, TopicConfig};
+use crate::image::is_internal_topic;
 use crate::{
     BrokerIds, Controller, CreateTopic, MetadataError, OFFSETS_TOPIC, PartitionState,
     TRANSACTIONS_TOPIC, Topic,
@@ -55,17 +57,17 @@ struct Placer {
     /// The position in `leaders` of partition 0's leader.
     first_leader: usize,
     /// The number of partitions after which round robin over `leaders` would repeat its pairs of
-    /// broker and shard.
+    /// broker and slot, when the topic has its [largest width](Controller::width_max).
     period: usize,
 }
 
 impl Placer {
     /// Returns the `factor` replicas of a partition, with the leader first.
     fn place(&mut self, partition: usize, factor: usize) -> BrokerIds {
-        // Each broker spreads consecutive partitions over its shards (one thread per core). With 2
-        // brokers and 2 shards, plain round robin would give one broker all even partitions, and so
-        // only one of its shards any leaders. Shifting the leaders by one in each period avoids
-        // that.
+        // A topic of width `w` has partition `p` in the slot at position `p % w`, on every broker.
+        // With 2 brokers and a width of 2, plain round robin would give one broker all even
+        // partitions, and so only one of its shards any leaders. Shifting the leaders by one in
+        // each period avoids that.
         let position = self.first_leader + partition + partition / self.period;
         let leader = self.leaders[position % self.leaders.len()];
 
@@ -124,7 +126,9 @@ impl Controller {
         let factor = usize::try_from(topic.replication_factor);
         let factor = factor.unwrap_or_else(|_| self.default_replication_factor(&topic.name));
         let leader_rack = overrides.get(LEADER_RACK_CONFIG).map(String::as_str);
-        self.placed_states(id, 0..partitions, factor, leader_rack)
+        let config = TopicConfig::resolve(self.state.image().settings(), overrides);
+        let width_max = self.width_max(&topic.name, &config);
+        self.placed_states(id, 0..partitions, factor, leader_rack, width_max)
     }
 
     /// Returns the states of the partitions that raise a topic's partition count to `count`.
@@ -144,7 +148,21 @@ impl Controller {
                 indexes,
                 Self::replication_factor(topic),
                 topic.config.leader_rack.as_deref(),
+                self.width_max(&topic.name, &topic.config),
             ),
+        }
+    }
+
+    /// Returns the largest width that the topic `name` can have with `config`.
+    ///
+    /// The leaders are chosen once, whereas the shard balancer changes the width. They are spread
+    /// for the largest width, because a topic that saturates its shards widens until it gets there.
+    fn width_max(&self, name: &str, config: &TopicConfig) -> u16 {
+        let slots = self.state.image().slots(self.log_shards);
+        let is_pinned = config.is_pinned || is_internal_topic(name);
+        match config.shard_width {
+            Some(width) if !is_pinned => width.min(slots),
+            _ => slots,
         }
     }
 
@@ -207,9 +225,10 @@ impl Controller {
         indexes: std::ops::Range<i32>,
         factor: usize,
         leader_rack: Option<&str>,
+        width_max: u16,
     ) -> Result<NewStates, MetadataError> {
         let mut placer = self
-            .placer(topic_id, factor, leader_rack)
+            .placer(topic_id, factor, leader_rack, width_max)
             .map_err(|reason| {
                 MetadataError::InvalidReplicationFactor(format!(
                     "Unable to replicate the partition {factor} time(s): {reason}"
@@ -226,6 +245,7 @@ impl Controller {
         topic_id: Uuid,
         factor: usize,
         leader_rack: Option<&str>,
+        width_max: u16,
     ) -> Result<Placer, PlacementError> {
         let active = self.active_brokers();
 
@@ -233,13 +253,11 @@ impl Controller {
         // away. A fenced broker can be a follower, but not a leader.
         let mut candidates = Vec::new();
         let mut racks = BTreeMap::new();
-        let mut shards = 1;
         for broker in self
             .brokers()
             .filter(|broker| !self.is_cordoned(broker.identity.id))
         {
             let next_rack = racks.len();
-            shards = shards.max(usize::from(broker.identity.log_shards));
             candidates.push(Candidate {
                 id: broker.identity.id,
                 rack: *racks.entry(&broker.identity.rack).or_insert(next_rack),
@@ -273,7 +291,7 @@ impl Controller {
 
         Ok(Placer {
             first_leader: (topic_id.as_u128() % leaders.len() as u128) as usize,
-            period: least_common_multiple(leaders.len(), shards),
+            period: least_common_multiple(leaders.len(), usize::from(width_max)),
             candidates,
             leaders,
         })

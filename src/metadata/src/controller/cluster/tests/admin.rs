@@ -64,6 +64,24 @@ fn placement_spreads_leaders_over_brokers_and_shards() {
 }
 
 #[test]
+fn placement_spreads_leaders_over_the_shards_of_a_fixed_width() {
+    let mut cluster = Cluster::new(3);
+    let narrow = CreateTopic {
+        configs: vec![("shard.width".to_owned(), Some("3".to_owned()))],
+        ..topic("t", 9, -1)
+    };
+    cluster.create(narrow).unwrap();
+
+    // Each broker leads one partition on each of the topic's three shards.
+    let states = cluster.states("t");
+    let leaders = states.iter().enumerate();
+    assert_eq!(
+        counts(leaders.map(|(index, state)| (state.leader, index % 3))),
+        [1; 9]
+    );
+}
+
+#[test]
 fn placement_uses_every_rack_and_balances_replicas() {
     let mut cluster = Cluster::new(0);
     for id in 0..6 {
