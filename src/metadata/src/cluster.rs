@@ -118,6 +118,28 @@ impl BrokerIdentity {
         let (min, max) = self.features.get(feature).copied().unwrap_or_default();
         (min..=max).contains(&level)
     }
+
+    /// Returns the identity of a broker in its first run, whose `shards` are all log shards.
+    #[cfg(test)]
+    pub(crate) fn for_tests(id: i32, shards: u16) -> Self {
+        Self {
+            id,
+            incarnation: Uuid::from_u128(1),
+            directory: Uuid::from_u128(1),
+            generation: 1,
+            metadata_directory: Uuid::from_u128(1),
+            cluster_endpoint: Endpoint {
+                listener: "CLUSTER".to_owned(),
+                host: format!("node{id}"),
+                port: 9093,
+            },
+            listeners: Vec::new(),
+            rack: None,
+            shards,
+            log_shards: shards,
+            features: supported_features(&crate::config::BrokerSettings::default()),
+        }
+    }
 }
 
 /// A registered broker, like Kafka's class of the same name.

@@ -147,9 +147,9 @@ fn waiting_fetch_survives_moves() {
         let fetching = machine.begin_fetch(3, request);
 
         // The partition also returns to the shard on which the fetch first watched it.
-        let home = owners(&mut machine)[0];
-        place(&mut machine, home + 1, 1);
-        place(&mut machine, home, 1);
+        let first_owner = owners(&mut machine)[0];
+        place(&mut machine, first_owner + 1, 1);
+        place(&mut machine, first_owner, 1);
         assert_eq!(total(&mut machine, Counter::PartitionMoves), 2);
         assert!(!fetching.is_done());
 
@@ -222,19 +222,19 @@ fn move_mutants_are_detected() {
 fn move_waits_until_the_disk_has_space() {
     let mut machine = machine_with_topic(4, 1);
     machine.produce(0, "t", 0, -1, batch(&["a"])).unwrap();
-    let home = owners(&mut machine)[0];
+    let first_owner = owners(&mut machine)[0];
 
     let used = machine.sim.disk_used_bytes();
     let faults = machine.sim.faults();
     faults.disk_bytes(used + DISK_RESERVE_BYTES / 2);
     machine.sim.run_for(2 * SECOND);
-    place(&mut machine, home + 1, 1);
-    assert_eq!(owners(&mut machine), [home]);
+    place(&mut machine, first_owner + 1, 1);
+    assert_eq!(owners(&mut machine), [first_owner]);
     assert_eq!(machine.values("t", 0, 0), ["a"]);
 
     machine.sim.faults().disk_bytes(1 << 30);
     machine.sim.run_for(5 * SECOND);
-    assert_eq!(owners(&mut machine), [(home + 1) % SHARDS]);
+    assert_eq!(owners(&mut machine), [(first_owner + 1) % SHARDS]);
     machine.produce(0, "t", 0, -1, batch(&["b"])).unwrap();
     assert_eq!(machine.values("t", 0, 0), ["a", "b"]);
 }
@@ -244,9 +244,9 @@ fn topic_that_is_deleted_during_its_move_stays_deleted() {
     for step in 0..40 {
         let mut machine = machine_with_topic(step, 2);
         machine.produce(0, "t", 0, -1, batch(&["old"])).unwrap();
-        let home = owners(&mut machine)[0];
+        let first_owner = owners(&mut machine)[0];
 
-        let call = begin_placing(&mut machine, home + 1, 2);
+        let call = begin_placing(&mut machine, first_owner + 1, 2);
         machine.finish(call);
         machine.sim.run_for(Duration::from_micros(step * 300));
         machine.delete("t").unwrap();

@@ -165,7 +165,7 @@ fn create_on_all_shards(machine: &mut SimMachine, shards: u16, partitions: i32) 
 }
 
 #[test]
-fn repeated_full_fetch_asks_only_the_shards_with_news() {
+fn repeated_full_fetch_reads_only_from_the_shards_with_new_records() {
     const PARTITIONS: i32 = 1_000;
     for shards in [4, 64] {
         let machine = &mut SimMachine::new(4, shards);
@@ -202,11 +202,11 @@ fn repeated_full_fetch_asks_only_the_shards_with_news() {
             (0..PARTITIONS).find(|index| broker.owner(topic, *index) != ShardId(0))
         });
         for (value_bytes, messages) in [(100, 0), (4_000, 2)] {
-            let one = batch(&[&"x".repeat(value_bytes)]);
-            let produced = machine.produce(0, "t", remote.unwrap(), -1, one.clone());
+            let record_batch = batch(&[&"x".repeat(value_bytes)]);
+            let produced = machine.produce(0, "t", remote.unwrap(), -1, record_batch.clone());
             produced.unwrap();
             machine.sim.run_for(SECOND / 10);
-            assert_eq!(fetch(machine, messages), one.len());
+            assert_eq!(fetch(machine, messages), record_batch.len());
             assert_eq!(fetch(machine, 0), 0);
         }
     }
@@ -288,9 +288,9 @@ fn assert_backlog_cost(shards: u16, partitions: i32, records: i64) {
     const RESPONSE_BYTES_MAX: usize = 4 << 20;
     let machine = &mut SimMachine::new(5, shards);
     create_on_all_shards(machine, shards, partitions);
-    let one = batch(&[&"x".repeat(100_000)]);
+    let record_batch = batch(&[&"x".repeat(100_000)]);
     for _ in 0..records {
-        let batches = (0..partitions).map(|index| (index, one.clone()));
+        let batches = (0..partitions).map(|index| (index, record_batch.clone()));
         let call = machine.begin_produce(0, "t", -1, batches.collect());
         assert!(machine.finish(call).iter().all(Result::is_ok));
     }
@@ -312,7 +312,7 @@ fn assert_backlog_cost(shards: u16, partitions: i32, records: i64) {
         let context = format!("{consumer:?}: {read:.3} read, {copied:.3} copied, {mean} per fetch");
         assert_eq!(
             delivered,
-            partitions as usize * records as usize * one.len()
+            partitions as usize * records as usize * record_batch.len()
         );
         assert!((1.0..=1.1).contains(&read), "{context}");
         assert!(copied <= 0.1, "{context}");
@@ -335,9 +335,9 @@ fn backlog_does_not_starve_behind_busy_partitions() {
     const PARTITIONS: i32 = 8;
     let machine = &mut SimMachine::new(6, 4);
     create_on_all_shards(machine, 4, PARTITIONS);
-    let one = batch(&[&"x".repeat(1_000)]);
+    let record_batch = batch(&[&"x".repeat(1_000)]);
     for _ in 0..40 {
-        let batches = (0..PARTITIONS).map(|index| (index, one.clone()));
+        let batches = (0..PARTITIONS).map(|index| (index, record_batch.clone()));
         let call = machine.begin_produce(0, "t", -1, batches.collect());
         machine.finish(call);
     }

@@ -95,14 +95,14 @@ fn run_benchmark(shards: u16) -> Measurement {
 #[test]
 #[ignore = "long without optimization; .ci/full runs it"]
 fn one_topic_widens_until_its_throughput_is_nearly_linear_in_the_shards() {
-    let one = run_benchmark(1);
-    let many = run_benchmark(32);
-    println!("1 shard: {one:?}; 32 shards: {many:?}");
+    let one_shard = run_benchmark(1);
+    let many_shards = run_benchmark(32);
+    println!("1 shard: {one_shard:?}; 32 shards: {many_shards:?}");
 
-    assert!(one.requests > 0);
+    assert!(one_shard.requests > 0);
     assert!(
-        10 * many.requests >= 8 * 32 * one.requests,
-        "{many:?} is less than 0.8 of 32 times {one:?}"
+        10 * many_shards.requests >= 8 * 32 * one_shard.requests,
+        "{many_shards:?} is less than 0.8 of 32 times {one_shard:?}"
     );
-    assert_eq!(many.moves, 0, "the topic keeps moving");
+    assert_eq!(many_shards.moves, 0, "the topic keeps moving");
 }

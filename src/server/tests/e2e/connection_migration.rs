@@ -10,17 +10,16 @@ use bytes::Bytes;
 use futures_util::future::join;
 use kafka_protocol::messages::{FetchRequest, MetadataRequest, ProduceRequest};
 use tailwater_client::security::Scram;
-use tailwater_client::security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
-use tailwater_client::{AcknowledgeType, Config, Connection, ShareConsumer};
+use tailwater_client::{AcknowledgeType, Connection, ShareConsumer};
 use tailwater_client_shards::OnShard;
 use tailwater_server::{Counter, Engine, Mechanism, ServerConfig, ServerContext};
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::{RunConfig, ShardId, counters, now, run, sleep, usable_cpus};
 
 use crate::client::Client;
-use crate::cluster::{Cluster, addr, config};
+use crate::cluster::{Cluster, config};
 use crate::requests::*;
-use crate::security::{admin, by_scram, of, secured_config, topic};
+use crate::security::{add_tls, admin, by_scram, of, secured_config, topic};
 use crate::shard_direct::{direct, port};
 
 const INTERVAL: Duration = Duration::from_millis(2);
@@ -188,33 +187,12 @@ fn share_session_keeps_its_locks_and_is_woken_by_new_records() {
     assert!(migrations(&cluster) >= 30, "{}", migrations(&cluster));
 }
 
-/// Adds TLS to the server's listener, and returns the configuration of a client that trusts it.
-fn add_tls(server: &mut ServerConfig) -> Config {
-    let made = rcgen::generate_simple_self_signed(vec![addr().ip().to_string()]).unwrap();
-    let text = |text: String| Keystore::Text(Secret(text));
-    server.listeners[0].tls = Some(ServerTls {
-        chain: text(made.cert.pem()),
-        key: text(made.signing_key.serialize_pem()),
-        key_password: None,
-        trust: None,
-        client_auth: ClientAuth::None,
-        versions: Vec::new(),
-        ciphers: Vec::new(),
-    });
-
-    let client_tls = ClientTls {
-        trust: Some(text(made.cert.pem())),
-        ..ClientTls::default()
-    };
-    let mut client = of(Some(by_scram("admin", "admin's")));
-    client.tls = Some(client_tls.load().unwrap());
-    client
-}
-
 #[test]
 fn tls_connection_keeps_its_principal_and_its_reauthentication_deadline() {
     let mut server = secured_config(&[]);
-    let config = add_tls(&mut server);
+    let mut config = of(Some(by_scram("admin", "admin's")));
+    config.tls = Some(add_tls(&mut server).load().unwrap());
+
     let sasl = server.listeners[0].sasl.as_mut().unwrap();
     let lifetime = Duration::from_secs(5);
     sasl.session_max
@@ -316,6 +294,7 @@ fn connections_migrate_on_the_real_engines() {
             run_config
         };
 
+        // Start a server with two shards.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let mut server_config = config(2);
         server_config.data_dir = dir.path().to_owned();
@@ -324,6 +303,7 @@ fn connections_migrate_on_the_real_engines() {
         let (context, started) = ServerContext::new(server_config).unwrap();
         context.migrate_connections_every(INTERVAL);
         let shutdown = context.shutdown();
+
         let (sender, server_counters) = channel();
         let main = move |me| {
             let server = Arc::clone(&context).run(me);
@@ -351,6 +331,8 @@ fn connections_migrate_on_the_real_engines() {
                 panic!("too few migrations on {engine:?}");
             }
         });
+
+        // Stop the server even if the client has failed.
         let outcome = client.unwrap().join();
         shutdown.trigger();
         server.join().unwrap();

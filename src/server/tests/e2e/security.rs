@@ -51,6 +51,27 @@ pub(crate) fn secured_config(settings: &[(&str, &str)]) -> ServerConfig {
     config
 }
 
+/// Adds TLS with a self-signed certificate to the server's listener, and returns the settings of a
+/// client that trusts the certificate.
+pub(crate) fn add_tls(server: &mut ServerConfig) -> ClientTls {
+    let certified = rcgen::generate_simple_self_signed(vec![addr().ip().to_string()]).unwrap();
+    let keystore = |pem: String| Keystore::Text(Secret(pem));
+    server.listeners[0].tls = Some(ServerTls {
+        chain: keystore(certified.cert.pem()),
+        key: keystore(certified.signing_key.serialize_pem()),
+        key_password: None,
+        trust: None,
+        client_auth: ClientAuth::None,
+        versions: Vec::new(),
+        ciphers: Vec::new(),
+    });
+
+    ClientTls {
+        trust: Some(keystore(certified.cert.pem())),
+        ..ClientTls::default()
+    }
+}
+
 pub(crate) fn secret(text: &str) -> Secret {
     Secret(text.to_owned())
 }
@@ -369,23 +390,8 @@ fn the_audit_log_can_be_a_topic() {
 
 #[test]
 fn tls_round_trips_records_and_rejects_plaintext_client() {
-    let made = rcgen::generate_simple_self_signed(vec![addr().ip().to_string()]).unwrap();
-    let text = |text: String| Keystore::Text(Secret(text));
     let mut config = config(2);
-    config.listeners[0].tls = Some(ServerTls {
-        chain: text(made.cert.pem()),
-        key: text(made.signing_key.serialize_pem()),
-        key_password: None,
-        trust: None,
-        client_auth: ClientAuth::None,
-        versions: Vec::new(),
-        ciphers: Vec::new(),
-    });
-    let client = ClientTls {
-        trust: Some(text(made.cert.pem())),
-        ..ClientTls::default()
-    };
-    let tls = client.load().unwrap();
+    let tls = add_tls(&mut config).load().unwrap();
     let mut cluster = Cluster::start(68, config);
     cluster.client(|_| async move {
         assert!(Client::connect(OnShard, of(None)).await.is_err());

@@ -12,8 +12,8 @@ use crate::config::BrokerSettings;
 use crate::request::{CreateTopicsRequest, PlaceTopicRequest, ReportShardLoadRequest};
 use crate::{
     BrokerIdentity, BrokerRegistration, Controller, ControllerConfig, ControllerResponse,
-    CreateTopic, Endpoint, MetadataRecord, MetadataState, Nodes, Placement, PlacementReason,
-    Requester, ShardLoad, ShardMeasurement, Topic, TopicWork, Work,
+    CreateTopic, MetadataRecord, MetadataState, Nodes, Placement, PlacementReason, Requester,
+    ShardLoad, ShardMeasurement, Topic, TopicWork, Work,
 };
 
 const MINUTE: u64 = 60;
@@ -84,25 +84,8 @@ impl Model {
         let empty = MetadataState::new(Arc::default());
         let mut state = empty.into_cluster(Uuid::from_u128(1), 0, 1).unwrap();
         for (id, count) in (0..).zip(log_shards) {
-            let identity = BrokerIdentity {
-                id,
-                incarnation: Uuid::nil(),
-                directory: Uuid::nil(),
-                generation: 1,
-                metadata_directory: Uuid::nil(),
-                cluster_endpoint: Endpoint {
-                    listener: "CLUSTER".to_owned(),
-                    host: "localhost".to_owned(),
-                    port: 9093,
-                },
-                listeners: Vec::new(),
-                rack: None,
-                shards: *count,
-                log_shards: *count,
-                features: BTreeMap::new(),
-            };
             let registration = BrokerRegistration {
-                identity: Arc::new(identity),
+                identity: Arc::new(BrokerIdentity::for_tests(id, *count)),
                 epoch: 1,
                 is_fenced: false,
                 is_shutting_down: false,

@@ -35,23 +35,7 @@ fn settings(pairs: &[(&str, &str)]) -> Arc<BrokerSettings> {
 }
 
 fn identity(id: i32) -> BrokerIdentity {
-    BrokerIdentity {
-        id,
-        incarnation: Uuid::from_u128(1),
-        directory: Uuid::from_u128(1),
-        generation: 1,
-        metadata_directory: Uuid::from_u128(1),
-        cluster_endpoint: Endpoint {
-            listener: "CLUSTER".to_owned(),
-            host: format!("node{id}"),
-            port: 9093,
-        },
-        listeners: Vec::new(),
-        rack: None,
-        shards: 6,
-        log_shards: 6,
-        features: supported_features(&BrokerSettings::default()),
-    }
+    BrokerIdentity::for_tests(id, 6)
 }
 
 fn topic(name: &str, num_partitions: i32, replication_factor: i16) -> CreateTopic {
