@@ -115,6 +115,7 @@ impl RecoveredMetadata {
     /// Panics unless `log_shards` is between 1 and the shard count.
     pub fn new(recovered: &mut Recovered, metadata: MetadataState, log_shards: u16) -> Self {
         assert!((1..=recovered.shard_states.len()).contains(&log_shards.into()));
+
         let image = metadata.image();
         let slots = image.slots(log_shards);
         let mut shard_table = ShardTable::default();
@@ -126,6 +127,7 @@ impl RecoveredMetadata {
             Some(_) => shard_table.owner(tp),
             None => ShardId(last_shard.0 % log_shards),
         });
+
         Self {
             generation: recovered.generation,
             cluster_id: recovered.cluster_id,
@@ -193,7 +195,7 @@ pub(crate) struct BrokerShard {
     pub(crate) router: ShardRouter,
     /// This shard's part in the move of partitions that is in progress.
     pub(crate) handoff: Handoff,
-    /// Directs those moves. Used only on shard 0.
+    /// The state of the task that directs those moves. Used only on shard 0.
     pub(crate) mover: Mover,
     /// The fetch sessions and the memory for fetch responses.
     pub(crate) fetches: Fetches,
@@ -479,9 +481,9 @@ impl Broker {
     /// sessions (below 7), pass session ID 0 and epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
         let never_lags = || false;
-        self.fetch_with_reservation(request, None, &never_lags)
-            .await
-            .0
+        let fetching = self.fetch_with_reservation(request, None, &never_lags);
+        let (outcome, _reservation) = fetching.await;
+        outcome
     }
 
     /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which

@@ -65,9 +65,9 @@ impl Broker {
     }
 
     /// Applies committed metadata on every shard, and returns when all have. Only the first call
-    /// may wait for the disk. `changes` are the records since the previous image, or `None` if anything may have
-    /// changed. Must be called on shard 0, one call at a time, and only with images that contain
-    /// this process's own registration.
+    /// may wait for the disk. `changes` are the records since the previous image, or `None` if
+    /// anything may have changed. Must be called on shard 0, one call at a time, and only with
+    /// images that contain this process's own registration.
     pub fn publish_metadata(
         &self,
         image: Arc<MetadataImage>,

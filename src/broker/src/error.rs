@@ -245,15 +245,20 @@ impl BrokerError {
         match self {
             Self::Metadata(error) => error.code(),
             Self::TopicGone(_) => code::UNKNOWN_TOPIC_OR_PARTITION,
+
+            // Authorization, and invalid requests.
             Self::TopicDenied | Self::DeadLetterTopicDenied(_) => code::TOPIC_AUTHORIZATION_FAILED,
             Self::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
             Self::GroupDenied => code::GROUP_AUTHORIZATION_FAILED,
+            Self::TransactionalIdDenied => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Self::InconsistentTopicId => code::INCONSISTENT_TOPIC_ID,
             Self::DuplicatePartition => code::INVALID_REQUEST,
             Self::BehindBucket | Self::PartitionFull(_) | Self::ResponseTooLarge => {
                 code::POLICY_VIOLATION
             }
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
+
+            // Leadership, replication and offsets.
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,
             Self::NotEnoughReplicas => code::NOT_ENOUGH_REPLICAS,
             Self::NotEnoughReplicasAfterAppend => code::NOT_ENOUGH_REPLICAS_AFTER_APPEND,
@@ -262,6 +267,8 @@ impl BrokerError {
             Self::OffsetOutOfRange { .. } => code::OFFSET_OUT_OF_RANGE,
             Self::OffsetNotAvailable => code::OFFSET_NOT_AVAILABLE,
             Self::OffsetMovedToTieredStorage => code::OFFSET_MOVED_TO_TIERED_STORAGE,
+
+            // Produced batches.
             Self::CorruptMessage(_) => code::CORRUPT_MESSAGE,
             Self::MessageTooLarge { .. } | Self::BatchTooLarge(_) => code::MESSAGE_TOO_LARGE,
             Self::InvalidTimestamp(_) => code::INVALID_TIMESTAMP,
@@ -269,15 +276,20 @@ impl BrokerError {
             Self::UnsupportedForMessageFormat(_) => code::UNSUPPORTED_FOR_MESSAGE_FORMAT,
             Self::UnsupportedCompressionType(_) => code::UNSUPPORTED_COMPRESSION_TYPE,
             Self::InvalidRequiredAcks { .. } => code::INVALID_REQUIRED_ACKS,
+
+            // Idempotent and transactional producers.
             Self::Producer(error) => producer_error_code(*error),
             Self::NotInTransaction => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             // Producers retry after NOT_ENOUGH_REPLICAS, which is what these errors need.
             Self::NotVerified(_) | Self::SchemasUnavailable(_) => code::NOT_ENOUGH_REPLICAS,
-            Self::TransactionalIdDenied => code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+
+            // Timeouts and resources.
             Self::RequestTimedOut => code::REQUEST_TIMED_OUT,
             Self::Storage { .. } | Self::MemoryFull(_) => code::KAFKA_STORAGE_ERROR,
+
+            // Fetch sessions.
             Self::FetchSessionIdNotFound { .. } => code::FETCH_SESSION_ID_NOT_FOUND,
             Self::InvalidFetchSessionEpoch { .. } => code::INVALID_FETCH_SESSION_EPOCH,
             Self::FetchSessionTopicId => code::FETCH_SESSION_TOPIC_ID_ERROR,

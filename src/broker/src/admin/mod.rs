@@ -34,6 +34,17 @@ use tailwater_metadata::{
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout, wall_clock_ms};
 use uuid::Uuid;
 
+/// Returns the request for a topic with the broker's default layout and configuration.
+fn topic_with_defaults(name: &str) -> CreateTopic {
+    CreateTopic {
+        name: name.to_owned(),
+        num_partitions: -1,
+        replication_factor: -1,
+        assignments: Vec::new(),
+        configs: Vec::new(),
+    }
+}
+
 /// Waits at most `wait_max` for the controller. A change that has started still completes after the
 /// timeout.
 async fn with_request_timeout<T>(
@@ -87,7 +98,8 @@ impl Broker {
     }
 
     /// Changes the placement of topic `id` from `expected` to `placement`. Returns once the change
-    /// is durable. The partitions move afterwards.
+    /// is durable. The partitions move afterwards. No Kafka request leads here: tests use this to
+    /// move partitions at will.
     ///
     /// # Errors
     /// `InvalidRequest` if the topic is pinned, has a fixed `shard.width` or has another placement
@@ -170,6 +182,7 @@ impl Broker {
         let mut work = YieldBudget::default();
         for name in &names {
             work.spend(1).await;
+
             if let Err(error) = check_topic_name(name) {
                 rejected.insert(name.to_string(), error.into());
             } else if !enabled || broker.links.will_mirror(name) {
@@ -183,13 +196,7 @@ impl Broker {
                     Some(internal) => {
                         internal_topics.push(internal_topic(internal, &broker.settings()));
                     }
-                    None => topics.push(CreateTopic {
-                        name: name.to_string(),
-                        num_partitions: -1, // The broker's default, as in the next field.
-                        replication_factor: -1,
-                        assignments: Vec::new(),
-                        configs: Vec::new(),
-                    }),
+                    None => topics.push(topic_with_defaults(name)),
                 }
             }
         }
@@ -204,10 +211,12 @@ impl Broker {
             if topics.is_empty() {
                 continue;
             }
+
             let validate_only = false;
             let outcomes = self
                 .create_topics(requester, topics, validate_only, AUTO_CREATE_WAIT_MAX)
                 .await;
+
             for (name, outcome) in outcomes {
                 work.spend(1).await;
                 match outcome {
@@ -379,6 +388,7 @@ impl Broker {
                 entries.extend(link::origin_entries(topic, listing));
                 Ok(entries)
             }
+
             ResourceKind::Broker => {
                 let scope = broker_scope(&resource.name, &self.inner.nodes)?;
                 let entries = broker_entries(image.settings(), scope, listing);
@@ -388,14 +398,17 @@ impl Broker {
                     Err(_) => Ok(entries),
                 }
             }
+
             ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
                 Ok(image.resource_entries(resource, listing)?)
             }
+
             ResourceKind::LINK => {
                 // Fail if the link does not exist.
                 image.link(&resource.name)?;
                 Ok(image.resource_entries(resource, listing)?)
             }
+
             ResourceKind::Other(number) => Err(unknown_resource(number).into()),
         }
     }

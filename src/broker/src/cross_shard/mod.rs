@@ -89,9 +89,9 @@ pub(crate) enum CallKind {
     /// A follow-up to a client request. Not counted.
     Internal,
     /// Metadata, a health check, a controller request, a step of a partition's move or a follower's
-    /// read. Not counted. In a cluster, some mesh
-    /// credits are reserved for these calls. Produce requests that wait for a failed follower can
-    /// hold all other credits, and only a metadata update releases them.
+    /// read. Not counted. In a cluster, some mesh credits are reserved for these calls. Produce
+    /// requests that wait for a failed follower can hold all other credits, and only a metadata
+    /// update releases them.
     Control,
 }
 

@@ -85,7 +85,7 @@ pub(super) async fn read_until_complete(
         let plan = ReadPlan::new(memory, params, needed_bytes.take(), lags(), mode).await;
         let moves_before = broker.router.table().moves();
         let decision = match read_partitions(broker, partitions, params, plan.limits, watch).await {
-            Ok(found) if missed_a_move(broker, partitions, &found, moves_before) => {
+            Ok(found) if may_have_failed_due_to_move(broker, partitions, &found, moves_before) => {
                 FetchDecision::Reroute
             }
             Ok(found) => {
@@ -122,6 +122,7 @@ pub(super) async fn read_until_complete(
                 mode = ReadMode::Reserved;
             }
             FetchDecision::Reroute => {
+                // Read again as soon as this shard's table names the new owner.
                 drop(plan);
                 if broker.router.table().moves() == moves_before {
                     Box::pin(broker.router.wait_for_switch()).await;
@@ -223,7 +224,7 @@ impl ReadPlan {
 /// Returns whether a read may have failed only because its partition has left the shard that was
 /// asked. `moves_before` is the shard table's count of moves when the round began.
 #[inline]
-fn missed_a_move(
+fn may_have_failed_due_to_move(
     broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,
     results: &ReadResults,

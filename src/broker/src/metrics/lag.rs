@@ -102,6 +102,8 @@ impl Broker {
             let queries: Vec<LagQuery> = queries.into_iter().map(|(_, query)| query).collect();
             let look_up = async move |broker: &Rc<BrokerShard>| {
                 let lags = shard_lags(broker, &queries, read_time_max).await;
+
+                // The partition may have moved, and this error makes `call_owners` retry then.
                 let or_error = |lag: Option<_>| lag.ok_or(BrokerError::NotLeaderOrFollower);
                 lags.into_iter().map(or_error).collect()
             };

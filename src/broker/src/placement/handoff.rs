@@ -29,7 +29,8 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_micros(500);
 /// One shard's part in the move in progress.
 #[derive(Default)]
 pub(crate) struct Handoff {
-    /// The logs that reject changes because of the move.
+    /// The logs that reject changes because of the move: the frozen logs on the source, and the
+    /// adopted logs on the target.
     moving: RefCell<Vec<Log>>,
     /// The partitions that this shard has released, while its table still names it as their owner.
     released: RefCell<BTreeSet<TopicPartition>>,
@@ -42,17 +43,17 @@ impl Handoff {
     }
 }
 
-/// A partition between two shards.
-pub(super) struct Transfer {
+/// The state of a partition that the source has released, and the target has yet to adopt.
+pub(super) struct PartitionTransfer {
     pub(super) tp: TopicPartition,
     log: Option<MovedLog>,
-    replica: Option<OpenReplica>,
+    replica: Option<ReplicaTransfer>,
     /// Present even without an open replica, because it orders the writes of share group state.
     shares: MovedShares,
 }
 
-/// The part of a [`Transfer`] that only an open replica has.
-struct OpenReplica {
+/// The part of a [`PartitionTransfer`] that only an open replica has.
+struct ReplicaTransfer {
     partition: MovedPartition,
     remote_work: MovedRemoteWork,
     mirror: Option<MovedMirror>,
@@ -68,6 +69,7 @@ impl BrokerShard {
             return Vec::new();
         }
 
+        // Keep new uploads from starting, and leave out the partitions that are still busy.
         for partition in self.open_replicas(&tps) {
             partition.request_move();
         }
@@ -89,10 +91,11 @@ impl BrokerShard {
     pub(super) async fn freeze_for_move(&self, tps: &[TopicPartition]) {
         // No more produces arrive, but some may be waiting for space in the WAL.
         let has_queued_appends = || tps.iter().any(|tp| self.append_queue.contains(*tp));
-        if !drains(has_queued_appends).await {
+        if !wait_until_drained(has_queued_appends).await {
             return;
         }
 
+        // Make the logs reject changes, and stop the replica fetchers that write to them.
         let mut logs = Vec::new();
         for tp in tps.iter().filter(|tp| self.can_move(**tp)) {
             if let Some(log) = self.storage.find_log(*tp)
@@ -117,11 +120,12 @@ impl BrokerShard {
                 || self.shares.has_pending_acknowledgements(partition.tp());
             partition.is_moving() && partition.can_move() && is_pending
         };
-        drains(|| partitions.iter().any(awaits_commit)).await;
+        wait_until_drained(|| partitions.iter().any(awaits_commit)).await;
     }
 
-    /// Gives up those of `tps` that are ready, and returns their state. Does no I/O.
-    pub(super) fn release_partitions(&self, tps: &[TopicPartition]) -> Vec<Transfer> {
+    /// Releases the partitions of `tps` that are ready, and returns their state. The others accept
+    /// changes again. Does no I/O.
+    pub(super) fn release_partitions(&self, tps: &[TopicPartition]) -> Vec<PartitionTransfer> {
         let mut transfers = Vec::new();
         for &tp in tps {
             let log = self.storage.find_log(tp);
@@ -133,17 +137,19 @@ impl BrokerShard {
                 continue;
             }
 
+            // The share partitions and the log both need the open partition, so they go first.
             let shares = self.shares.release(tp);
             let log = log.map(|log| self.storage.release_log(&log));
             let partition = self.partitions.borrow_mut().remove(tp);
-            let replica = partition.map(|partition| OpenReplica {
+            let replica = partition.map(|partition| ReplicaTransfer {
                 remote_work: self.release_remote_work(&partition),
                 mirror: self.links.release_mirror(&partition),
                 partition: partition.release(),
             });
+
             self.handoff.released.borrow_mut().insert(tp);
             self.notify_fetchers(tp);
-            transfers.push(Transfer {
+            transfers.push(PartitionTransfer {
                 tp,
                 log,
                 replica,
@@ -178,6 +184,7 @@ impl BrokerShard {
         tps.iter().filter_map(|tp| self.replica(*tp)).collect()
     }
 
+    /// Restarts the work of a partition whose log accepts changes again, on either shard.
     fn resume_after_move(&self, tp: TopicPartition) {
         if let Some(partition) = self.replica(tp) {
             partition.resume_after_move();
@@ -199,7 +206,7 @@ impl BrokerShard {
 /// The target's steps.
 impl BrokerShard {
     /// Takes over released partitions, which serve reads at once. Does no I/O.
-    pub(super) fn adopt_partitions(self: &Rc<Self>, transfers: Vec<Transfer>) {
+    pub(super) fn adopt_partitions(self: &Rc<Self>, transfers: Vec<PartitionTransfer>) {
         for transfer in transfers {
             if let Some(log) = transfer.log {
                 let log = self.storage.adopt_log(log);
@@ -212,9 +219,11 @@ impl BrokerShard {
         }
     }
 
-    fn adopt_replica(&self, log: Log, replica: OpenReplica) {
+    /// Opens a released replica on its adopted `log`.
+    fn adopt_replica(&self, log: Log, replica: ReplicaTransfer) {
         let topic = Arc::clone(replica.partition.topic());
         log.configure(log_config(&topic));
+
         let partition = Partition::adopt(log, replica.partition, self.role_for(&topic));
         if self.is_stopping() {
             partition.stop();
@@ -239,7 +248,7 @@ impl BrokerShard {
 }
 
 /// Waits until `is_busy` returns false. Returns false if that takes too long.
-async fn drains(is_busy: impl Fn() -> bool) -> bool {
+async fn wait_until_drained(is_busy: impl Fn() -> bool) -> bool {
     let deadline = now() + DRAIN_TIMEOUT;
     while is_busy() {
         if now() >= deadline {

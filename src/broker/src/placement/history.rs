@@ -1,5 +1,5 @@
 //! The latest moves of partitions between this broker's shards, and the pauses of all moves. The
-//! commands, the console and `/metrics` show them. Only shard 0 has any, and they are not stored.
+//! commands, the console and `/metrics` show them. Shard 0 keeps them, in memory only.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -31,9 +31,9 @@ pub struct CompletedMove {
     pub topic: Arc<str>,
     /// The indexes of the partitions.
     pub partitions: Vec<i32>,
-    /// The shard that they left.
+    /// The shard that the partitions left.
     pub source: ShardId,
-    /// The shard that took them over.
+    /// The shard that took the partitions over.
     pub target: ShardId,
     /// The time for which produces had to wait.
     pub pause: Duration,
@@ -65,6 +65,7 @@ impl MovePauses {
     }
 }
 
+/// Returns the longest pause that counts in `bucket`.
 fn pause_limit(bucket: usize) -> Duration {
     Duration::from_millis(1 << bucket)
 }

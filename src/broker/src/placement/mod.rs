@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `shard_table` | the table |
 //! | `router` | a shard's copy of the table, and the requests that wait for a move |
-//! | `owner_calls` | calls to the owners of partitions, which are repeated if they meet a move |
+//! | `owner_calls` | calls to the owners of partitions, and their retry after a move |
 //! | `mover` | on shard 0: finds the misplaced partitions, and directs their moves |
 //! | `handoff` | the steps of a move on the two shards that it involves |
 //! | `history` | the latest moves and their reasons, for operators |

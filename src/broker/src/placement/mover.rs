@@ -39,6 +39,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 pub(crate) struct Mover {
     /// The topics that may have misplaced partitions.
     unchecked: RefCell<BTreeSet<Uuid>>,
+    /// Notified when topics are added to `unchecked`.
     has_work: Notify,
     /// Has one permit, which metadata updates and moves hold while they change the shard table. All
     /// shards therefore have the same metadata while a partition is between two of them.
@@ -49,7 +50,7 @@ pub(crate) struct Mover {
 }
 
 /// Partitions of one topic that move from one shard to another.
-struct Batch {
+struct MoveBatch {
     source: ShardId,
     target: ShardId,
     tps: Vec<TopicPartition>,
@@ -78,19 +79,20 @@ impl Mover {
         self.move_lock.acquire(1).await
     }
 
-    /// Waits for the right to change the shard table.
+    /// Waits until no other task is changing the shard table. None does while the permit is held.
     pub(crate) async fn lock_table(&self) -> Permit {
         self.table_lock.acquire(1).await
     }
 }
 
 impl BrokerShard {
-    /// Returns whether open partitions can move. They cannot if clients know each shard as a broker.
+    /// Returns whether open partitions can move. They cannot if clients know each shard as a
+    /// broker.
     fn has_mover(&self) -> bool {
         self.shards > 1 && !self.nodes.are_shards()
     }
 
-    /// Has the mover look for misplaced partitions in these topics. Must be called on shard 0.
+    /// Makes the mover check these topics for misplaced partitions. Must be called on shard 0.
     pub(crate) fn check_placements(&self, topics: impl IntoIterator<Item = Uuid>) {
         if self.has_mover() {
             self.mover.unchecked.borrow_mut().extend(topics);
@@ -98,19 +100,21 @@ impl BrokerShard {
         }
     }
 
-    /// Builds a cluster node's shard table from its first metadata, and gives it to all shards. Must
-    /// be called on shard 0, before the metadata is published.
+    /// Builds a cluster node's shard table from its first metadata, and gives it to all shards.
+    /// Must be called on shard 0, before the metadata is published.
     ///
-    /// Recovery did not know the metadata, and has left each log on the shard that had it last. That
-    /// is the right shard unless the shard count has changed. The mover corrects the others later,
-    /// except for pinned topics, whose logs can move only now, before they are opened.
+    /// Recovery did not know the metadata, and has left each log on the shard that had it last.
+    /// That is the right shard unless the shard count has changed. The mover corrects the others
+    /// later, except for pinned topics, whose logs can move only now, before they are opened.
     pub(crate) async fn place_recovered_logs(self: &Rc<Self>, image: &MetadataImage) {
+        // Find the shard that has each recovered log.
         let list = async |broker: &Rc<BrokerShard>| broker.storage.recovered_logs();
         let mut recovered = BTreeMap::new();
         for (shard, tps) in (0..).map(ShardId).zip(self.broadcast(list).await) {
             recovered.extend(tps.into_iter().flatten().map(|tp| (tp, shard)));
         }
 
+        // A partition without a log goes where the metadata places it.
         let slots = image.slots(self.log_shards);
         let mut table = ShardTable::default();
         let mut work = YieldBudget::default();
@@ -122,19 +126,21 @@ impl BrokerShard {
             });
             work.spend(topic.states.len()).await;
         }
+
         let install = async move |broker: &Rc<BrokerShard>| broker.router.set_table(table);
         self.broadcast(install).await;
 
-        // A log that cannot move works where it is.
+        // Move the logs of pinned topics. A log that cannot move still works where it is.
         for topic in image.topics().filter(|topic| topic.is_pinned()) {
-            for batch in self.misplaced(topic, slots) {
+            for batch in self.plan_moves(topic, slots) {
                 let _ = Box::pin(move_batch(self, topic, batch)).await;
             }
         }
     }
 
     /// Returns the moves that would put the partitions of `topic` where the metadata places them.
-    fn misplaced(&self, topic: &Topic, slots: u16) -> Vec<Batch> {
+    fn plan_moves(&self, topic: &Topic, slots: u16) -> Vec<MoveBatch> {
+        // Group the misplaced partitions by source and target.
         let mut by_route: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let table = self.router.table();
         for (partition, &source) in (0..).zip(table.owners_of(topic.id)) {
@@ -148,7 +154,7 @@ impl BrokerShard {
         let mut batches = Vec::new();
         for ((source, target), tps) in by_route {
             for tps in tps.chunks(BATCH_PARTITIONS_MAX) {
-                batches.push(Batch {
+                batches.push(MoveBatch {
                     source,
                     target,
                     tps: tps.to_vec(),
@@ -168,10 +174,11 @@ async fn run(broker: Rc<BrokerShard>) {
     while !broker.is_stopping() {
         let mut unfinished = BTreeSet::new();
         for id in mover.unchecked.take() {
-            match Box::pin(move_topic(&broker, id)).await {
-                Ok(true) => {}
-                Ok(false) => _ = unfinished.insert(id),
-                Err(ShardStopped) => return,
+            let Ok(has_moved_all) = Box::pin(move_topic(&broker, id)).await else {
+                return;
+            };
+            if !has_moved_all {
+                unfinished.insert(id);
             }
             work.spend(1).await;
         }
@@ -200,7 +207,7 @@ async fn move_topic(broker: &Rc<BrokerShard>, id: Uuid) -> Result<bool, ShardSto
     };
 
     let mut has_moved_all = true;
-    for batch in broker.misplaced(topic, image.slots(broker.log_shards)) {
+    for batch in broker.plan_moves(topic, image.slots(broker.log_shards)) {
         let _lock = broker.mover.lock_moves().await;
 
         // Stop if the topic has been placed again, because the remaining batches are outdated.
@@ -221,15 +228,16 @@ async fn move_topic(broker: &Rc<BrokerShard>, id: Uuid) -> Result<bool, ShardSto
 async fn move_batch(
     broker: &Rc<BrokerShard>,
     topic: &Topic,
-    batch: Batch,
+    batch: MoveBatch,
 ) -> Result<usize, ShardStopped> {
-    let Batch {
+    let MoveBatch {
         source,
         target,
         tps,
     } = batch;
     let reason = broker.mover.history.reason(topic);
 
+    // Do the slow work first, and leave out the partitions that cannot move now.
     let prepare = async move |broker: &Rc<BrokerShard>| broker.prepare_move(tps).await;
     let tps = broker.invoke_on(source, CallKind::Control, prepare).await?;
     if tps.is_empty() {
@@ -241,9 +249,13 @@ async fn move_batch(
     let switched = pause_and_switch(broker, source, target, tps).await;
     let partitions = match switched {
         Ok(partitions) if !partitions.is_empty() => partitions,
-        abandoned => {
+        Ok(_) => {
             resume(broker).await;
-            return abandoned.map(|_| 0);
+            return Ok(0);
+        }
+        Err(stopped) => {
+            resume(broker).await;
+            return Err(stopped);
         }
     };
     let moved = partitions.len();
@@ -254,6 +266,8 @@ async fn move_batch(
     let stored_in_time = timeout(CHECKPOINT_WAIT_MAX, &mut storing).await;
     resume(broker).await;
     let pause = paused_at.elapsed();
+
+    // The checkpoint fails only when the target shuts down.
     let is_stored = match stored_in_time {
         Ok(is_stored) => is_stored?,
         Err(_) => storing.await?,
@@ -274,17 +288,28 @@ async fn move_batch(
     let history = &broker.mover.history;
     history.record(topic, partitions, source, target, pause, reason);
 
-    // The source may forget the logs once the target's WAL shows their move too.
-    let sync = async |broker: &Rc<BrokerShard>| broker.storage.sync_wal().await;
-    let synced = broker.invoke_on(target, CallKind::Control, sync).await?;
-    synced.map_err(|_| ShardStopped)?;
-    let forget = async |broker: &Rc<BrokerShard>| broker.storage.forget_released_logs().await;
-    let forgotten = broker.invoke_on(source, CallKind::Control, forget).await?;
-    forgotten.map_err(|_| ShardStopped)?;
+    forget_on_source(broker, source, target).await?;
     Ok(moved)
 }
 
-/// Pauses the partitions, and gives those that become ready to the target. Returns their indexes.
+/// Makes the source forget the logs that the target has stored.
+async fn forget_on_source(
+    broker: &Rc<BrokerShard>,
+    source: ShardId,
+    target: ShardId,
+) -> Result<(), ShardStopped> {
+    // The target's WAL must show the move too, so that recovery notices a lost checkpoint.
+    let sync = async |broker: &Rc<BrokerShard>| broker.storage.sync_wal().await;
+    let synced = broker.invoke_on(target, CallKind::Control, sync).await?;
+    synced.map_err(|_| ShardStopped)?;
+
+    let forget = async |broker: &Rc<BrokerShard>| broker.storage.forget_released_logs().await;
+    let forgotten = broker.invoke_on(source, CallKind::Control, forget).await?;
+    forgotten.map_err(|_| ShardStopped)
+}
+
+/// Pauses the partitions, and gives those that become ready to the target. Returns their indexes,
+/// of which there are none if the move was abandoned.
 async fn pause_and_switch(
     broker: &Rc<BrokerShard>,
     source: ShardId,
@@ -305,6 +330,7 @@ async fn pause_and_switch(
         }
     }
 
+    // Wait until the source has committed and flushed all their records.
     let freeze = async move |broker: &Rc<BrokerShard>| {
         broker.freeze_for_move(&tps).await;
         tps
@@ -319,6 +345,7 @@ async fn pause_and_switch(
         return Ok(Vec::new());
     };
 
+    // Build the table in which the target owns the released partitions.
     let partitions: Vec<i32> = transfers
         .iter()
         .map(|transfer| transfer.tp.partition)
@@ -333,6 +360,7 @@ async fn pause_and_switch(
         broker.adopt_partitions(transfers);
     };
     broker.invoke_on(target, CallKind::Control, adopt).await?;
+
     let switch = async move |broker: &Rc<BrokerShard>| broker.switch_table(table);
     broker.broadcast(switch).await;
     Ok(partitions)

@@ -1,8 +1,8 @@
 //! Calls to the shards that own partitions, for requests other than produces and fetches.
 //!
-//! A call first goes to the shard that the table names, and does not hold off moves, because it may
-//! take long. If it fails while partitions are moving, it waits for the move and is repeated once.
-//! That attempt holds off further moves, so clients see no error. Calls must be safe to repeat
+//! A call first goes to the shard that the table names, and does not block moves, because it may
+//! take long. If it fails while partitions are moving, it waits for the move and is retried once.
+//! The retry blocks further moves, so clients see no error. Calls must be safe to repeat
 //! after `NOT_LEADER_OR_FOLLOWER`, as they are for a client that retries.
 
 use tailwater_metadata::error_code::{NOT_LEADER_OR_FOLLOWER, UNKNOWN_TOPIC_OR_PARTITION};
@@ -15,6 +15,7 @@ use crate::cross_shard::scatter_gather;
 
 /// An error that has a Kafka error code.
 pub(crate) trait ErrorCode: Clone {
+    /// Returns the code that a client would get.
     fn error_code(&self) -> i16;
 }
 
@@ -26,7 +27,7 @@ impl ErrorCode for BrokerError {
 
 /// Returns whether a move can have caused `result`. To an operation that is in flight, a log that
 /// has left its shard looks deleted.
-fn may_have_met_move<T>(result: &Result<T, impl ErrorCode>) -> bool {
+fn may_be_due_to_move<T>(result: &Result<T, impl ErrorCode>) -> bool {
     result.as_ref().is_err_and(|error| {
         matches!(
             error.error_code(),
@@ -36,7 +37,7 @@ fn may_have_met_move<T>(result: &Result<T, impl ErrorCode>) -> bool {
 }
 
 impl BrokerShard {
-    /// Runs `call` with the shard that owns `tp`.
+    /// Runs `call` with the shard that owns `tp`, and once more if a move may have made it fail.
     pub(crate) async fn call_owner<T, E: ErrorCode>(
         &self,
         tp: TopicPartition,
@@ -44,7 +45,7 @@ impl BrokerShard {
     ) -> Result<T, E> {
         let mark = self.router.mark();
         let result = call(self.owner(tp)).await;
-        if !may_have_met_move(&result) || !self.router.has_paused_since(mark) {
+        if !may_be_due_to_move(&result) || !self.router.has_paused_since(mark) {
             return result;
         }
 
@@ -74,12 +75,14 @@ impl BrokerShard {
             return results;
         }
 
-        // Repeat the items that may have met a move.
-        sent.retain(|(index, _)| may_have_met_move(&results[*index]));
+        // Retry the items that may have failed because of a move.
+        sent.retain(|(index, _)| may_be_due_to_move(&results[*index]));
         let (indexes, failed): (Vec<usize>, Vec<_>) = sent.into_iter().unzip();
+
         let _route = self.router.route(|| failed.iter().map(|(tp, _)| *tp)).await;
         let routed = failed.into_iter().map(|item| Ok(with_owner(item)));
         let repeated = Box::pin(scatter_gather(routed, &call)).await;
+
         for (index, result) in indexes.into_iter().zip(repeated) {
             results[index] = result;
         }

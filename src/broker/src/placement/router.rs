@@ -42,7 +42,7 @@ pub(crate) struct ShardRouter {
     ended_pauses: Cell<u32>,
 }
 
-/// A point in time, for [`ShardRouter::has_paused_since`].
+/// The number of pauses that had ended at some time, for [`ShardRouter::has_paused_since`].
 #[derive(Clone, Copy)]
 pub(crate) struct RouteMark(u32);
 
@@ -130,7 +130,7 @@ impl ShardRouter {
         self.guard.borrow().clone()
     }
 
-    /// Returns the present point in time.
+    /// Returns a mark for a later call of [`Self::has_paused_since`].
     pub(crate) fn mark(&self) -> RouteMark {
         RouteMark(self.ended_pauses.get())
     }
@@ -160,6 +160,7 @@ impl ShardRouter {
         self.paused.replace(Some(tps));
         self.has_switched.set(false);
 
+        // Give later requests a new guard, so that only the earlier requests are waited for.
         let earlier = self.guard.replace(RouteGuard::new(&self.guard_released));
         self.earlier_guards
             .borrow_mut()
@@ -171,6 +172,7 @@ impl ShardRouter {
         }
     }
 
+    /// Returns whether any request that was routed before the pause has yet to be sent.
     fn has_earlier_guards(&self) -> bool {
         let mut guards = self.earlier_guards.borrow_mut();
         guards.retain(|guard| guard.strong_count() > 0);

@@ -31,7 +31,8 @@ impl ShardTable {
         owner.copied().unwrap_or(ShardId(0))
     }
 
-    /// Returns the owner of each partition of a topic, by partition index.
+    /// Returns the owner of each partition of a topic, by partition index. The result is empty for
+    /// an unknown topic.
     #[inline]
     pub fn owners_of(&self, topic: Uuid) -> &[ShardId] {
         self.owners.get(&topic).map_or(&[], |owners| owners)
@@ -43,17 +44,17 @@ impl ShardTable {
         self.moves
     }
 
-    /// Returns the partitions of a topic that `shard` owns.
+    /// Returns the partitions of a topic that `shard` owns. Visits all partitions of the topic.
     pub(crate) fn owned_by(
         &self,
         shard: ShardId,
         topic: Uuid,
     ) -> impl Iterator<Item = TopicPartition> + use<> {
         let owners = self.owners.get(&topic).cloned().unwrap_or_default();
-        let indexes = (0..owners.len()).zip(0..);
-        indexes
-            .filter(move |(index, _)| owners[*index] == shard)
-            .map(move |(_, partition)| TopicPartition::new(topic, partition))
+        let partitions = i32::try_from(owners.len()).expect("a partition count fits in i32");
+        (0..partitions)
+            .filter(move |partition| owners[partition.unsigned_abs() as usize] == shard)
+            .map(move |partition| TopicPartition::new(topic, partition))
     }
 
     /// Gives the partitions of `topic` that have no owner yet to the shards that `choose` returns.

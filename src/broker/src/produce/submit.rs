@@ -170,7 +170,8 @@ impl Produce {
 
     /// Submits the batches. Once this completes, later produces are ordered after this one in every
     /// partition. May wait for schema IDs, for the transaction coordinator, for a partition that is
-    /// moving to another shard, and for capacity in the cross-shard channels. Sends one message to each other owning shard.
+    /// moving to another shard, and for capacity in the cross-shard channels. Sends one message to
+    /// each other owning shard.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.broker);
         let moves_at_validation = broker.router.table().moves();

@@ -84,10 +84,14 @@ impl BrokerShard {
         }
         state_log::log_update(&self.image(), &image, changes.as_deref());
 
+        // Hold the table lock until all shards have the image, so that no partition changes its
+        // owner meanwhile.
         let lock = self.mover.lock_table().await;
         let update = MetadataUpdate::new(&self.image(), image, changes, self.log_shards);
         let update = Arc::new(update);
         let table = self.table_with_new_partitions(&update).await;
+
+        // Note which topics may have to move, and why.
         let topics_to_place = update.topics_to_place();
         let has_deletions = !update.deleted_topics.is_empty();
         self.mover.history.note_changes(
@@ -105,6 +109,7 @@ impl BrokerShard {
         // Ignore errors: a shard is unreachable only when the process is shutting down.
         self.broadcast(apply).await;
         drop(lock);
+
         self.check_placements(topics_to_place);
         self.resume_load_reports();
 
@@ -169,8 +174,9 @@ impl BrokerShard {
         self.replica_manager.context.set_image(Arc::clone(image));
 
         // Update the replicas of the coordinators' topics in this same step. After a change of the
-        // broker settings, do so for all affected replicas. A replica reads the settings from the
-        // image when it is elected, and must not combine new settings with its old state.
+        // broker settings or of the number of slots, do so for all affected replicas. A replica
+        // reads the settings from the image when it is elected, and must not combine new settings
+        // with its old state.
         let reconfigured = self.reconfigured_partitions(update);
         let has_new_settings = update.reconfigured_topics.is_none();
         let internal_ids = internal_topic_ids(&before, image);

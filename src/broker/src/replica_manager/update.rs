@@ -18,8 +18,8 @@ pub(super) struct MetadataUpdate {
     /// changed.
     pub(super) partitions: Option<Vec<TopicPartition>>,
     pub(super) deleted_topics: Vec<Uuid>,
-    /// The topics whose configuration, placement or origin (a mirror topic's source) has changed, or
-    /// `None` if any topic may have changed.
+    /// The topics whose configuration, placement or origin (a mirror topic's source) has changed,
+    /// or `None` if any topic may have changed.
     pub(super) reconfigured_topics: Option<BTreeSet<Uuid>>,
     /// Whether a broker's registration or the settings may have changed.
     pub(super) affects_all_leaders: bool,

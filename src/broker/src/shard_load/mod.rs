@@ -2,12 +2,12 @@
 //! docs/decisions/placement.md.
 //!
 //! ```text
-//!   request path -> LoadMeter -> `measure`, on each log shard -> `report`, on shard 0 -> controller
+//!   request path -> LoadMeter -> measure (each log shard) -> report (shard 0) -> controller
 //! ```
 //!
-//! A shard measures only while its partitions have traffic, and tells shard 0 only if it has some
-//! load. A quiet broker therefore sends no message and sets no timer, except while it has a topic
-//! that the balancer will narrow.
+//! A shard measures only while its partitions have traffic, and sends shard 0 the result only if it
+//! has some load. A quiet broker therefore sends no message and sets no timer, except while it has
+//! a topic that the balancer will narrow.
 
 mod meter;
 
@@ -26,9 +26,9 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use crate::Broker;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
+use crate::{Broker, BrokerError};
 
 pub(crate) use meter::LoadMeter;
 
@@ -65,7 +65,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
     }
 }
 
-/// Reads a shard's busy time in consecutive intervals. It works for any shard, without waking it.
+/// A reader of one shard's busy time in consecutive intervals. It does not wake that shard.
 struct BusyClock {
     shard: ShardId,
     read_at: Instant,
@@ -108,6 +108,7 @@ async fn measure(broker: Weak<BrokerShard>, meter: Rc<LoadMeter>) {
             // The device is the bottleneck, and more WALs would share the same bandwidth.
             measurement.wal_blocked = Duration::ZERO;
         }
+
         if measurement.permille() < REPORTED_PERMILLE_MIN || !broker.settings().balances_shards {
             meter.partition_work.borrow_mut().clear();
             continue;
@@ -115,6 +116,7 @@ async fn measure(broker: Weak<BrokerShard>, meter: Rc<LoadMeter>) {
 
         measurement.topics = broker.take_topic_work().await;
         let load = measurement.into_load();
+
         let shard = broker.shard;
         let deliver = async move |broker: &Rc<BrokerShard>| {
             broker.load_inbox.loads.borrow_mut().insert(shard, load);
@@ -156,17 +158,15 @@ async fn report(broker: Weak<BrokerShard>, inbox: Rc<LoadInbox>) {
         };
 
         // A report that fails is not repeated, because the next one has newer loads.
-        match broker
-            .send_to_controller(request)
-            .await
-            .and_then(|result| Ok(result?))
-        {
+        let response = broker.send_to_controller(request).await;
+        match response.and_then(|decided| decided.map_err(BrokerError::from)) {
             Ok(reasons) => count_changes(&reasons),
             Err(error) => tracing::debug!(%error, "shard load report failed"),
         }
     }
 }
 
+/// Counts the changes of placement that a report has caused.
 fn count_changes(reasons: &[PlacementReason]) {
     for reason in reasons {
         match reason {
@@ -183,13 +183,14 @@ impl LoadInbox {
     async fn wait_until_report_is_due(&self, broker: &Weak<BrokerShard>) {
         let quiet_report_at = now() + QUIET_REPORT_INTERVAL;
         while self.loads.borrow().is_empty() {
-            if !broker
+            let has_topics_to_narrow = broker
                 .upgrade()
-                .is_some_and(|broker| broker.has_topics_to_narrow())
-            {
+                .is_some_and(|broker| broker.has_topics_to_narrow());
+            if !has_topics_to_narrow {
                 self.changed.notified().await;
                 continue;
             }
+
             let wait = quiet_report_at - now().min(quiet_report_at);
             if timeout(wait, self.changed.notified()).await.is_err() {
                 return;
@@ -197,14 +198,14 @@ impl LoadInbox {
         }
 
         // A load that arrives after the collection time waits for those of the next interval.
-        let earlier = now()
-            .as_nanos()
-            .saturating_sub(COLLECTION_TIME.as_nanos() as u64);
-        sleep_until(meter::interval_end(Instant::from_nanos(earlier)) + COLLECTION_TIME).await;
+        let collection_nanos = COLLECTION_TIME.as_nanos() as u64;
+        let in_interval = Instant::from_nanos(now().as_nanos().saturating_sub(collection_nanos));
+        sleep_until(meter::interval_end(in_interval) + COLLECTION_TIME).await;
     }
 }
 
 impl BrokerShard {
+    /// Returns whether the balancer needs reports even while this broker is quiet.
     fn has_topics_to_narrow(&self) -> bool {
         let image = self.image.borrow();
         image.settings().balances_shards && image.wide_topics().next().is_some()
@@ -217,7 +218,7 @@ impl BrokerShard {
         }
     }
 
-    /// Empties the meter's work of partitions, and returns it by topic ID. Pauses periodically.
+    /// Takes the partitions' work from the meter, and returns it by topic ID. Yields periodically.
     async fn take_topic_work(&self) -> Vec<(Uuid, TopicWork)> {
         let partition_work = self.load_meter.partition_work.take();
         self.load_meter

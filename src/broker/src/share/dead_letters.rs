@@ -60,7 +60,7 @@ const RECORD_ERRORS: [i16; 3] = [CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LA
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause while the records are being downloaded from tiered storage, or their partition is
 /// moving to another shard.
-const DOWNLOAD_PAUSE: Duration = Duration::from_millis(50);
+const UNAVAILABLE_PAUSE: Duration = Duration::from_millis(50);
 /// The longest wait for the creation of the topic.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -242,14 +242,14 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
         if let Some(&DeadLetter { offset, .. }) = letters.first() {
             // A move to another shard before the records are archived would copy them twice.
             let Some(_blocker) = share.log.block_moves() else {
-                sleep(DOWNLOAD_PAUSE).await;
+                sleep(UNAVAILABLE_PAUSE).await;
                 continue;
             };
 
             match write(&broker, &share, letters.clone()).await {
                 // Nothing was written, because the records or the topic are not there yet.
                 Ok(0) => {
-                    sleep(DOWNLOAD_PAUSE).await;
+                    sleep(UNAVAILABLE_PAUSE).await;
                     continue;
                 }
                 // The copies are committed, so archive the records and let the batches grow again.

@@ -36,7 +36,7 @@ impl Shares {
     }
 
     /// Returns whether an acknowledgement for `tp` waits for a coordinator that has committed
-    /// nothing for `duration`. A move would then only pause the partition in vain.
+    /// nothing for `duration`. A move would then pause the partition, only to be abandoned.
     pub(crate) fn is_stalled(&self, tp: TopicPartition, duration: Duration) -> bool {
         let shares = self.open_in(tp);
         shares

@@ -283,11 +283,12 @@ impl ShareSession {
         if sessions >= shard.settings().number("group.share.max.share.sessions") {
             return Err(GroupError::ShareSessionLimitReached);
         }
-        Ok(Self::admitted(broker, group, principal))
+        Ok(Self::new_charged(broker, group, principal))
     }
 
-    /// Creates a session without partitions, and charges it to the principal.
-    fn admitted(broker: &Broker, group: &Arc<str>, principal: &Arc<str>) -> Box<Self> {
+    /// Creates a session without partitions, and charges it to the principal without checking any
+    /// limit.
+    fn new_charged(broker: &Broker, group: &Arc<str>, principal: &Arc<str>) -> Box<Self> {
         let shard = &broker.inner;
         let counts = &shard.shares.session_counts;
         counts.borrow_mut().charge(principal, 1);

@@ -78,8 +78,8 @@ impl WaveBudget {
         true
     }
 
-    /// Returns the limits of a shard that was granted a read. They include an equal part of what
-    /// nobody wanted, in case the estimates are too low.
+    /// Returns the limits of a shard that was granted a read. They include an equal part of the
+    /// bytes that were not granted, in case the estimates are too low.
     fn limits_of(&self, owner: ShardId) -> ShardLimits {
         let spare_bytes = self.bytes_left.min(self.memory_left);
         let spare_slack = self.memory_left - spare_bytes;
@@ -106,6 +106,7 @@ pub(super) async fn read_deferred(
 ) -> Result<(), ReadRetryReason> {
     let watch_set = partitions.borrow().id;
     for _ in 0..WAVES_MAX {
+        // Choose the partitions that fit in what is left.
         let mut budget = WaveBudget {
             bytes_left: limits.bytes_max.saturating_sub(results.bytes()),
             memory_left: (limits.bytes_max + SLACK_BYTES).saturating_sub(results.retained_bytes()),
@@ -115,9 +116,10 @@ pub(super) async fn read_deferred(
         if reads.is_empty() {
             break;
         }
+
+        // Read them in parallel, and remember their slots in case they need a prefetch.
         let all_reads = reads.iter().flat_map(|(_, reads)| reads);
         let slots: Vec<usize> = all_reads.map(|(slot_index, _)| *slot_index).collect();
-
         let request_of = |owner, parts| {
             let shard_limits = budget.limits_of(owner);
             ReadRequest {

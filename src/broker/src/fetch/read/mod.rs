@@ -15,7 +15,7 @@
 //! A single owner gets the whole limit. With several, a pass has up to three steps:
 //!
 //! 1. Each owner is *probed* with a small part of the limit. It returns the partitions that have
-//!    only a few cached records, and *defers* the others. That is all for a consumer that keeps up.
+//!    only a few cached records, and *defers* the others. A consumer that keeps up needs no more.
 //! 2. `backlog` gives the rest of the limit to the first deferred partitions, each of which gets
 //!    all that it can return.
 //! 3. If the first partition with data is starved, it is read again alone, so that the fetch makes
@@ -125,42 +125,34 @@ pub(super) async fn read_partitions(
     );
     let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
 
-    // Builds one shard's request. `first_batch_may_exceed` lets its first batch exceed `bytes_max`.
-    let watch_set = partitions.borrow().id;
-    let request = |parts, bytes_max, first_batch_may_exceed, slack_max| ReadRequest {
-        isolation: params.isolation,
-        bytes_max,
-        first_batch_bytes_max: if first_batch_may_exceed {
-            limits.first_batch_bytes_max
-        } else {
-            0
-        },
-        mode,
-        slack_max,
-        watch_set,
-        in_session: params.in_session,
-        parts,
-    };
-
     // Read from all owning shards in parallel. Split the byte limit between them, so that together
     // they do not exceed it. A probe leaves half of the limit to the partitions that it defers.
     let owner_count = by_shard.len().max(1);
     let has_reservation = mode != ReadMode::SmallCached;
     let is_deferred = |(_, outcome): &(usize, ReadOutcome)| outcome.deferred_bytes > 0;
     let is_probe = has_reservation && (owner_count > 1 || found.iter().any(is_deferred));
-    let request_of = |_, parts| {
-        let shard_bytes_max = (bytes_max - snapshot_bytes) / owner_count;
-        let slack_max = SLACK_BYTES / owner_count;
-        if is_probe {
-            return ReadRequest {
-                mode: ReadMode::Probe,
-                ..request(parts, shard_bytes_max / 2, false, slack_max)
-            };
-        }
+    let shard_bytes_max = (bytes_max - snapshot_bytes) / owner_count;
 
-        // Only a shard that supplies the whole response may exceed the limit.
-        let first_batch_may_exceed = has_reservation && snapshot_bytes == 0;
-        request(parts, shard_bytes_max, first_batch_may_exceed, slack_max)
+    // Only a shard that supplies the whole response may exceed the limit.
+    let first_batch_may_exceed = has_reservation && !is_probe && snapshot_bytes == 0;
+    let watch_set = partitions.borrow().id;
+    let request_of = |_, parts| ReadRequest {
+        isolation: params.isolation,
+        bytes_max: if is_probe {
+            shard_bytes_max / 2
+        } else {
+            shard_bytes_max
+        },
+        first_batch_bytes_max: if first_batch_may_exceed {
+            limits.first_batch_bytes_max
+        } else {
+            0
+        },
+        mode: if is_probe { ReadMode::Probe } else { mode },
+        slack_max: SLACK_BYTES / owner_count,
+        watch_set,
+        in_session: params.in_session,
+        parts,
     };
     read_all(broker, params, by_shard, request_of, &mut found).await;
 
@@ -172,31 +164,72 @@ pub(super) async fn read_partitions(
         return Err(ReadRetryReason::NeedsPrefetch(ready.to_vec()));
     }
 
+    // Give the rest of the limit to the first deferred partitions.
     if is_probe && results.iter().any(is_deferred) {
         let read = backlog::read_deferred(broker, partitions, params, limits, &ready, &mut results);
         Box::pin(read).await?;
     }
 
-    let found_bytes = results.bytes();
     assert!(
-        owner_count == 1 || found_bytes <= bytes_max,
+        owner_count == 1 || results.bytes() <= bytes_max,
         "read exceeded the fetch's byte limit"
     );
-    if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
-        return Err(ReadRetryReason::NeedsReservation);
+
+    // A starved partition is read again, which needs reserved memory.
+    if starved_first(&ready, &results).is_some() {
+        if !has_reservation {
+            return Err(ReadRetryReason::NeedsReservation);
+        }
+        reread_starved(
+            broker,
+            partitions,
+            params,
+            &image,
+            limits,
+            &ready,
+            &mut results,
+        )
+        .await?;
     }
 
-    // Reread the first starved partition alone, so that the fetch makes progress. If that partition
-    // has been deleted meanwhile, move on to the next starved one. Each is reread at most once.
-    while has_reservation && let Some(slot_index) = starved_first(&ready, &results) {
-        let part = read_part_for_slot(broker, params, &image, partitions, slot_index, false);
+    keep_within(&ready, &mut results, bytes_max);
+    Ok(results)
+}
+
+/// Rereads the first starved partition alone, so that the fetch makes progress. If that partition
+/// has been deleted meanwhile, moves on to the next starved one. Each is reread at most once.
+///
+/// # Errors
+/// Fails if the read needs a prefetch, or its first batch exceeds the reserved memory.
+async fn reread_starved(
+    broker: &Rc<BrokerShard>,
+    partitions: &RefCell<FetchPartitions>,
+    params: &FetchParams,
+    image: &MetadataImage,
+    limits: PassLimits,
+    ready: &[usize],
+    results: &mut ReadResults,
+) -> Result<(), ReadRetryReason> {
+    let bytes_left = limits.bytes_max.saturating_sub(results.bytes());
+    let watch_set = partitions.borrow().id;
+
+    while let Some(slot_index) = starved_first(ready, results) {
+        let part = read_part_for_slot(broker, params, image, partitions, slot_index, false);
         let outcome = match part {
             Err(rejected) => *rejected,
             Ok(part) => {
                 let owner = broker.owner(part.tp);
-                let bytes_left = bytes_max.saturating_sub(found_bytes);
-                // The first batch may exceed the bytes that are left.
-                let request = request(Parts::from_iter([part]), bytes_left, true, SLACK_BYTES);
+                let request = ReadRequest {
+                    isolation: params.isolation,
+                    bytes_max: bytes_left,
+                    // The first batch may exceed the bytes that are left.
+                    first_batch_bytes_max: limits.first_batch_bytes_max,
+                    mode: limits.mode,
+                    slack_max: SLACK_BYTES,
+                    watch_set,
+                    in_session: params.in_session,
+                    parts: Parts::from_iter([part]),
+                };
                 read_one(broker, params, owner, request).await
             }
         };
@@ -209,6 +242,7 @@ pub(super) async fn read_partitions(
                 outcome.oversized_batch_bytes,
             ));
         }
+
         if let Some(before) = results.get_mut(slot_index) {
             *before = ReadOutcome {
                 starved: false,
@@ -216,9 +250,7 @@ pub(super) async fn read_partitions(
             };
         }
     }
-
-    keep_within(&ready, &mut results, bytes_max);
-    Ok(results)
+    Ok(())
 }
 
 /// Asks the owning shards to load what a read of `slots` needs from segment files into their read
@@ -489,7 +521,8 @@ fn read_part_for_slot(
     };
 
     if watch {
-        // A replica loses its watches when it is reopened or moves to another shard.
+        // A replica loses its watches when it is reopened or moves to another shard. The partition
+        // epoch counts the former and the shard table the latter, so their sum changes with both.
         let partition_epoch = state.map_or(0, |state| state.partition_epoch);
         let moves = broker.router.table().moves();
         let moves = mutant::mutate(Mutant::WatchNotRenewedAfterMove, moves, |_| 0);

@@ -7,8 +7,8 @@
 //! enforced, sessions have no users, and these are the rules of Kafka's `FetchSession.java`.
 //!
 //! An [implicit session](super::implicit) counts like any other. Its client does not notice an
-//! eviction, so it gives way at any age to its own user's other sessions, unless those are implicit
-//! and no larger.
+//! eviction, so it is evicted at any age for a new session of the same user, unless the new session
+//! is also implicit and no larger.
 //!
 //! A session that grows too large is closed, and its client starts over. A session lives on shard
 //! `id % shards`.
@@ -287,13 +287,24 @@ impl SessionCache {
         let victim = self
             .longest_idle(now)
             .or_else(|| self.of_largest_owner(partitions, owner?))
-            .or_else(|| match kind {
-                SessionKind::Implicit => self.smallest_implicit(partitions, owner),
-                SessionKind::Explicit { .. } => self
-                    .smallest_implicit(usize::MAX, owner)
-                    .or_else(|| self.smallest_old(partitions, owner, now)),
-            });
+            .or_else(|| self.of_same_owner(partitions, owner, kind, now));
         victim.is_some_and(|id| self.sessions.remove(&id).is_some())
+    }
+
+    /// Returns the ID of a session that `owner` gives up for a new one of `kind` with `partitions`
+    /// partitions. An implicit session never evicts an explicit one of the same owner.
+    fn of_same_owner(
+        &self,
+        partitions: usize,
+        owner: Option<&Arc<str>>,
+        kind: SessionKind,
+        now: Instant,
+    ) -> Option<i32> {
+        if kind == SessionKind::Implicit {
+            return self.smallest_implicit(partitions, owner);
+        }
+        self.smallest_implicit(usize::MAX, owner)
+            .or_else(|| self.smallest_old(partitions, owner, now))
     }
 
     /// Returns the ID of the least recently used session, if it has been idle for over

@@ -10,7 +10,7 @@
 //! cannot use it reads all its partitions.
 
 use super::cache::{Session, SessionGuard, SessionKind};
-use super::partitions::{FetchPartitions, Replaced};
+use super::partitions::{FetchPartitions, ReplacedPartitions};
 use crate::Parts;
 use crate::broker::BrokerShard;
 use crate::fetch::FetchPartition;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_shards::{Instant, now, random_u64};
 
-/// The least time between a connection's attempts to create a session. Each attempt looks at all
+/// The least time between a connection's attempts to create a session. Each attempt scans all
 /// sessions of the shard, which must not happen for every fetch if the cache is full or the client
 /// keeps changing its partitions.
 const CREATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ impl ImplicitSession {
         &self,
         broker: &BrokerShard,
         requested: &mut Parts<FetchPartition>,
-    ) -> Option<(SessionGuard, Replaced)> {
+    ) -> Option<(SessionGuard, ReplacedPartitions)> {
         let session = self.cached.borrow().as_ref()?.session.upgrade()?;
         let session = session.acquire(now())?;
 

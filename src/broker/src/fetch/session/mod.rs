@@ -64,6 +64,7 @@ impl FetchScope {
         implicit: Option<&ImplicitSession>,
         request: &mut FetchRequest,
     ) -> Result<Self, BrokerError> {
+        // Reuse the slots of the connection's previous full fetch, if possible.
         if let Some(implicit) = implicit
             && let Some((session, replaced)) = implicit.resume(broker, &mut request.partitions)
         {
@@ -144,6 +145,7 @@ impl FetchScope {
                 session.finish();
                 session.id
             }
+
             Self::Full {
                 partitions,
                 wants_session: true,
@@ -165,12 +167,15 @@ impl FetchScope {
                     }
                 }
             }
+
+            // The client wants no session, but its next fetch may reuse the slots.
             Self::Full { partitions, .. } => {
                 if let Some(implicit) = implicit {
                     implicit.create(broker, partitions.into_inner(), owner);
                 }
                 0
             }
+
             Self::Implicit { session, positions } => {
                 session.finish();
                 move_to_positions(response, positions);

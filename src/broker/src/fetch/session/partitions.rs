@@ -96,7 +96,7 @@ pub(crate) struct FetchPartitions {
 }
 
 /// The result of [`FetchPartitions::replace`].
-pub(super) struct Replaced {
+pub(super) struct ReplacedPartitions {
     /// Each partition's position in the request, in slot order. Repetitions are not counted.
     pub(super) positions: Vec<usize>,
     /// The removed partitions that have a watch, which the caller must unregister.
@@ -287,7 +287,10 @@ impl FetchPartitions {
     ///
     /// Returns `None` and changes nothing if the request omits more than an eighth of the
     /// partitions, because removing their watches could cost more than the others save.
-    pub(super) fn replace(&mut self, requested: &mut Parts<FetchPartition>) -> Option<Replaced> {
+    pub(super) fn replace(
+        &mut self,
+        requested: &mut Parts<FetchPartition>,
+    ) -> Option<ReplacedPartitions> {
         let slot_indexes = self.indexes_of(requested);
 
         // Find the partitions that are no longer requested, and forget them.
@@ -303,6 +306,7 @@ impl FetchPartitions {
         if omitted.len() > self.len() / OMITTED_DIVISOR {
             return None;
         }
+
         let mut unwatched = Vec::new();
         for (topic, partition) in &omitted {
             unwatched.extend(self.forget(topic, *partition));
@@ -318,11 +322,15 @@ impl FetchPartitions {
                 self.put(request);
                 continue;
             };
+
             let slot = self.slots[slot_index].as_mut();
             let slot = slot.expect("indexed slot is occupied");
             slot.is_unchanged &= slot.request == request;
             slot.request = request;
-            if !std::mem::replace(&mut slot.ready, true) {
+
+            // A partition that the request repeats is queued only once.
+            if !slot.ready {
+                slot.ready = true;
                 self.ready.push(slot_index);
             }
         }
@@ -332,7 +340,7 @@ impl FetchPartitions {
         for (position, slot_index) in self.ready.iter().enumerate() {
             positions[*slot_index] = Some(position);
         }
-        Some(Replaced {
+        Some(ReplacedPartitions {
             positions: positions.into_iter().flatten().collect(),
             unwatched,
         })

@@ -1,7 +1,8 @@
 //! Moves the share sessions of a connection to another shard, without releasing their locks.
 //!
-//! A session's ID is unique among all shards, so the partitions keep its locks. Only its signals
-//! stay behind. The session therefore asks all its partitions once, which gives them new markers.
+//! A session's ID is unique among all shards, so the partitions keep its locks. However, the
+//! *markers* with which they wake the session belong to the old shard. The session therefore
+//! fetches from all its partitions once, which gives them new markers.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +64,7 @@ impl DetachedShareSessions {
         for detached in self.0 {
             let broker = broker.on_behalf_of(detached.requester);
             let mut session =
-                ShareSession::admitted(&broker, &detached.key.group, &detached.principal);
+                ShareSession::new_charged(&broker, &detached.key.group, &detached.principal);
             session
                 .memory
                 .set(SESSION_BYTES + SLOT_BYTES * detached.slots.len());

@@ -241,7 +241,7 @@ fn implicit_session_cannot_be_used_or_closed_by_its_id() {
 }
 
 #[test]
-fn implicit_session_gives_way_to_explicit_and_larger_ones_of_its_owner() {
+fn implicit_session_is_evicted_for_explicit_and_larger_ones_of_its_owner() {
     // The shard has one slot.
     let mut cache = cache(2);
     create_implicit(&mut cache, "a", 5).unwrap();
