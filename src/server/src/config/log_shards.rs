@@ -44,8 +44,13 @@ impl ServerConfig {
     /// clients know every shard as a broker, so all are log shards.
     #[must_use]
     pub fn log_shard_count(&self) -> u16 {
-        let wanted = match self.log_shards {
-            _ if self.has_shard_ports() => usize::MAX,
+        let choice = if self.has_shard_ports() {
+            LogShards::All
+        } else {
+            self.log_shards
+        };
+
+        let wanted = match choice {
             LogShards::All | LogShards::EstimatedIops(None) => usize::MAX,
             LogShards::Fixed(count) => usize::from(count),
             LogShards::ConfiguredIops(iops) | LogShards::EstimatedIops(Some(iops)) => {

@@ -133,14 +133,15 @@ pub(crate) async fn handle(
     context.reply(encoded(header, response), reservation)
 }
 
-/// Tells the connection balancer which partitions have returned records.
+/// Adds the partitions that have returned records to the connection balancer's sample.
 #[cold]
 fn record_partition_uses(shard: &Shard, context: &RequestContext, partitions: &[FetchedPartition]) {
     let image = shard.broker.image();
-    for fetched in partitions
-        .iter()
-        .filter(|fetched| !fetched.records.is_empty())
-    {
+    for fetched in partitions {
+        if fetched.records.is_empty() {
+            continue;
+        }
+
         let topic = match &fetched.topic {
             TopicKey::Name(name) => image.topic(name),
             TopicKey::Id(id) => image.topic_by_id(*id),

@@ -29,7 +29,7 @@ pub(super) fn topic_shards(
     let own_moves = moves.iter().filter(|moved| moved.topic_id == topic.id);
     let status = TopicShards {
         shards: (0..).zip(owners).collect(),
-        moves: own_moves.map(|moved| reported(shard, moved)).collect(),
+        moves: own_moves.map(|moved| to_shard_move(shard, moved)).collect(),
     };
     Ok(serde_json::to_string(&status).expect("the status is plain data"))
 }
@@ -44,14 +44,15 @@ pub(super) async fn visible_moves(
     let mut work = YieldBudget::default();
     for moved in moves {
         if authorizer.is_allowed(Operation::Describe, ResourceType::Topic, &moved.topic) {
-            visible.push(reported(shard, moved));
+            visible.push(to_shard_move(shard, moved));
         }
         work.spend(1).await;
     }
     serde_json::to_string(&visible).expect("the moves are plain data")
 }
 
-fn reported(shard: &Shard, moved: &CompletedMove) -> ShardMove {
+/// Converts a move to the form in which clients get it.
+fn to_shard_move(shard: &Shard, moved: &CompletedMove) -> ShardMove {
     ShardMove {
         time_ms: moved.time_ms,
         broker: shard.broker.broker_id(),

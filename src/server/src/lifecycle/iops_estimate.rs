@@ -1,8 +1,9 @@
 //! Stores the estimated IOPS limit of the WAL's device, from which the next startup chooses the
 //! number of [log shards](crate::LogShards).
 //!
-//! The I/O scheduler's estimate comes and goes, so it is stored only once it has limited the broker
-//! for a while. A stored estimate is removed if the device turns out to be much faster.
+//! The I/O scheduler sets and drops its estimate often, so the estimate is stored only once it has
+//! throttled the broker for several seconds. A stored estimate is removed if the device turns out
+//! to be much faster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How much of a check interval the device must have spent at an estimated limit to confirm it.
 const EXHAUSTED_MIN: Duration = Duration::from_secs(5);
 
-/// The multiple of a stored estimate from which a sustained rate refutes it.
-const REFUTING_FACTOR: u64 = 2;
+/// A stored estimate is removed once the device sustains this multiple of it.
+const EXCEEDED_FACTOR: u64 = 2;
 
 /// The stored estimate, and what this run has seen of the device.
 struct StoredEstimate {
@@ -59,7 +60,8 @@ impl StoredEstimate {
             return true;
         }
 
-        let is_exceeded = |iops: &mut u64| usage.peak / REFUTING_FACTOR >= *iops;
+        // Forget the estimate of an earlier run if the device has proved much faster.
+        let is_exceeded = |iops: &mut u64| usage.peak / EXCEEDED_FACTOR >= *iops;
         !self.is_confirmed && self.iops.take_if(is_exceeded).is_some()
     }
 }
@@ -97,9 +99,10 @@ pub(super) async fn maintain(data_dir: PathBuf, stored_iops: Option<u64>, stoppi
 /// Replaces the file, or removes it if there is no estimate. A crash can leave a file that holds no
 /// number, which counts as no estimate.
 async fn store(path: &Path, iops: Option<u64>) -> io::Result<()> {
-    match dir::remove_file(path).await {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Err(error) = dir::remove_file(path).await
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
 
     if let Some(iops) = iops {

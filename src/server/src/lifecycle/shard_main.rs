@@ -281,6 +281,7 @@ impl ShardMain {
             latency_target::start(target, booted.storage.clone());
         }
 
+        // Unless the operator has chosen the number of log shards, estimate it for the next run.
         if shard() == ShardId(0)
             && let LogShards::EstimatedIops(stored_iops) = self.context.config.log_shards
         {

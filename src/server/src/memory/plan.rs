@@ -138,6 +138,7 @@ impl MemoryPlan {
     /// Returns the budgets of `shard` if only the first `log_shards` own partitions. The other
     /// shards keep a minimum of each budget for partitions, and the log shards divide the rest.
     pub(crate) fn for_shard(self, shard: ShardId, log_shards: u16) -> Self {
+        // Converts an equal part of a budget to this shard's part.
         let part_of = |equal_bytes: u64, bytes_min: u64| {
             let kept_bytes = equal_bytes.min(bytes_min);
             if shard.0 >= log_shards {

@@ -116,8 +116,8 @@ pub(crate) struct Tls {
 /// An established TLS session that is between two shards.
 pub(crate) struct DetachedTls(Inner);
 
-/// Whether a connection's unsent ciphertext counts towards its shard's [`LARGE_STEPS_MAX`]. It stops
-/// counting on drop.
+/// A guard that counts a connection's unsent ciphertext towards its shard's [`LARGE_STEPS_MAX`],
+/// from [`Self::set`] until it is cleared or dropped.
 struct LargeStep {
     shared: Rc<TlsShared>,
     is_counted: Cell<bool>,

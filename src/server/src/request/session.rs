@@ -89,7 +89,7 @@ pub(crate) struct DetachedSession {
 
 impl Session {
     /// Creates a session that has seen no request, without charging it to anyone.
-    fn unused(
+    fn uncharged(
         control: Rc<ConnectionControl>,
         access: Access,
         sasl: SaslAuthenticator,
@@ -120,7 +120,7 @@ impl Session {
         slot: Option<ConnectionSlot>,
         shard: &Shard,
     ) -> Self {
-        let session = Self::unused(control, access, sasl, slot);
+        let session = Self::uncharged(control, access, sasl, slot);
         if session.sasl.is_authenticated() {
             session.on_authenticated(shard);
         } else {
@@ -161,6 +161,7 @@ impl Session {
         control: Rc<ConnectionControl>,
         shard: &Shard,
     ) -> Option<Self> {
+        // Attach the share sessions first, so that an eviction releases their locks.
         let share_sessions = detached.share_sessions.attach(&shard.broker);
         if !detached.permit.migrate_to(tailwater_shards::shard()) {
             return None;
@@ -179,12 +180,12 @@ impl Session {
             share_sessions,
             telemetry: detached.telemetry,
             quotas: detached.quotas,
-            ..Self::unused(control, detached.access, detached.sasl, Some(slot))
+            ..Self::uncharged(control, detached.access, detached.sasl, Some(slot))
         })
     }
 
-    /// Tells the balancer that a request has written or read a partition. Call this only while the
-    /// connection is sampled.
+    /// Adds a partition that a request has written or read to the connection balancer's sample.
+    /// Call this only while the connection is sampled.
     #[cold]
     pub(crate) fn record_partition_use(&self, shard: &Shard, topic_id: Uuid, partition: i32) {
         if let Some(owner) = shard.broker.partition_shard(topic_id, partition) {

@@ -24,6 +24,7 @@ type SendConnection = dyn Fn(ShardId, Box<MigratingConnection>) -> LocalBoxFutur
 
 /// What the connections of one listener need in order to leave their shard.
 pub(crate) struct MigrationRoute {
+    /// The detector that wakes this shard's connection balancer.
     pub(crate) detector: Rc<SaturationDetector>,
     pub(crate) send: Box<SendConnection>,
 }
@@ -40,6 +41,9 @@ impl MigratingConnection {
     /// Detaches a connection that has no request left on this shard.
     pub(super) fn detach(departure: Departure, router: Router) -> Box<Self> {
         let control = router.control().detach();
+
+        // The router shares the transport, so it must be consumed before the transport is
+        // unwrapped.
         let transport = router.transport();
         let session = router.into_session().detach();
         let transport = Rc::into_inner(transport).expect("the connection has stopped");
@@ -92,20 +96,25 @@ impl Shard {
 
         // Attach the session first. If a later step fails, dropping it releases its share locks.
         let Some(session) = Session::attach(migrating.session, Rc::clone(&control), self) else {
-            return tracing::debug!(?peer, "connection evicted during its migration");
+            tracing::debug!(?peer, "connection evicted during its migration");
+            return;
         };
         let stream = match socket.into_stream() {
             Ok(stream) => stream,
             Err(error) => {
-                return tracing::debug!(?peer, %error, "connection closed during its migration");
+                tracing::debug!(?peer, %error, "connection closed during its migration");
+                return;
             }
         };
+
         let transport = Transport::attach(migrating.transport, stream, &self.security.handshakes);
         let router = Router::new(Rc::clone(self), session, Rc::new(transport));
         count(Counter::ConnectionsMigrated);
 
         let shard = Rc::clone(self);
         let connection = async move {
+            // Reserve memory for the request that came along, unless the connection is closed
+            // first. Other shards may then send connections here again.
             let charge = {
                 let memory = &shard.request_memory;
                 let charging = pin!(memory.charge(input.frame_bytes(), &control.usage));

@@ -1,7 +1,7 @@
 //! Measures the load that connections put on their shard, at almost no cost until the shard is
 //! saturated.
 //!
-//! Connections only count their polls, and the [`SaturationDetector`] looks at the shard's busy
+//! Connections only count their polls, and the [`SaturationDetector`] reads the shard's busy
 //! time when enough have passed. It needs no timer. Each connection's CPU time and partitions are
 //! recorded only while the balancer takes a *sample*.
 
@@ -17,19 +17,21 @@ use tailwater_shards::{Instant, ShardId, metrics, now, shard};
 use super::TargetReservation;
 use super::plan::SATURATED_LOAD_MIN;
 
-/// The number of polls between two looks at the clock.
+/// The number of polls between two readings of the clock.
 const POLLS_PER_CHECK: u32 = 64;
 /// The shortest time over which the detector measures the shard's load.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Notices that a shard is saturated while it serves connections.
+/// A check of the shard's load that the polls of its connections trigger.
 #[derive(Debug, Default)]
 pub(crate) struct SaturationDetector {
+    /// The number of polls so far, which wraps around.
     polls: Cell<u32>,
     /// When the shard's busy time was last read.
     checked_at: Cell<Option<Instant>>,
     /// The shard's busy time at `checked_at`.
     busy_time: Cell<Duration>,
+    /// Notified when a check finds the shard saturated.
     pub(super) saturated: Notify,
 }
 
@@ -55,7 +57,9 @@ impl SaturationDetector {
         let busy_time = metrics().busy_time.of_shard(shard());
         let worked = busy_time.saturating_sub(self.busy_time.replace(busy_time));
         self.checked_at.set(Some(at));
-        if elapsed.is_some_and(|elapsed| worked.div_duration_f64(elapsed) >= SATURATED_LOAD_MIN) {
+
+        let load = elapsed.map(|elapsed| worked.div_duration_f64(elapsed));
+        if load.is_some_and(|load| load >= SATURATED_LOAD_MIN) {
             self.saturated.notify_one();
         }
     }
@@ -71,7 +75,7 @@ pub(super) struct LoadSample {
 
 impl LoadSample {
     /// Returns the shard that had more than half of the connection's partition uses.
-    pub(super) fn home(&self) -> Option<ShardId> {
+    pub(super) fn preferred_shard(&self) -> Option<ShardId> {
         let total: u64 = self.partition_uses.values().sum();
         let (shard, _) = self
             .partition_uses

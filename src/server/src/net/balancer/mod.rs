@@ -35,16 +35,16 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 /// The pause after a sample that led to no migration.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a connection stays on a shard to which it has migrated.
-const STAY_MIN: Duration = Duration::from_secs(10);
+const MIGRATION_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// Which shards are receiving connections. All shards share this table, so that several saturated
-/// shards do not flood the same idle one.
+/// The table of the shards that are receiving connections. All shards share it, so that several
+/// saturated shards do not overload the same idle shard.
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationTargets {
     is_reserved: Arc<[AtomicBool]>,
 }
 
-/// One shard's exclusive right to send connections to another, released on drop. A migrating
+/// One shard's exclusive lease on a target for its connections, released on drop. A migrating
 /// connection holds it until the target has request memory for the connection's next request. That
 /// limits the requests that wait outside the target's memory budget to those of one plan.
 #[derive(Debug)]
@@ -69,6 +69,10 @@ impl MigrationTargets {
             targets: self.clone(),
             shard,
         }))
+    }
+
+    fn is_reserved(&self, shard: ShardId) -> bool {
+        self.flag(shard).load(Ordering::Relaxed)
     }
 
     fn flag(&self, shard: ShardId) -> &AtomicBool {
@@ -123,12 +127,14 @@ impl ConnectionBalancer {
             let distance = 1 + (random_u64() % others) as u16;
             let target = ShardId((shard().0 + distance) % shard_count());
 
+            // Only authenticated connections have an owner, and only they may migrate.
             let mut connections = self.connections();
             connections.retain(|control| control.usage.owner().is_some());
             let migrations =
                 (0..connections.len()).map(|candidate| Migration { candidate, target });
             let migrations = Vec::from_iter(migrations);
-            self.carry_out(&connections, &migrations, interval).await;
+            self.assign_targets(&connections, &migrations, interval)
+                .await;
         }
     }
 
@@ -143,10 +149,12 @@ impl ConnectionBalancer {
         let candidates = connections
             .iter()
             .map(|control| end_sample(control, loads.period));
-        let migrations = plan(loads.own, &loads.targets, &Vec::from_iter(candidates));
+        let candidates = Vec::from_iter(candidates);
+        let migrations = plan(loads.own, &loads.targets, &candidates);
         if migrations.is_empty() {
             drop(connections);
-            return sleep(RETRY_INTERVAL).await;
+            sleep(RETRY_INTERVAL).await;
+            return;
         }
 
         tracing::debug!(
@@ -154,12 +162,12 @@ impl ConnectionBalancer {
             connections = migrations.len(),
             "shard is saturated; migrating connections"
         );
-        self.carry_out(&connections, &migrations, SETTLING_TIME)
+        self.assign_targets(&connections, &migrations, SETTLING_TIME)
             .await;
     }
 
     /// Gives connections their targets, and withdraws the targets that are unused after `within`.
-    async fn carry_out(
+    async fn assign_targets(
         &self,
         connections: &[Rc<ConnectionControl>],
         migrations: &[Migration],
@@ -209,9 +217,12 @@ impl ConnectionBalancer {
             let load = worked.div_duration_f64(period);
             ShardLoad { shard, load }
         });
+
+        // Every other shard is a possible target, unless it is reserved.
         let mut targets = Vec::from_iter(loads);
         let own = targets.remove(usize::from(shard().0));
-        targets.retain(|target| !self.targets.flag(target.shard).load(Ordering::Relaxed));
+        targets.retain(|target| !self.targets.is_reserved(target.shard));
+
         ShardLoads {
             period,
             own,
@@ -227,8 +238,9 @@ fn end_sample(control: &ConnectionControl, period: Duration) -> Candidate {
     let migrated_at = control.load.migrated_at.get();
     Candidate {
         load: sample.cpu_time.div_duration_f64(period),
-        home: sample.home(),
-        may_migrate: is_authenticated && migrated_at.is_none_or(|at| at.elapsed() >= STAY_MIN),
+        preferred_shard: sample.preferred_shard(),
+        may_migrate: is_authenticated
+            && migrated_at.is_none_or(|at| at.elapsed() >= MIGRATION_COOLDOWN),
     }
 }
 

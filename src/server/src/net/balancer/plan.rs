@@ -1,8 +1,8 @@
 //! Decides which connections a saturated shard hands to which other shards. The decision is a pure
 //! function of the measured loads.
 //!
-//! A *load* is a fraction of one CPU, from 0 to 1. A connection's *home* is the shard that owns
-//! most of the partitions that the connection uses.
+//! A *load* is a fraction of one CPU, from 0 to 1. A connection's *preferred shard* is the shard
+//! that owns most of the partitions that the connection uses.
 //!
 //! Three rules keep connections from moving back and forth:
 //!
@@ -38,8 +38,10 @@ pub(super) struct ShardLoad {
 /// One connection of the source shard.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Candidate {
+    /// The load that the connection causes on the source.
     pub(super) load: f64,
-    pub(super) home: Option<ShardId>,
+    /// `None` if no shard owns most of the partitions that the connection uses.
+    pub(super) preferred_shard: Option<ShardId>,
     /// False if the connection has not authenticated, or has migrated recently.
     pub(super) may_migrate: bool,
 }
@@ -67,14 +69,15 @@ pub(super) fn plan(
         return Vec::new();
     }
 
-    // Take the heavy connections first, except the heaviest. Those that are at home come last,
-    // because their requests would have to cross shards after a migration.
+    // Take the heavy connections first, except the heaviest. Those that are on their preferred
+    // shard come last, because their requests would have to cross shards after a migration.
     let mut order = Vec::from_iter(candidates.iter().enumerate());
     order.sort_by(|(_, left), (_, right)| right.load.total_cmp(&left.load));
     let mut order = Vec::from_iter(order.into_iter().skip(1));
     order.retain(|(_, candidate)| candidate.may_migrate && candidate.load >= CONNECTION_LOAD_MIN);
-    order.sort_by_key(|(_, candidate)| candidate.home == Some(source.shard));
+    order.sort_by_key(|(_, candidate)| candidate.preferred_shard == Some(source.shard));
 
+    // Assign targets until the source is idle, and keep track of the predicted loads.
     let mut targets = targets.to_vec();
     let mut source_load = source.load;
     let mut migrations = Vec::new();
@@ -100,21 +103,22 @@ pub(super) fn plan(
     migrations
 }
 
-/// Returns the candidate's home if it has room, and otherwise the least loaded idle shard that has.
+/// Returns the candidate's preferred shard if it has the capacity, and otherwise the least loaded
+/// idle shard that has.
 fn choose_target<'a>(
     targets: &'a mut [ShardLoad],
     candidate: &Candidate,
     source_load: f64,
 ) -> Option<&'a mut ShardLoad> {
     let load_max = TARGET_LOAD_MAX.min(source_load - GAIN_MIN);
-    let is_home = |target: &ShardLoad| Some(target.shard) == candidate.home;
+    let is_preferred = |target: &ShardLoad| Some(target.shard) == candidate.preferred_shard;
     targets
         .iter_mut()
         .filter(|target| target.load + candidate.load <= load_max)
-        .filter(|target| is_home(target) || target.load <= IDLE_LOAD_MAX)
+        .filter(|target| is_preferred(target) || target.load <= IDLE_LOAD_MAX)
         .min_by(|left, right| {
-            let home_first = is_home(right).cmp(&is_home(left));
-            home_first.then(left.load.total_cmp(&right.load))
+            let preferred_first = is_preferred(right).cmp(&is_preferred(left));
+            preferred_first.then(left.load.total_cmp(&right.load))
         })
 }
 
@@ -128,14 +132,14 @@ mod tests {
     fn connection(load: f64) -> Candidate {
         Candidate {
             load,
-            home: None,
+            preferred_shard: None,
             may_migrate: true,
         }
     }
 
-    fn at_home(load: f64, home: u16) -> Candidate {
+    fn preferring(load: f64, preferred_shard: u16) -> Candidate {
         Candidate {
-            home: Some(ShardId(home)),
+            preferred_shard: Some(ShardId(preferred_shard)),
             ..connection(load)
         }
     }
@@ -194,15 +198,15 @@ mod tests {
     }
 
     #[test]
-    fn connection_goes_home_if_there_is_room() {
-        let candidates = [connection(0.8), at_home(0.1, 2)];
+    fn connection_migrates_to_its_preferred_shard_if_that_has_capacity() {
+        let candidates = [connection(0.8), preferring(0.1, 2)];
         assert_eq!(moves(&[1.0, 0.0, 0.6], &candidates), [(1, 2)]);
         assert_eq!(moves(&[1.0, 0.0, 0.7], &candidates), [(1, 1)]);
     }
 
     #[test]
-    fn connection_at_home_leaves_last() {
-        let candidates = [connection(0.4), at_home(0.3, 0), connection(0.2)];
+    fn connection_on_its_preferred_shard_migrates_last() {
+        let candidates = [connection(0.4), preferring(0.3, 0), connection(0.2)];
         assert_eq!(moves(&[0.9, 0.5], &candidates), [(2, 1)]);
     }
 
@@ -212,7 +216,7 @@ mod tests {
         assert_eq!(migrations.len(), MIGRATIONS_MAX);
     }
 
-    /// Lets every shard carry out one plan, and returns the number of migrations. `demands` has the
+    /// Applies one plan on every shard, and returns the number of migrations. `demands` has the
     /// load that each shard's connections would cause. They share the shard if that exceeds 1.
     fn rebalance(demands: &mut [Vec<f64>]) -> usize {
         let mut count = 0;
@@ -234,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn insatiable_connections_end_up_with_a_shard_each() {
+    fn connections_that_saturate_a_shard_get_one_each() {
         let mut demands = vec![Vec::new(); 16];
         demands[0] = vec![10.0; 8];
         let migrations: usize = (0..20).map(|_| rebalance(&mut demands)).sum();
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_demand_comes_to_rest() {
+    fn migrations_stop_under_steady_demand() {
         Simulation::new(1).run(async {
             let random = |bound: u64| random_u64() % bound;
             for _ in 0..500 {
@@ -253,8 +257,8 @@ mod tests {
                     demands[random(2) as usize].push(random(demand_max) as f64 / 1000.0);
                 }
 
-                let is_at_rest = (0..30).any(|_| rebalance(&mut demands) == 0);
-                assert!(is_at_rest, "{demands:?}");
+                let is_stable = (0..30).any(|_| rebalance(&mut demands) == 0);
+                assert!(is_stable, "{demands:?}");
             }
         });
     }

@@ -36,6 +36,7 @@ pub(crate) struct Departure {
 pub(crate) struct UnchargedInput {
     /// The next request, without its length prefix.
     frame: Bytes,
+    /// The times of the same names in the request's [`Frame`].
     began: Instant,
     read: Instant,
     /// The bytes that follow `frame`.
@@ -103,23 +104,26 @@ impl<S: Service> Connection<'_, S> {
             return None;
         };
 
-        let is_quiet = self.in_flight.is_empty() && self.transport.poll_flush(cx).is_ready();
+        let is_drained = self.in_flight.is_empty() && self.transport.poll_flush(cx).is_ready();
         let is_open = self.close_reason.is_none();
-        if is_open && !is_quiet && pause.timeout.poll_unpin(cx).is_pending() {
+        if is_open && !is_drained && pause.timeout.poll_unpin(cx).is_pending() {
             return None;
         }
 
         // The pause is over, whether or not the migration goes ahead.
         let target = Arc::clone(&pause.target);
         self.ordered = Ordered::Idle;
-        if !is_open || !is_quiet {
+        if !is_open || !is_drained {
             return None;
         }
-        let socket = self
-            .transport
-            .detach_socket()
-            .inspect_err(|error| tracing::debug!(%error, "connection migration abandoned"))
-            .ok()?;
+
+        let socket = match self.transport.detach_socket() {
+            Ok(socket) => socket,
+            Err(error) => {
+                tracing::debug!(%error, "connection migration abandoned");
+                return None;
+            }
+        };
 
         let frame = self.next.take().expect("a paused connection has a frame");
         let input = UnchargedInput {
