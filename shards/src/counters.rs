@@ -159,8 +159,8 @@ counters! {
     CrossShardRequests => "cross_shard_requests",
     /// Partitions that were moved to another shard.
     PartitionMoves => "partition_moves",
-    /// Moves of a partition to another shard that were postponed, for example by an upload or a full
-    /// disk.
+    /// Moves of a partition to another shard that were postponed, for example by an upload or a
+    /// full disk.
     PartitionMovesPostponed => "partition_moves_postponed",
     /// Requests and replies sent to other shards, for any purpose.
     MeshMessages => "mesh_messages",

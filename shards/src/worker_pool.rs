@@ -51,8 +51,10 @@ struct Pool {
     name: &'static str,
     sender: Sender<Job>,
     jobs: Jobs,
+    /// The CPUs on which the threads run, if known.
     cpus: Option<CpuSet>,
     threads_max: usize,
+    /// The number of threads that have been started.
     threads: Mutex<usize>,
     /// The number of jobs that are queued or running.
     unfinished: Arc<AtomicUsize>,
@@ -80,9 +82,9 @@ impl Pool {
 
     /// Queues `job`, and starts a thread for it if none is free and the limit allows.
     fn submit(&self, job: Job) {
-        let jobs = self.unfinished.fetch_add(1, Ordering::Relaxed) + 1;
+        let unfinished_jobs = self.unfinished.fetch_add(1, Ordering::Relaxed) + 1;
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
-        if *threads < jobs.min(self.threads_max) {
+        if *threads < unfinished_jobs.min(self.threads_max) {
             let name = format!("{}-{threads}", self.name);
             match start_thread(name, Arc::clone(&self.jobs), self.cpus, Priority::Low) {
                 Ok(()) => *threads += 1,

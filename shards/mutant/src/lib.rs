@@ -456,8 +456,8 @@ BypassReleaseNotCheckpointed,
     DeadLetterNotWritten,
     /// Injected bug (moves): the target appends to a log before its checkpoint lists the log.
     MoveNotCheckpointed,
-    /// Injected bug (moves): recovery takes the checkpoint entry that it reads last, even if another
-    /// shard's entry has a higher timeline.
+    /// Injected bug (moves): recovery takes the checkpoint entry that it reads last, even if
+    /// another shard's entry has a higher timeline.
     CheckpointRankIgnored,
     /// Injected bug (moves): the source leaves a log out of its checkpoints as soon as it has
     /// released the log.

@@ -10,8 +10,8 @@ use rustix::fs::Dev;
 
 use super::fs_ops::{is_ext4_or_xfs, run_blocking};
 
-/// Returns whether a DSYNC overwrite of the file is a single operation of its device. Other file
-/// systems than ext4 and XFS never qualify. FUSE, for example, leaves the flag to its server.
+/// Returns whether a DSYNC overwrite of the file is a single operation of its device. Only ext4 and
+/// XFS qualify. FUSE, for example, leaves the flag to its server.
 pub(super) async fn is_single_operation(file: BorrowedFd<'_>) -> io::Result<bool> {
     let file = file.try_clone_to_owned()?;
     run_blocking(move || {

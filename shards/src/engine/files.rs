@@ -33,6 +33,7 @@ impl Descriptor<'_> {
         )?)
     }
 
+    /// Returns whether a DSYNC overwrite of the file is a single operation of its device.
     pub(crate) async fn has_fast_dsync(self) -> io::Result<bool> {
         dsync::is_single_operation(self.0).await
     }

@@ -7,12 +7,12 @@
 //!
 //! - A *window* is one period of measurement.
 //! - A window is *saturated* if the device had a standing queue.
-//! - A window is *throttled* if operations waited for our own limit.
+//! - A window is *throttled* if operations waited for the scheduler's limit.
 //! - A *run* is a sequence of consecutive saturated windows.
 //! - A *resource* is one of the two things that a device limits: operations and bytes per second.
-//! - A saturated window does not say which resource has run out, so the estimator *suspects* the
-//!   one that is closest to its known or typical limit.
-//! - The suspicion is *refuted* if limiting that resource does not empty the queue.
+//! - A saturated window does not say which resource is the bottleneck, so the estimator assumes
+//!   the one that is closest to its known or typical limit.
+//! - That assumption is *refuted* if limiting the resource does not empty the queue.
 //!
 //! Like a TCP sender, the estimator keeps testing its estimate:
 //!
@@ -54,7 +54,7 @@ const TOLERANCE: f64 = 0.04;
 /// The weight of a known limit, relative to a window that confirms it, when the two are averaged.
 const KNOWN_LIMIT_WEIGHT: f64 = 3.0;
 
-/// A resource that was used at this fraction of its allowed rate was held back by the scheduler,
+/// A resource that was used at this fraction of its allowed rate was throttled by the scheduler,
 /// and not by the device.
 const PACED_FROM: f64 = 0.98;
 
@@ -75,22 +75,22 @@ const LOWERING_WINDOWS_MIN: usize = 5;
 /// The minimum number of windows that give a limit although their rates are uneven.
 const UNEVEN_WINDOWS_MIN: usize = 8;
 
-/// The [utilization](Estimator::utilization) from which a resource may be the one that has run out.
+/// The [utilization](Estimator::utilization) from which a resource may be the bottleneck.
 const SUSPECT_FROM: f64 = 0.8;
 
-/// After a resource has been refuted, the other resource is blamed if its utilization exceeds this
+/// After a resource has been refuted, the other is the bottleneck if its utilization exceeds this
 /// fraction of the refuted resource's utilization.
 const AFTER_REFUTATION_FRACTION: f64 = 0.5;
 
-/// A limit is *doubtful*, and is probed at once, if the other resource may have been the one that
-/// ran out. That requires two things. At saturation, the other resource's rate was above this
+/// A limit is *doubtful*, and is probed at once, if the other resource may have been the
+/// bottleneck. That requires two things. At saturation, the other resource's rate was above this
 /// fraction of its [`TYPICAL`] limit. Since then, it has fallen below
 /// [`DOUBT_REMAINING_FRACTION_MAX`] of its rate at saturation.
 const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
 const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
 
-/// A small cloud volume's limits. Until more is known, their ratio decides which resource has run
-/// out.
+/// A small cloud volume's limits. Until more is known, their ratio decides which resource is the
+/// bottleneck.
 const TYPICAL: PerResource<f64> = PerResource {
     operations: 3_000.0,
     bytes: (125 << 20) as f64,
@@ -160,7 +160,7 @@ struct Drain {
 /// The state of the estimation for one device.
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
-    /// Upper bounds from the operator.
+    /// The limits that the operator has set.
     pub(super) configured: IoLimits,
     estimates: PerResource<Option<Estimate>>,
     /// The highest rates that two windows in a row have reached. A single window can include the
@@ -241,7 +241,7 @@ impl Estimator {
             return;
         }
 
-        // Measure the resource that has run out. If none has, try to raise the limits.
+        // Measure the bottleneck. If there is none, try to raise the limits.
         let is_evidence = window.is_saturated && self.ignored_windows_left == 0;
         if is_evidence && let Some(resource) = self.suspect(window) {
             self.measure(resource, window, run);
@@ -259,8 +259,8 @@ impl Estimator {
             return Some(scarcest);
         }
 
-        // The scheduler itself held the scarcest resource back, so that resource cannot explain the
-        // queue. Try the other resource.
+        // The scheduler itself throttled the most utilized resource, so that resource cannot
+        // explain the queue. Try the other resource.
         let other = scarcest.other();
         let is_nearly_used_up = self.utilization(window.rates)[other] >= SUSPECT_FROM;
         if is_nearly_used_up && !self.is_paced(other, window) {
@@ -334,7 +334,7 @@ impl Estimator {
         })
     }
 
-    /// Returns the resource that is most likely to have run out at these rates.
+    /// Returns the resource that is most likely the bottleneck at these rates.
     fn scarcest(&self, rates: PerResource<f64>) -> IoResource {
         let used = self.utilization(rates);
 
@@ -360,7 +360,7 @@ impl Estimator {
             && used[drain.resource.other()] >= SUSPECT_FROM
             && used[drain.resource] < SUSPECT_FROM
         {
-            // Both resources are short, so keep this limit and measure the other.
+            // Both resources are exhausted, so keep this limit and measure the other.
             self.refuted = Some(drain.resource);
             return;
         }
@@ -383,7 +383,7 @@ impl Estimator {
         self.ignored_windows_left = self.backoff_windows;
     }
 
-    /// Raises a limit that has held operations back for long enough, and drops it once it is far
+    /// Raises a limit that has throttled operations for long enough, and drops it once it is far
     /// exceeded.
     fn probe(&mut self, resource: IoResource, window: &Window) {
         if !window.is_throttled[resource] {
@@ -394,7 +394,7 @@ impl Estimator {
         };
 
         // Hold the limit for a while, unless it is doubtful: the other resource may have been the
-        // one that ran out, and is now used much less.
+        // bottleneck, and is now used much less.
         let other = resource.other();
         let other_at_saturation = estimate.saturated_at[other];
         let is_doubtful = other_at_saturation > TYPICAL[other] * DOUBT_TYPICAL_FRACTION_MIN
@@ -458,7 +458,7 @@ fn back_off(windows: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Shows the estimator saturated windows with these operations and MiB per second, as measured
+    /// Feeds the estimator saturated windows with these operations and MiB per second, as measured
     /// on a gp3 volume.
     fn observe(estimator: &mut Estimator, rates: &[(u32, u32)], is_bandwidth_throttled: bool) {
         for (operations, mib) in rates {

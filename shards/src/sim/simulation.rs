@@ -109,7 +109,7 @@ pub struct Simulation {
     next_process: ProcessId,
     on_step: Option<OnStep>,
     poll_cost: Option<Box<dyn FnMut() -> Duration>>,
-    /// The shards that are spending CPU time, each after the time at which it can run again.
+    /// The shards that are spending CPU time, each with the time at which it can run again, in ns.
     work_ends: BTreeSet<(u64, ShardKey)>,
     polls_this_instant: u32,
     panics_expected: bool,
@@ -242,9 +242,10 @@ impl Simulation {
         self.on_step = Some(Box::new(check));
     }
 
-    /// Gives every shard a CPU of its own. After each poll, `cost` is called on the polled shard and
-    /// returns the CPU time of that poll. The shard runs no task for that long, while the others
-    /// continue, and the time counts as its [`BusyTime`](crate::BusyTime). Client tasks stay free.
+    /// Gives every shard a CPU of its own. After each poll, `cost` is called on the polled shard
+    /// and returns the CPU time of that poll. The shard runs no task for that long, while the
+    /// others continue, and the time counts as its [`BusyTime`](crate::BusyTime). Client tasks have
+    /// no cost.
     pub fn set_poll_cost(&mut self, cost: impl FnMut() -> Duration + 'static) {
         self.poll_cost = Some(Box::new(cost));
     }

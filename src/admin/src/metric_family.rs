@@ -43,12 +43,13 @@ impl From<f64> for SampleValue {
 pub struct MetricFamily {
     name: &'static str,
     help: &'static str,
-    kind: Kind,
+    kind: MetricKind,
     samples: Vec<Sample>,
 }
 
+/// The type of a metric family. A histogram has its values here instead of in samples.
 #[derive(Clone, Debug)]
-enum Kind {
+enum MetricKind {
     Gauge,
     Counter,
     Histogram { sum: f64, buckets: Vec<(f64, u64)> },
@@ -67,7 +68,7 @@ impl MetricFamily {
         Self {
             name,
             help,
-            kind: Kind::Gauge,
+            kind: MetricKind::Gauge,
             samples: Vec::new(),
         }
     }
@@ -75,7 +76,7 @@ impl MetricFamily {
     /// Like [`Self::gauge`], for a counter. `_total` is appended to `name`.
     pub fn counter(name: &'static str, help: &'static str) -> Self {
         Self {
-            kind: Kind::Counter,
+            kind: MetricKind::Counter,
             ..Self::gauge(name, help)
         }
     }
@@ -89,7 +90,7 @@ impl MetricFamily {
         buckets: Vec<(f64, u64)>,
     ) -> Self {
         Self {
-            kind: Kind::Histogram { sum, buckets },
+            kind: MetricKind::Histogram { sum, buckets },
             ..Self::gauge(name, help)
         }
     }
@@ -120,13 +121,13 @@ impl MetricFamily {
 
     pub(crate) fn encode(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let kind = match self.kind {
-            Kind::Gauge => MetricType::Gauge,
-            Kind::Counter => MetricType::Counter,
-            Kind::Histogram { .. } => MetricType::Histogram,
+            MetricKind::Gauge => MetricType::Gauge,
+            MetricKind::Counter => MetricType::Counter,
+            MetricKind::Histogram { .. } => MetricType::Histogram,
         };
         let mut family = out.encode_descriptor(self.name, self.help, None, kind)?;
 
-        if let Kind::Histogram { sum, buckets } = &self.kind {
+        if let MetricKind::Histogram { sum, buckets } = &self.kind {
             let count = buckets.iter().map(|(_, count)| count).sum();
             return family.encode_histogram::<NoLabelSet>(*sum, count, buckets, None);
         }
@@ -145,7 +146,7 @@ impl MetricFamily {
     }
 
     fn encode_value(&self, value: SampleValue, out: MetricEncoder<'_>) -> fmt::Result {
-        let is_counter = matches!(self.kind, Kind::Counter);
+        let is_counter = matches!(self.kind, MetricKind::Counter);
         match value {
             SampleValue::Integer(value) if is_counter => ConstCounter::new(value).encode(out),
             SampleValue::Float(value) if is_counter => ConstCounter::new(value).encode(out),

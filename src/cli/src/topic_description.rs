@@ -256,8 +256,8 @@ impl Describe {
             .value
     }
 
-    /// Returns the rows of [`PARTITIONS`]. The tiered storage columns are omitted unless the topic
-    /// is tiered, and then also the shard unless it is known.
+    /// Returns the rows of [`PARTITIONS`]. The rows of a topic that is not tiered end before the
+    /// tiered storage columns, or before the shard if `shards` is `None`.
     fn partitions(
         client: &mut BlockingClient,
         topic: &Topic,

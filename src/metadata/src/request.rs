@@ -283,7 +283,8 @@ pub struct SetJournalMarksRequest {
 }
 
 /// A request to change the slots of a topic's partitions. It fails with `InvalidRequest` if the
-/// topic is pinned or has a fixed `shard.width`.
+/// topic is pinned or has a fixed `shard.width`. Only tests send it, because the shard balancer
+/// runs inside the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceTopicRequest {
     /// The topic's ID.

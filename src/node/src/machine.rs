@@ -66,7 +66,8 @@ fn memory_budget(available_bytes: u64, shards: usize, tenancy: Tenancy) -> u64 {
     match tenancy {
         Tenancy::Dedicated => half,
         Tenancy::Shared => {
-            half.min(SHARED_MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64))
+            let bytes_max = SHARED_MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64);
+            half.min(bytes_max)
         }
     }
 }

@@ -50,7 +50,8 @@ const HEADINGS: [(&str, &[&str]); 12] = [
 fn heading(key_name: &str) -> Option<&'static str> {
     // A whole name takes precedence over a first word.
     let find = |word: &str| HEADINGS.iter().find(|(_, words)| words.contains(&word));
-    let (heading, _) = find(key_name).or_else(|| find(key_name.split('-').next()?))?;
+    let first_word = key_name.split('-').next()?;
+    let (heading, _) = find(key_name).or_else(|| find(first_word))?;
     Some(heading)
 }
 

@@ -81,6 +81,9 @@ impl Timeline {
 /// Returns the shard to which recovery gives a partition's log, unless its caller
 /// [places](crate::Recovered::place_logs) the logs. A topic's partitions are assigned round-robin,
 /// starting at a shard derived from the topic ID.
+///
+/// A broker always places its logs, and routes by its shard table. This default serves the callers
+/// that use storage without a broker.
 #[must_use]
 pub fn owner(tp: TopicPartition, shards: u16) -> ShardId {
     assert!(shards > 0, "a broker has at least one shard");

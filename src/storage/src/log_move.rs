@@ -111,6 +111,7 @@ impl Storage {
         };
         quiesced?;
 
+        // Close the active segments, so that the target starts new files.
         let logs: Vec<&Log> = logs.iter().collect();
         for log in &logs {
             log.close_active();
@@ -187,7 +188,8 @@ impl Storage {
     }
 
     /// Replaces the entries of all released logs by tombstones, and waits until that is durable.
-    /// Call this only when the target has stored the logs and then [synced](Self::sync_wal) its WAL.
+    /// Call this only when the target has stored the logs and then [synced](Self::sync_wal) its
+    /// WAL.
     ///
     /// # Errors
     /// Fails if the shard shuts down.

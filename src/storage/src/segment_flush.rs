@@ -229,14 +229,15 @@ async fn flush_logs(
     }
 }
 
-/// Flushes logs that are about to move to another shard, at full speed and with shared fsyncs. Fails
-/// if the disk is full or the shard shuts down.
+/// Flushes logs that are about to move to another shard, at full speed and with shared fsyncs.
+/// Fails if the disk is full or the shard shuts down.
 pub(crate) async fn flush_for_move(
     shared: &Rc<StorageShard>,
     logs: &[&Log],
 ) -> Result<(), StorageError> {
     shared.is_flushing_for_move.set(true);
     let flush = async {
+        // Flush in groups first, and then one by one whatever the groups have left.
         let due = |log: &&Log| log.next_flush().is_some();
         let group: Vec<&Log> = logs.iter().copied().filter(due).collect();
         group::flush_in_groups(shared, &group).await?;

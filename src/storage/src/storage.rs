@@ -111,7 +111,8 @@ impl StorageShard {
         }
     }
 
-    /// Returns the configuration of a log whose topic is not known yet, under which nothing expires.
+    /// Returns the configuration of a log whose topic is not known yet, under which nothing
+    /// expires.
     pub(crate) fn unopened_config() -> Rc<LogConfig> {
         Rc::new(LogConfig {
             delete: false,

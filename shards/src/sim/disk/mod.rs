@@ -185,7 +185,9 @@ impl Disk {
                 create_new,
                 write,
             } => self.open(path, *create_new, *write, process),
+
             Op::Write { fd, pos, data, .. } => self.write(*fd, *pos, data),
+
             Op::Sync { fd, covers, only } => {
                 let file = self.file(*fd)?;
                 if *only {
@@ -195,23 +197,30 @@ impl Disk {
                 }
                 Ok(Output::Done)
             }
+
             Op::Read { fd, pos, len } => {
                 let read = self.file(*fd)?.read(*pos, *len);
                 let bytes = read.ok_or_else(|| error(Errno::IO))?;
                 Ok(Output::Bytes(Bytes::from(bytes)))
             }
+
             Op::Size { fd } => Ok(Output::Number(self.file(*fd)?.bytes())),
+
             Op::Truncate { fd, bytes } => {
                 self.change(*fd, |file, seq| file.truncate(seq, *bytes))?;
                 Ok(Output::Done)
             }
+
             Op::Preallocate { fd, bytes } => self.preallocate(*fd, *bytes),
+
+            // The remaining operations concern directories and the whole disk.
             Op::CreateAll { path } => self.create_all(path),
             Op::List { path } => self.list(path),
             Op::Rename { from, to } => self.rename(from, to),
             Op::RemoveFile { path } => self.remove_file(path),
             Op::RemoveDir { path } => self.remove_dir(path),
             Op::RemoveDirAll { path } => self.remove_dir_all(path, usize::MAX),
+
             Op::SyncDir { path, covers } => {
                 let ino = self.names.resolve(path)?;
                 if !self.names.is_dir(ino) {
@@ -220,7 +229,9 @@ impl Disk {
                 self.names.sync(ino, *covers);
                 Ok(Output::Done)
             }
+
             Op::Exists { path } => Ok(Output::Flag(self.names.resolve(path).is_ok())),
+
             Op::Free { .. } => Ok(Output::Space {
                 free_bytes: self.free_bytes(),
                 total_bytes: self.capacity_bytes,

@@ -127,11 +127,8 @@ impl File {
     }
 
     pub(crate) async fn has_fast_dsync(&self) -> io::Result<bool> {
-        Ok(self
-            .descriptor
-            .shard
-            .shared
-            .world(|world| world.disks_have_fua))
+        let shared = &self.descriptor.shard.shared;
+        Ok(shared.world(|world| world.disks_have_fua))
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {

@@ -1,9 +1,9 @@
-//! `bench`: runs a named load against any Kafka-compatible broker, on a temporary topic.
+//! `bench`: runs a predefined workload against any Kafka-compatible broker, on a temporary topic.
 //!
 //! [`Bench::run`] creates the topic, starts the threads (`workers`), waits in [`measure`], deletes
-//! the topic and prints the results (`report`). A load with a rate is an *open loop*: each record
-//! is due at a fixed time (`schedule`), and its latency counts from that time (`tally`), so a
-//! stalled broker cannot hide its delays by slowing the producers down.
+//! the topic and prints the results (`report`). A workload with a rate is an *open loop*: each
+//! record is due at a fixed time (`schedule`), and its latency counts from that time (`tally`), so
+//! a stalled broker cannot hide its delays by slowing the producers down.
 
 mod profiles;
 mod report;
@@ -161,7 +161,7 @@ impl Bench {
             describe(&load)
         );
 
-        // Create the topic and run the load.
+        // Create the topic and run the workload.
         let new_topic = NewTopic {
             name: topic.clone(),
             partitions: Some(load.partitions),
@@ -169,7 +169,7 @@ impl Bench {
             configs: vec![("retention.ms".to_owned(), RETENTION.as_millis().to_string())],
         };
         let measured = match block_on(client.create_topic(&new_topic, false)) {
-            // Only a rejection proves that there is no topic to delete.
+            // Only an error response proves that there is no topic to delete.
             Err(error) if error.code().is_some() && !error.is_retriable() => {
                 return Err(error.into());
             }
@@ -243,7 +243,7 @@ fn describe(load: &Load) -> String {
     )
 }
 
-/// Runs the load until its records have completed, the drain timeout has passed, or a signal
+/// Runs the workload until its records have completed, the drain timeout has passed, or a signal
 /// arrives.
 ///
 /// The threads are not joined, because one may be blocked on a broker that does not respond.

@@ -1,8 +1,8 @@
 //! `cluster status`: shows the brokers, the controller, unhealthy partitions and reassignments.
 //!
 //! [`Report::read`] needs only one broker to respond. It reads the metadata from that broker, and
-//! then *probes* every unfenced broker for its state and its replicas' end offsets. Whatever cannot
-//! be read is reported as a warning. `check cluster` uses the same report.
+//! then *probes* every unfenced broker for its state and its replicas' end offsets. Any part that
+//! cannot be read is reported as a warning. `check cluster` uses the same report.
 //!
 //! - A *damaged* replica has records that cannot be read.
 //! - A *cordoned* broker gets no new replicas.
@@ -36,7 +36,7 @@ const PROBES_MAX: usize = 64;
 const TABLE_ROWS_MAX: usize = 20;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 
-/// What each problem of a broker means.
+/// The explanation of each problem that a broker can report.
 const WARNINGS: [(BrokerProblem, &str); 7] = [
     (
         BrokerProblem::JournalStalled,
@@ -182,7 +182,7 @@ pub(super) struct UnhealthyPartition<'a> {
     partition: &'a Partition,
 }
 
-/// How many replicas a broker has, and how many of them are leaders.
+/// The numbers of a broker's replicas and leaders.
 #[derive(Clone, Copy, Default)]
 struct ReplicaCounts {
     replicas: usize,
@@ -209,7 +209,7 @@ impl State {
     }
 }
 
-/// What a broker reports about itself.
+/// The result of probing a broker.
 pub(super) struct Probe {
     pub(super) state: State,
     /// Whether the broker has responded to every request, and for every partition that it leads.
@@ -220,7 +220,7 @@ pub(super) struct Probe {
     end_offsets: BTreeMap<TopicPartition, Option<i64>>,
 }
 
-/// Everything that `status` has found out.
+/// The state of the cluster, as far as `status` could read it.
 pub(super) struct Report {
     pub(super) snapshot: Snapshot,
     pub(super) quorum: Option<Quorum>,
@@ -292,8 +292,8 @@ fn has_replica_outside_isr(partition: &Partition) -> bool {
     partition.isr.len() < partition.replicas.len()
 }
 
-/// Asks a broker for its state, and for the end offsets of its replicas that are leaders or belong
-/// to a partition with a replica outside the ISR.
+/// Queries a broker for its state, and for the end offsets of its replicas that are leaders or
+/// belong to a partition with a replica outside the ISR.
 fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let mut config = config.clone();
     config.bootstrap = vec![snapshot.cluster.brokers[&id].addr.clone()];
@@ -423,7 +423,7 @@ impl Report {
             (block_on(client.quorum()), probes.join().unwrap_or_default())
         });
 
-        // Without a controller, nobody removes failed brokers from the metadata.
+        // Without a controller, failed brokers stay in the metadata.
         let lacks_controller = quorum.as_ref().is_err_and(Error::is_retriable);
         if lacks_controller {
             discount_unreachable(&mut snapshot, &probes);

@@ -8,7 +8,7 @@
 //!
 //! If the leader has more shards, there is such a pair for each of the leader's shards on which the
 //! metadata places some of the partitions. The leader thus forwards a fetch to another shard only
-//! while a partition has yet to move there.
+//! while a partition is not where the metadata places it.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.

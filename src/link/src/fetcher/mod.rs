@@ -349,7 +349,8 @@ impl Fetcher {
         // A replica that is moving to another shard, or has stopped leading, is not fetched anyway.
         // If it continues here, nothing is wrong with it.
         if problem == LinkError::Local(BrokerError::NotLeaderOrFollower) {
-            return self.session.reset();
+            self.session.reset();
+            return;
         }
 
         let fetch_state = &fetch.fetch_state;

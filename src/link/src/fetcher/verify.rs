@@ -139,9 +139,14 @@ impl Fetcher {
             let fetch_state = &fetch.fetch_state;
             let end = fetch.position.offset;
             let compared = compare_last_batch(&self.shard.broker, fetch, *data, version, deadline);
-            let result = match compared.await {
-                // The replica has left this shard during the read, which may have found nothing.
-                _ if !fetch_state.replica.follows() => continue,
+            let compared = compared.await;
+
+            // If the replica has left this shard during the read, the read may have found nothing.
+            if !fetch_state.replica.follows() {
+                continue;
+            }
+
+            let result = match compared {
                 Ok(Comparison::Passed) => Ok(()),
                 Ok(Comparison::NoBatch) if may_be_cut => continue,
                 // No comparison is possible. Record a warning for the operator, and go on

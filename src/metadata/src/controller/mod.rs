@@ -86,6 +86,7 @@ pub struct Controller {
     log_shards: u16,
     /// The value at which the search for the next topic's `Placement::first` starts.
     next_first: u16,
+    /// The state of the shard balancer, which clones of the controller share until it changes.
     shard_balancer: Arc<ShardBalancer>,
     /// The state that only a cluster's controller has, such as broker sessions. `None` on a
     /// standalone broker.

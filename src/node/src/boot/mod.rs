@@ -219,6 +219,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         wal_bypass_bytes_min: required(settings, "wal-bypass-size", wal_bypass_size)?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
         disk_limits: disk_limits(settings)?,
+        // This depends on other fields, and is set below.
         log_shards: LogShards::All,
         in_memory_bytes: in_memory::size_limit(settings, wal_bytes, cpus.len())?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
@@ -511,8 +512,8 @@ fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
     Ok(is_pinned)
 }
 
-/// Returns whether the broker has the machine. A broker that is limited to some shards or CPUs does
-/// not. Embedded and in-memory brokers always have such a limit.
+/// Returns whether the machine is dedicated to the broker. It is not if the broker is limited to
+/// some shards or CPUs. Embedded and in-memory brokers always have such a limit.
 fn tenancy(settings: &Settings) -> Tenancy {
     if settings.value("shards").is_some() || settings.value("cpus").is_some() {
         Tenancy::Shared

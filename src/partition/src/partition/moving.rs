@@ -33,7 +33,9 @@ const MOVE_REQUEST_PERIOD: Duration = Duration::from_secs(5);
 /// The tasks that keep a partition on its shard, and the move that waits for them.
 #[derive(Default)]
 pub(super) struct MoveBlockers {
+    /// The number of [`MoveBlocker`]s.
     count: Cell<u32>,
+    /// The time until which no new blocker is granted, because a move is waiting.
     requested_until: Cell<Option<Instant>>,
 }
 
@@ -117,20 +119,20 @@ impl Partition {
     /// Returns whether nothing is in progress that ties the partition to this shard.
     pub fn can_move(&self) -> bool {
         let is_bucket_copy = matches!(*self.role.borrow(), RoleState::BucketCopy);
-        let is_elected = self
+        let is_waiting_to_lead = self
             .replica()
             .is_some_and(|replica| replica.is_waiting_to_lead());
 
         let has_proposal =
             self.isr_proposal().is_some() && !mutant::is_injected(Mutant::MovedWithIsrProposal);
 
-        // Below `min.insync.replicas` the high watermark stands still, so do not wait for it.
-        let is_stuck = self.is_below_min_isr() && self.has_uncommitted_appends();
+        // Below `min.insync.replicas` the high watermark does not advance, so do not wait for it.
+        let cannot_commit = self.is_below_min_isr() && self.has_uncommitted_appends();
 
         self.check_available().is_ok()
             && self.move_blockers.count.get() == 0
             && !has_proposal
-            && !(self.is_diskless() || is_bucket_copy || is_elected || is_stuck)
+            && !(self.is_diskless() || is_bucket_copy || is_waiting_to_lead || cannot_commit)
     }
 
     /// Returns whether this replica leads, and has records above its high watermark.
@@ -184,6 +186,7 @@ impl Partition {
             ProducerStates::default()
         });
         let partition = Self::new(log, moved.topic, role, producers);
+
         partition.high_watermark.set(moved.high_watermark);
         partition.uncommitted.replace(moved.uncommitted);
         partition.transactional_end.set(moved.transactional_end);
@@ -199,29 +202,37 @@ impl Partition {
             .verifications_valid_from_ns
             .set(moved.verifications_valid_from_ns);
 
-        if let Some(moved) = moved.replica {
-            let min_isr = partition.min_isr(&moved.state);
-            let mut replica = partition.replica().expect("a replica stays a replica");
-            let now = replica.context.clock();
-            if let Some(epoch_start) = moved.epoch_start {
-                let mut isr = Isr::new(&moved.state, min_isr, epoch_start, now);
-                for fetch in moved.last_fetches {
-                    isr.record_fetch(fetch);
-                }
-                replica.isr = Some(isr);
-            }
-            replica.state = moved.state;
-            replica.leader_high_watermark = moved.leader_high_watermark;
-            replica.bucket_checked_epoch = moved.bucket_checked_epoch;
-            replica.has_been_in_sync = moved.has_been_in_sync;
+        if let Some(replica) = moved.replica {
+            partition.restore_replica(replica);
         }
 
         partition.start();
         partition
     }
 
-    /// Does what had to wait while the log rejected changes. Call this when a move has ended, on
-    /// whichever shard has the partition then.
+    /// Restores the replication state of an adopted partition in a cluster.
+    fn restore_replica(&self, moved: MovedReplica) {
+        let min_isr = self.min_isr(&moved.state);
+        let mut replica = self.replica().expect("a replica stays a replica");
+
+        // A leader continues with its followers' offsets, and measures their lag from now on.
+        let now = replica.context.clock();
+        if let Some(epoch_start) = moved.epoch_start {
+            let mut isr = Isr::new(&moved.state, min_isr, epoch_start, now);
+            for fetch in moved.last_fetches {
+                isr.record_fetch(fetch);
+            }
+            replica.isr = Some(isr);
+        }
+
+        replica.state = moved.state;
+        replica.leader_high_watermark = moved.leader_high_watermark;
+        replica.bucket_checked_epoch = moved.bucket_checked_epoch;
+        replica.has_been_in_sync = moved.has_been_in_sync;
+    }
+
+    /// Completes a promotion or an election that had to wait while the log rejected changes. Call
+    /// this when a move has ended, on whichever shard has the partition then.
     pub fn resume_after_move(&self) {
         self.move_blockers.requested_until.set(None);
         if self.check_available().is_ok() {

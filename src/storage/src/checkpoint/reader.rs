@@ -64,9 +64,9 @@ impl CheckpointFile {
         number(self.counter, self.checkpoint_records.len() as u64)
     }
 
-    /// Drops the entries that a later checkpoint of this shard, or of a later generation, supersedes.
-    /// `newest` has the latest generation that lists each partition, and this file's partitions are
-    /// added to it.
+    /// Drops the entries that a later checkpoint of this shard, or of a later generation,
+    /// supersedes. `newest` has the latest generation that lists each partition, and this file's
+    /// partitions are added to it.
     ///
     /// The entries of other shards in the same generation supersede nothing here. A log may have
     /// moved between the shards, and replay decides which entry is the later one.
@@ -76,8 +76,8 @@ impl CheckpointFile {
         for checkpoint_record in self.checkpoint_records.iter_mut().rev() {
             let records = &mut checkpoint_record.partitions;
             records.retain(|record| {
-                *newest.entry(record.tp).or_insert(generation) == generation
-                    && !seen.contains(&record.tp)
+                let newest_generation = *newest.entry(record.tp).or_insert(generation);
+                newest_generation == generation && !seen.contains(&record.tp)
             });
             records.shrink_to_fit();
             seen.extend(records.iter().map(|record| record.tp));

@@ -18,7 +18,7 @@ impl Log {
         Ok(())
     }
 
-    /// Abandons a move, so that the log accepts changes again.
+    /// Lets the log accept changes again, because its move was abandoned or is durable.
     pub fn end_move(&self) {
         self.inner.health.set_move_stage(None);
         self.start_cleaner_if_needed();
@@ -32,7 +32,8 @@ impl Log {
         }
     }
 
-    /// Returns whether the log rejects changes because it is leaving this shard or has just arrived.
+    /// Returns whether the log rejects changes because it is leaving this shard or has just
+    /// arrived.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         self.inner.health.move_stage().is_some()
@@ -55,6 +56,7 @@ impl Log {
         self.inner.health.set_move_stage(Some(MoveStage::Quiescent));
     }
 
+    /// Returns whether the cleaner is working on this log.
     pub(crate) fn is_being_compacted(&self) -> bool {
         self.shared()
             .is_ok_and(|shared| shared.cleaner.current.get() == Some(self.inner.tp))

@@ -154,9 +154,9 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Gives each log to the shard that `place` returns for its partition and for the shard that had
-    /// it last. That shard may no longer exist. Without this call, the logs are [striped](owner)
-    /// over all shards.
+    /// Gives each log to the shard that `place` returns for its partition and for the shard that
+    /// had it last. That shard may no longer exist. Without this call, each log goes to its default
+    /// [`owner`].
     ///
     /// # Panics
     /// Panics if `place` returns a shard that does not exist.
@@ -322,7 +322,6 @@ async fn recover_all(
         .expect("there is at least one shard");
     let generation = dir_meta.generation;
     let cluster_id = dir_meta.cluster_id;
-    first.logs = selected.logs;
     first.stream = stream;
     first.root = Some(dir_meta);
     first.metadata_next = selected.metadata_next;
@@ -330,6 +329,8 @@ async fn recover_all(
     first.remove = selected.remove;
     first.discarded = selected.discarded;
 
+    // Collect the logs on shard 0, and distribute them from there.
+    first.logs = selected.logs;
     let mut recovered = Recovered {
         generation,
         cluster_id,

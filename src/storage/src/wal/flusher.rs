@@ -606,7 +606,8 @@ impl Wal {
 
         // Combine the write and the fsync of an urgent batch in one operation, with two exceptions.
         // A caller that waits for the write alone (`kept_waiters`) would have to wait for the fsync
-        // too. And an earlier batch may have no fsync coming, which a DSYNC write would not provide.
+        // too. And an earlier batch may have no fsync coming, which a DSYNC write would not
+        // provide.
         let ignores_earlier =
             mutant::is_injected(Mutant::DsyncCoversEarlierWrites) && placement.file.has_dsync();
         let with_fsync = urgent

@@ -91,6 +91,7 @@ impl Call {
                 to: buffer.as_mut_ptr(),
                 bytes: *bytes as usize,
             },
+
             Op::Write {
                 file,
                 at,
@@ -104,6 +105,7 @@ impl Call {
                 bytes: *bytes as usize,
                 flags: *flags,
             },
+
             Op::WriteAndSync {
                 file,
                 at,
@@ -117,11 +119,14 @@ impl Call {
                 bytes: *bytes as usize,
                 written_nanos: &raw const **written_nanos,
             },
+
             Op::Sync { file } => Call::Sync { fd: file.number() },
+
             Op::Open { path, flags } => Call::Open {
                 path: path.as_ptr(),
                 flags: *flags,
             },
+
             Op::Wait { .. } | Op::Watch { .. } | Op::WakeShard(_) => {
                 unreachable!("socket operations go to epoll")
             }

@@ -316,13 +316,16 @@ fn entry_of(op: &mut Op) -> squeue::Entry {
     let socket_fd = |socket: &Rc<OwnedFd>| Fd(socket.as_raw_fd());
     match op {
         Op::Wait { socket, events } => opcode::PollAdd::new(socket_fd(socket), *events).build(),
+
         Op::Watch { socket, events } => {
             let poll = opcode::PollAdd::new(socket_fd(socket), *events);
             poll.multi(true).build()
         }
+
         Op::WakeShard(queue) => {
             opcode::Write::new(Fd(queue.signal.eventfd().as_raw_fd()), ONE.as_ptr(), 8).build()
         }
+
         Op::Read {
             file,
             at,
@@ -332,6 +335,7 @@ fn entry_of(op: &mut Op) -> squeue::Entry {
             let read = opcode::Read::new(Fd(file.number()), buffer.as_mut_ptr(), *bytes);
             read.offset(*at).build()
         }
+
         Op::Write {
             file,
             at,
@@ -342,11 +346,14 @@ fn entry_of(op: &mut Op) -> squeue::Entry {
             let write = opcode::Write::new(Fd(file.number()), buf.as_ptr(), *bytes);
             write.offset(*at).rw_flags(*flags).build()
         }
+
         Op::Sync { file } => {
             let sync = opcode::Fsync::new(Fd(file.number()));
             sync.flags(FsyncFlags::DATASYNC).build()
         }
+
         Op::WriteAndSync { .. } => unreachable!("io_uring uses separate write and sync operations"),
+
         Op::Open { path, flags } => {
             let open = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr());
             open.flags(*flags).mode(FILE_MODE).build()

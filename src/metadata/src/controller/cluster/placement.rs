@@ -1,5 +1,5 @@
-//! Chooses the brokers for the replicas of new partitions. A topic's [`Placement`](crate::Placement)
-//! separately chooses the shards on those brokers.
+//! Chooses the brokers for the replicas of new partitions. A topic's
+//! [`Placement`](crate::Placement) separately chooses the shards on those brokers.
 //!
 //! A manual assignment is only validated. Otherwise a [`Placer`] chooses each partition's leader
 //! round robin, starting at a position that depends on the topic ID. It then adds one follower at a

@@ -41,8 +41,10 @@ pub(super) struct EntryOrigin {
 /// timeline, so a log in the same timeline outranks it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryRank {
+    /// Whether the entry is the tombstone of a deleted partition, which outranks all others.
     never_returns: bool,
     timeline: Timeline,
+    /// Whether the entry describes a log, as opposed to a tombstone.
     is_log: bool,
 }
 
@@ -93,7 +95,8 @@ impl Replay {
     }
 
     /// Applies a checkpoint entry that `writer` has stored, unless another shard of the same
-    /// generation has stored a later one. Generations, and each shard's entries, must come in order.
+    /// generation has stored a later one. Generations, and each shard's entries, must come in
+    /// order.
     pub(crate) fn take_checkpoint_entry(&mut self, record: LogCheckpoint, writer: WalId) {
         let tp = record.tp;
         let rank = EntryRank::of(&record);
