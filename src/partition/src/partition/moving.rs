@@ -129,7 +129,11 @@ impl Partition {
         // Below `min.insync.replicas` the high watermark does not advance, so do not wait for it.
         let cannot_commit = self.is_below_min_isr() && self.has_uncommitted_appends();
 
+        // A damaged log is never released, so an attempt would only pause it and roll its segment.
+        let is_intact = self.log.damage().is_none();
+
         self.check_available().is_ok()
+            && is_intact
             && self.move_blockers.count.get() == 0
             && !has_proposal
             && !(self.is_diskless() || is_bucket_copy || is_waiting_to_lead || cannot_commit)
