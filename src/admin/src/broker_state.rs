@@ -6,6 +6,7 @@
 //! each shard's utilization, whether a shard is *stalled* (has run no task), and the *latency error
 //! budget*, which allows one acknowledgement in 1,000 to miss `--latency-target`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -57,6 +58,8 @@ pub struct BrokerViews {
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Returns the number of partitions of each shard that responds within a second.
+    pub partition_counts: Box<dyn Fn() -> BTreeMap<u16, usize> + Send + Sync>,
     /// Lists the *links*, which mirror topics from another cluster, and their topics. Each has
     /// `link`, `topic`, `lag_records`, `lag_seconds`, `stalled` and `warnings`. Must not block.
     pub links: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
@@ -373,6 +376,7 @@ mod tests {
         state.set_views(BrokerViews {
             connections: Box::new(Vec::new),
             partitions: Box::new(Vec::new),
+            partition_counts: Box::new(BTreeMap::new),
             links: Box::new(Vec::new),
             metrics: Box::new(Vec::new),
             cluster_gauges: Box::new(Value::default),

@@ -159,7 +159,8 @@ impl Evidence {
             findings.push(Finding::new(
                 "shard_overloaded",
                 format!("shard {} was fully busy for {duration:.1?}", shard.0),
-                "batch more in the clients (linger.ms), or add CPUs and shards",
+                "if other shards are idle, check the topic's shard.width and partition count, and \
+                 --log-shards; otherwise batch more in the clients (linger.ms), or add CPUs",
             ));
             findings.extend(sources_of_load(state, serving, shard));
         }

@@ -243,9 +243,16 @@ async fn partitions_json(State(state): State<Arc<BrokerState>>) -> Response {
 }
 
 async fn rates_json(state: Arc<BrokerState>, subject: RateSubject) -> Response {
+    blocking_json(move || rates::response(&state, subject)).await
+}
+
+/// Responds with the result of a blocking query.
+async fn blocking_json(
+    query: impl FnOnce() -> Option<serde_json::Value> + Send + 'static,
+) -> Response {
     // The outer `None` means that the query failed, and the inner one that the broker is still
     // starting.
-    match run_blocking(move || rates::response(&state, subject)).await {
+    match run_blocking(query).await {
         Some(Some(response)) => page::axum_json(&response),
         Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -253,10 +260,7 @@ async fn rates_json(state: Arc<BrokerState>, subject: RateSubject) -> Response {
 }
 
 async fn shards_json(State(state): State<Arc<BrokerState>>) -> Response {
-    match page::shards(&state) {
-        Some(response) => page::axum_json(&response),
-        None => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
-    }
+    blocking_json(move || page::shards(&state)).await
 }
 
 /// Renders the metrics on another thread, one request at a time, so that health checks never wait

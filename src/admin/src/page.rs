@@ -31,16 +31,23 @@ pub(crate) async fn index(State(state): State<Arc<BrokerState>>) -> String {
 }
 
 /// Builds the response for `/v1/shards`, or returns `None` during startup. Each shard has its
-/// utilization and its number of *stalls*, which are task polls that blocked the shard for more
-/// than 10 ms.
+/// utilization, its number of partitions, its waits for space in the WAL, and its number of
+/// *stalls*, which are task polls that blocked the shard for more than 10 ms.
+///
+/// Blocks for at most one second. A shard that does not respond in time has null `partitions`.
 pub(crate) fn shards(state: &BrokerState) -> Option<Value> {
     let serving = state.serving()?;
+    let partition_counts = state.views().map(|views| (views.partition_counts)());
+    let partition_counts = partition_counts.unwrap_or_default();
+    let counters = &serving.metrics.counters;
 
     let shards = serving.shards().map(|shard| {
         json!({
             "shard": shard.0,
             "busy_ratio": serving.utilization(shard),
-            "stalls": serving.metrics.counters.of_shard(shard, Counter::ReactorStalls),
+            "partitions": partition_counts.get(&shard.0),
+            "wal_waits": counters.of_shard(shard, Counter::BackpressureWalSpace),
+            "stalls": counters.of_shard(shard, Counter::ReactorStalls),
         })
     });
 

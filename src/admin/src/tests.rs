@@ -198,6 +198,7 @@ fn link_metrics_escape_topic_names_and_omit_unknown_values() {
         replicas_catching_up: Box::new(|| 0),
         connections: Box::new(Vec::new),
         partitions: Box::new(Vec::new),
+        partition_counts: Box::new(std::collections::BTreeMap::new),
         links: Box::new(move || vec![topic.clone()]),
     });
     let (_, text) = get(&admin, "/metrics");
@@ -226,6 +227,7 @@ fn health_checks_do_not_wait_for_a_scrape() {
         replicas_catching_up: Box::new(|| 0),
         connections: Box::new(Vec::new),
         partitions: Box::new(Vec::new),
+        partition_counts: Box::new(std::collections::BTreeMap::new),
         links: Box::new(Vec::new),
     });
     std::thread::scope(|scope| {

@@ -545,6 +545,11 @@ impl Broker {
         })
     }
 
+    /// Returns the number of partitions of this shard.
+    pub fn partition_count(&self) -> usize {
+        self.inner.partitions.borrow().count()
+    }
+
     /// Returns statistics for each partition of this shard.
     pub fn partition_stats(&self) -> Vec<PartitionStats> {
         let all = self.inner.partitions.borrow().all();

@@ -9,6 +9,10 @@ use tailwater_terminal::table::{Column, Row};
 /// The error for brokers without shards, such as Apache Kafka.
 pub(crate) const NOT_REPORTED: &str = "these brokers do not report moves between shards";
 
+/// The notice for an empty table.
+pub(crate) const NO_MOVES: &str =
+    "no partitions have moved between shards since the brokers started";
+
 pub(crate) const COLUMNS: [Column; 8] = [
     Column("time", "time at which the move ended"),
     Column("broker", "broker ID"),

@@ -228,6 +228,9 @@ impl Describe {
     fn moves(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         let topic = block_on(client.topic(&self.topic))?;
         let shards = block_on(client.topic_shards(&topic))?.context(shard_moves::NOT_REPORTED)?;
+        if shards.moves.is_empty() && !self.cluster_args.has_non_default_format() {
+            notice!("{}: {}", self.topic, shard_moves::NO_MOVES);
+        }
         Ok(shard_moves::rows(&shards.moves))
     }
 

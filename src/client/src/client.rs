@@ -669,13 +669,18 @@ impl<R: Runtime> Client<R> {
 
     /// Builds the error for a response that omits a requested item.
     pub(crate) fn missing_from_response(&self, what: &str) -> Error {
+        self.malformed_response(format!("missing {what}"))
+    }
+
+    /// Builds the error for a response with the defect `reason`.
+    pub(crate) fn malformed_response(&self, reason: String) -> Error {
         let target = self.bootstrap.as_ref().map(|connection| connection.addr());
         let target = target.or(self.config.bootstrap.first());
         Error::Malformed {
             addr: target
                 .expect("a connected client has a bootstrap address")
                 .clone(),
-            reason: format!("missing {what}"),
+            reason,
         }
     }
 

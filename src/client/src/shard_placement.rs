@@ -116,7 +116,7 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Asks `broker` for one key of a resource, and parses the value. Returns `None` if the broker
-    /// has no such value.
+    /// has no such value, and an error if the value is malformed.
     async fn json_config<T: DeserializeOwned>(
         &mut self,
         broker: i32,
@@ -140,6 +140,12 @@ impl<R: Runtime> Client<R> {
             let entries = found.configs.iter().filter(|entry| &*entry.name == key);
             json.extend(entries.filter_map(|entry| entry.value.as_deref()));
         }
-        Ok(serde_json::from_str(&json).ok())
+        if json.is_empty() {
+            return Ok(None);
+        }
+
+        serde_json::from_str(&json).map(Some).map_err(|error| {
+            self.malformed_response(format!("cannot parse {key} of broker {broker}: {error}"))
+        })
     }
 }

@@ -23,6 +23,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     let ShardQueries {
         connections,
         partitions,
+        partition_counts,
     } = running.shard_queries();
     let links = running.links();
     let collector = running.metrics_collector();
@@ -59,6 +60,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
             let to_json = |(shard, stats): &(u16, _)| partition(*shard, stats);
             partitions.take().iter().map(to_json).collect()
         }),
+        partition_counts: Box::new(move || partition_counts.take().into_iter().collect()),
     }
 }
 

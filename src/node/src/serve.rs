@@ -161,6 +161,7 @@ impl Node {
         // Prepare the process: panics, core dumps and signals.
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
+        boot::log_shards::warn_of_invalid_estimate(&self.config);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
         let is_starting = exit_on_signal_during_startup()?;
 

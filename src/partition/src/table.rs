@@ -68,6 +68,11 @@ impl PartitionTable {
         self.partitions.remove(&tp)
     }
 
+    /// Returns the number of partitions.
+    pub fn count(&self) -> usize {
+        self.partitions.len()
+    }
+
     /// Returns all partitions, sorted by ID for determinism.
     pub fn all(&self) -> Vec<Rc<Partition>> {
         let mut all: Vec<_> = self.partitions.values().cloned().collect();

@@ -215,15 +215,6 @@ impl Shard {
         let responder = shard_queries.connections.serve(shard, list_connections);
         tailwater_shards::spawn("admin query", responder).detach();
 
-        // Answer its queries for this shard's partitions.
-        let broker = self.broker.clone();
-        let list_partitions = async move || {
-            let partitions = broker.partition_stats().into_iter();
-            partitions.map(|stats| (shard, stats)).collect()
-        };
-        let responder = shard_queries.partitions.serve(shard, list_partitions);
-        tailwater_shards::spawn("admin query", responder).detach();
-
         if let Some(audit) = &self.security.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();

@@ -369,7 +369,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "wal-size",
         shape: "SIZE",
         default: Some("256MiB"),
-        doc: "WAL size per shard. A larger WAL gives fewer, larger segment writes, but longer recovery after a crash. Appends wait while the WAL is full.",
+        doc: "WAL size per log shard. A larger WAL gives fewer, larger segment writes, but longer recovery after a crash. Appends wait while the WAL is full.",
     },
     Key {
         name: "wal-batch-size",
@@ -381,7 +381,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "wal-max-in-flight",
         shape: "N",
         default: Some("2"),
-        doc: "Maximum concurrent WAL writes per shard, from 1 to 4. Higher values reduce queueing but make each write smaller.",
+        doc: "Maximum concurrent WAL writes per log shard, from 1 to 4. Higher values reduce queueing but make each write smaller.",
     },
     Key {
         name: "wal-bypass-size",
@@ -393,7 +393,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "staging-dir",
         shape: "data-dir|DIR|none",
         default: Some("data-dir"),
-        doc: "Location of the staging buffers (4 MiB per shard). They let the broker acknowledge acks=1 and write.caching topics from memory without waiting for the disk; that data survives kill -9, but not a power loss or reboot. `data-dir` uses the page cache. A tmpfs directory such as /dev/shm is never delayed by the disk, but a container's private tmpfs is lost with the container. If the location is unusable, the startup banner says so and acks=1 waits for the WAL write.",
+        doc: "Location of the staging buffers (4 MiB per log shard). They let the broker acknowledge acks=1 and write.caching topics from memory without waiting for the disk; that data survives kill -9, but not a power loss or reboot. `data-dir` uses the page cache. A tmpfs directory such as /dev/shm is never delayed by the disk, but a container's private tmpfs is lost with the container. If the location is unusable, the startup banner says so and acks=1 waits for the WAL write.",
     },
     Key {
         name: "link-secrets-dir",

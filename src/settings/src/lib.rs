@@ -573,6 +573,12 @@ impl KnownKeys {
         /// The Jaro-Winkler similarity, from 0 to 1, above which a key is suggested.
         const SIMILARITY_MIN: f64 = 0.8;
 
+        // The broker's default for a topic key often has the same name after `log.`.
+        let broker_key = format!("log.{name}");
+        if self.names.contains(&broker_key) {
+            return Some(broker_key);
+        }
+
         // On a tie, prefer the earlier name, so that Tailwater's keys come before Kafka's.
         let names = self.names.iter().rev();
         names

@@ -21,7 +21,11 @@ impl BrokerKeys for Names {
     }
 
     fn names(&self) -> Vec<&str> {
-        vec!["num.partitions", "auto.create.topics.enable"]
+        vec![
+            "num.partitions",
+            "auto.create.topics.enable",
+            "log.shard.width",
+        ]
     }
 }
 
@@ -59,6 +63,13 @@ fn flags_override_environment_which_overrides_file() {
         .map(|pair| (pair.name, pair.value))
         .collect();
     assert_eq!(pairs, [("num.partitions", "7")]);
+}
+
+#[test]
+fn topic_key_is_rejected_with_its_broker_key() {
+    let (_file, line) = with_file("shard.width = 2");
+    let error = load(&line, &[]).unwrap_err().to_string();
+    assert!(error.contains("did you mean `log.shard.width`?"), "{error}");
 }
 
 #[test]

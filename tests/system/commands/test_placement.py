@@ -1,5 +1,7 @@
 """The commands that show which shards own the partitions, and the moves between shards."""
 
+from collections import Counter
+
 import pytest
 
 from system.commands.marks import only_on_kafka
@@ -27,6 +29,8 @@ def test_shards_and_moves_are_shown(cli, target):
     create(cli, "still", "-p", 1)
     [first] = set(shards(cli, "placed"))
     assert cli.rows("topics", "describe", "placed", "--moves") == cli.rows("top", "--by", "move", "--once") == []
+    cli.text("topics", "describe", "placed", "--moves", says="no partitions have moved")
+    cli.text("top", "--by", "move", "--once", says="no partitions have moved")
 
     cli.run("topics", "alter", "placed", "-c", "shard.width=2")
     [widened] = moves(cli, "placed", 1)
@@ -35,11 +39,13 @@ def test_shards_and_moves_are_shown(cli, target):
     assert shards(cli, "placed") == [first, 1 - first] * 2
     owners = {row["partition"]: row["shard"] for row in cli.rows("partitions")}
     assert [owners[f"placed-{index}"] for index in range(4)] == shards(cli, "placed")
+    counts = Counter(owners.values())
+    assert [row["partitions"] for row in cli.rows("top", "--by", "shard", "--once")] == [counts[0], counts[1]]
     assert "SHARD" in cli.text("topics", "describe", "placed", says="latest move .*: shard.width was set to 2")
 
-    cli.run("topics", "alter", "placed", "--reset", "shard.width")
+    cli.run("topics", "alter", "placed", "-c", "shard.width=1")
     narrowed, older = moves(cli, "placed", 2)
-    assert older == widened and narrowed["reason"] == "shard.width is no longer set", narrowed
+    assert older == widened and narrowed["reason"] == "shard.width was set to 1", narrowed
     assert shards(cli, "placed") == [first] * 4
     assert cli.rows("top", "--by", "move", "--once") == [narrowed, widened]
     assert cli.rows("topics", "describe", "still", "--moves") == []

@@ -244,7 +244,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A shard of broker {{ $labels.instance }} is {{ $value | humanizePercentage }} busy.
-          description: Add CPUs or brokers. If only one shard is busy, spread the load over more partitions and connections.
+          description: If other shards are idle, check the topic's shard.width and partition count, and --log-shards. Otherwise batch more in the clients (linger.ms), or add CPUs.
       - alert: TailwaterFileDescriptorsLow
         expr: process_open_fds{job=~".*tailwater.*"} / process_max_fds{job=~".*tailwater.*"} > 0.8
         for: 10m

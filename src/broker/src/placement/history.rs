@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_metadata::config::SHARD_WIDTH_CONFIG;
 use tailwater_metadata::{MetadataImage, Topic};
 use tailwater_shards::{ShardId, wall_clock_ms};
 use uuid::Uuid;
@@ -121,8 +122,11 @@ impl MoveHistory {
         match self.changes.borrow().get(&topic.id) {
             Some(TopicChange::Placement) => topic.placement_cause.reason.to_string(),
             Some(TopicChange::ShardWidth) => match topic.config.shard_width {
-                Some(width) => format!("shard.width was set to {width}"),
-                None => "shard.width is no longer set".to_owned(),
+                Some(width) if topic.overrides.contains_key(SHARD_WIDTH_CONFIG) => {
+                    format!("shard.width was set to {width}")
+                }
+                Some(width) => format!("the topic inherits log.shard.width={width}"),
+                None => "the topic's width is no longer fixed".to_owned(),
             },
             None => "a broker started or left, and the shards no longer matched the placement"
                 .to_owned(),

@@ -277,12 +277,13 @@ async fn move_batch(
     }
 
     tracing::info!(
-        topic = %topic.name,
+        target: tailwater_coordinator::state_log::STATE_TARGET,
+        topic = &*topic.name,
         partitions = moved,
         from_shard = source.0,
         to_shard = target.0,
         pause_us = pause.as_micros(),
-        reason,
+        cause = reason,
         "moved partitions to another shard"
     );
     let history = &broker.mover.history;

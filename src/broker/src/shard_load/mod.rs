@@ -173,7 +173,8 @@ fn count_changes(reasons: &[PlacementReason]) {
             PlacementReason::Widened(_) => count(Counter::TopicsWidened),
             PlacementReason::Shifted(_) => count(Counter::TopicsShifted),
             PlacementReason::Narrowed { .. } => count(Counter::TopicsNarrowed),
-            PlacementReason::Created | PlacementReason::Requested => {}
+            PlacementReason::Created | PlacementReason::Requested | PlacementReason::WidthUnset => {
+            }
         }
     }
 }

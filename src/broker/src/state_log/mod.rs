@@ -162,12 +162,13 @@ fn log_placement(image: &MetadataImage, id: Uuid) {
     if let Some(topic) = image.topic_by_id(id)
         && topic.placement_cause.reason != PlacementReason::Created
     {
+        // The rate limit counts each `reason` separately, so a phrase with numbers is a `cause`.
         info!(
             target: STATE_TARGET,
             topic = &*topic.name,
-            first = topic.placement.first,
+            first_slot = topic.placement.first,
             width = topic.placement.width,
-            reason = %topic.placement_cause.reason,
+            cause = topic.placement_cause.reason.to_string(),
             "topic placement changed"
         );
     }

@@ -20,10 +20,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use tailwater_settings::client::Target;
+use tailwater_terminal::notice;
 
 use super::nodes::NodeArgs;
 use super::output::Output;
-use crate::unoptimized;
+use crate::{shard_moves, unoptimized};
 use views::{Source, View};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,16 +103,21 @@ impl Top {
             unoptimized::warn_of_nodes(&*source.nodes()?);
         }
         if self.once {
-            return self
-                .output
-                .print(view.columns(), source.rows(view)?.or_warn());
+            return self.print_table(&source, view);
         }
         loop {
             let began = Instant::now();
-            self.output
-                .print(view.columns(), source.rows(view)?.or_warn())?;
+            self.print_table(&source, view)?;
             std::thread::sleep(REFRESH_INTERVAL.saturating_sub(began.elapsed()));
         }
+    }
+
+    fn print_table(&self, source: &Source, view: View) -> anyhow::Result<()> {
+        let rows = source.rows(view)?.or_warn();
+        if view == View::Move && rows.is_empty() && !self.output.is_non_default() {
+            notice!("{}", shard_moves::NO_MOVES);
+        }
+        self.output.print(view.columns(), rows)
     }
 }
 

@@ -51,7 +51,20 @@ fn app(view: Option<View>) -> App {
     for second in 0..=NOW.as_secs() {
         app.handle_update(sample(second), Duration::from_secs(second));
     }
-    let shard = json!([1, 0, 42, 300, 400, 2500, 1_500_000, "wal_fsync", 0, null]);
+    let shard = json!([
+        1,
+        0,
+        8,
+        42,
+        300,
+        400,
+        2500,
+        1_500_000,
+        "wal_fsync",
+        0,
+        0,
+        null
+    ]);
     let rows = vec![shard.as_array().unwrap().clone()];
     app.handle_update(Update::Rows(View::Shard, Ok(complete(rows))), NOW);
     app

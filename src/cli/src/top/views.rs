@@ -68,21 +68,29 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 
 const BROKER: Column = Column("broker", "broker ID");
 
-const SHARDS: [Column; 10] = [
+const SHARDS: [Column; 12] = [
     BROKER,
     Column("shard", "shard number"),
+    Column(
+        "partitions",
+        "number of partition replicas that the shard owns",
+    ),
     Column(
         "busy_pct",
         "percentage of the last second that the shard was busy",
     ),
     Column(
         "requests_per_s",
-        "request rate over about the last ten seconds",
+        "request rate of the shard's connections, over about the last ten seconds",
     ),
     Column("p50_us", "median latency, in microseconds"),
     Column("p99_us", "99th percentile latency, in microseconds"),
     Column("p999_us", "99.9th percentile latency, in microseconds"),
     Column("p99_stage", "longest stage of the requests at p99"),
+    Column(
+        "wal_waits",
+        "number of appends since startup that waited for space in the shard's WAL",
+    ),
     Column(
         "stalls",
         "number of times since startup that a task blocked the shard for more than 10 ms",
@@ -369,7 +377,8 @@ impl Source {
         let metrics = node.api.get("/metrics")?.body;
         let busy = shard_values(&metrics, "tailwater_shard_utilization_ratio");
         let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
-        let budget = node.api.json("/v1/shards")?["error_budget_remaining"].as_f64();
+        let report = node.api.json("/v1/shards")?;
+        let budget = report["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
 
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
@@ -384,12 +393,14 @@ impl Source {
             Ok(vec![
                 json!(node.id()),
                 json!(shard),
+                report["shards"][shard]["partitions"].clone(),
                 json!((busy * 100.0).round() as u64),
                 json!(rate),
                 upper_bound_us(P50),
                 upper_bound_us(P99),
                 upper_bound_us(P999),
                 json!(tail.map(|(stage, _)| stage)),
+                report["shards"][shard]["wal_waits"].clone(),
                 json!(stalls as u64),
                 json!(budget),
             ])

@@ -361,7 +361,11 @@ fn into_batches(records: &[MetadataRecord], bytes_max: usize) -> Vec<Batch> {
         );
         match second {
             MetadataRecord::SetPartitionStates { .. } => adds_partitions,
-            MetadataRecord::SetOwner { .. } | MetadataRecord::SetPlacement { .. } => true,
+            MetadataRecord::SetOwner { .. } => true,
+            // Removing `log.shard.width` can place more topics than fit in one batch.
+            MetadataRecord::SetPlacement { .. } => {
+                !matches!(first, MetadataRecord::SetPlacement { .. })
+            }
             _ => false,
         }
     };

@@ -10,6 +10,7 @@
 
 use super::admission::OwnerChange;
 use super::cluster::check_per_broker_keys;
+use super::shard_placement::check_shard_width;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::config::{
     Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
@@ -108,8 +109,10 @@ impl Controller {
 
         if !validate_only {
             self.prepare_link_change(&record, records);
+            let fixed_before = self.fixed_width_topics(&record);
             self.write(record, records);
             self.write_owner(owner, records);
+            self.keep_unset_widths(&fixed_before, records);
         }
         Ok(())
     }
@@ -160,6 +163,7 @@ impl Controller {
         tiering::check_mode_change(&topic.overrides, &overrides)?;
         self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
         self.check_leader_rack(&topic.overrides, &overrides)?;
+        check_shard_width(&topic.name, &topic.overrides, &overrides)?;
 
         if overrides == topic.overrides {
             return Ok(None);

@@ -6,6 +6,7 @@
 //! states of its partitions.
 
 use super::cluster::diskless::with_one_replica;
+use super::shard_placement::check_shard_width;
 use super::{
     Controller, Decision, REQUEST_PARTITIONS_MAX, reject_duplicates, split_duplicates,
     too_many_partitions,
@@ -85,6 +86,7 @@ impl Controller {
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
+        check_shard_width(&topic.name, &Overrides::new(), &overrides)?;
 
         // A diskless topic has one replica of each partition, because its records are committed in
         // object storage.

@@ -1,14 +1,17 @@
-//! Chooses the [placement](crate::Placement) of new topics on shards, and handles PlaceTopic and
-//! ReportShardLoad.
+//! Chooses the [placement](crate::Placement) of new topics on shards, handles PlaceTopic and
+//! ReportShardLoad, and reacts to changes of `shard.width`.
 
 use std::sync::Arc;
 
 use uuid::Uuid;
 
 use super::Controller;
+use crate::config::{Overrides, SHARD_WIDTH_CONFIG, tiering};
+use crate::image::is_internal_topic;
 use crate::placement::balancer::BalancerContext;
 use crate::request::{PlaceTopicRequest, ReportShardLoadRequest};
-use crate::{MetadataError, MetadataRecord, Placement, PlacementCause, PlacementReason, ShardLoad};
+use crate::{MetadataError, MetadataRecord, Placement, PlacementCause, PlacementReason};
+use crate::{ShardLoad, Topic};
 
 impl Controller {
     /// Returns the record that puts a topic on the least used slot. Must be called before the topic
@@ -28,6 +31,50 @@ impl Controller {
                 width: Placement::initial_width(partitions),
             },
             cause: PlacementCause::default(),
+        }
+    }
+
+    /// Returns the topics whose fixed width `record` could unset. Must be called before the record
+    /// is written. A cluster's per-broker values are ignored, because brokers share a placement.
+    pub(super) fn fixed_width_topics(&self, record: &MetadataRecord) -> Vec<Arc<Topic>> {
+        let image = self.state.image();
+        let has_fixed_width = |topic: &&Arc<Topic>| topic.config.shard_width.is_some();
+        match record {
+            MetadataRecord::SetTopicOverrides { id, .. } => {
+                Vec::from_iter(image.topic_by_id(*id).filter(has_fixed_width).cloned())
+            }
+            MetadataRecord::SetBrokerValues { .. } => {
+                image.topics().filter(has_fixed_width).cloned().collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Keeps the topics whose width is no longer fixed on their current shards, so that only the
+    /// shard balancer narrows them. `fixed_before` comes from [`Self::fixed_width_topics`].
+    pub(super) fn keep_unset_widths(
+        &mut self,
+        fixed_before: &[Arc<Topic>],
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let slots = self.state.image().slots(self.log_shards);
+        for before in fixed_before {
+            let placement = before.used_window(slots);
+            let after = self.state.image().topic_by_id(before.id);
+            let is_unset = after.is_some_and(|topic| topic.is_placed_automatically());
+            if !is_unset || placement == before.placement {
+                continue;
+            }
+
+            let record = MetadataRecord::SetPlacement {
+                id: before.id,
+                placement,
+                cause: PlacementCause {
+                    reason: PlacementReason::WidthUnset,
+                    time_ms: 0,
+                },
+            };
+            self.write(record, records);
         }
     }
 
@@ -135,10 +182,35 @@ impl Controller {
     }
 }
 
+/// Rejects a new `shard.width` on a topic that always uses all log shards, where it would have no
+/// effect. `--shard-direct` is no reason to reject it, because a restart can remove that flag.
+pub(super) fn check_shard_width(
+    name: &str,
+    old: &Overrides,
+    new: &Overrides,
+) -> Result<(), MetadataError> {
+    let width = new.get(SHARD_WIDTH_CONFIG);
+    if width.is_none() || width == old.get(SHARD_WIDTH_CONFIG) {
+        return Ok(());
+    }
+
+    let kind = if is_internal_topic(name) {
+        "internal"
+    } else if tiering::is_diskless(new) {
+        "diskless"
+    } else {
+        return Ok(());
+    };
+    Err(MetadataError::InvalidConfig(format!(
+        "{SHARD_WIDTH_CONFIG} cannot be set on the {kind} topic {name}, which always uses all log \
+         shards."
+    )))
+}
+
 /// Returns whether an existing topic's placement can change for `reason`.
 fn is_valid_change(reason: PlacementReason) -> bool {
     match reason {
-        PlacementReason::Created => false,
+        PlacementReason::Created | PlacementReason::WidthUnset => false,
         PlacementReason::Requested | PlacementReason::Narrowed { .. } => true,
         PlacementReason::Widened(saturation) | PlacementReason::Shifted(saturation) => {
             saturation.topic_percent <= saturation.load_percent && saturation.load_percent <= 100
@@ -151,10 +223,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::config::BrokerSettings;
+    use crate::config::{Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind};
     use crate::request::{CreateTopicsRequest, DeleteTopicsRequest};
     use crate::{CreateTopic, MetadataImage, MetadataState, Nodes, OFFSETS_TOPIC};
-    use crate::{Requester, Saturation, Topic, TopicKey};
+    use crate::{Requester, Saturation, TopicKey};
 
     fn controller(log_shards: u16) -> Controller {
         Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1))
@@ -194,6 +266,30 @@ mod tests {
             requester: Requester::Administrator,
         };
         controller.handle(request.into());
+    }
+
+    /// Replaces all values of a resource, and returns the records.
+    fn replace_configs(
+        controller: &mut Controller,
+        kind: ResourceKind,
+        name: &str,
+        configs: &[(&str, &str)],
+    ) -> Result<Vec<MetadataRecord>, MetadataError> {
+        let configs = configs
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
+        let change = ConfigChange {
+            resource: ConfigResource {
+                kind,
+                name: name.to_owned(),
+            },
+            alteration: Alteration::Replace(configs.collect()),
+        };
+        let mut decision = controller.alter_configs(&[change], false, &Requester::Administrator);
+        controller.state.image().check_invariants();
+
+        let (_, result) = decision.response.remove(0);
+        result.map(|()| decision.records)
     }
 
     fn shards_of(topic: &Topic, slots: u16, log_shards: u16) -> Vec<u16> {
@@ -282,6 +378,56 @@ mod tests {
         assert_eq!(
             create(&mut direct, "t", 4, &[("shard.width", "2")]).width(4),
             4
+        );
+    }
+
+    #[test]
+    fn topic_keeps_its_shards_for_the_balancer_when_its_width_is_unset() {
+        for (kind, name, key) in [
+            (ResourceKind::Topic, "t", "shard.width"),
+            (ResourceKind::Broker, "", "log.shard.width"),
+        ] {
+            let mut controller = controller(4);
+            create(&mut controller, "t", 4, &[]);
+            create(&mut controller, "single", 1, &[]);
+            create(&mut controller, "fixed", 4, &[("shard.width", "2")]);
+            replace_configs(&mut controller, kind, name, &[(key, "3")]).unwrap();
+
+            // Only `t` needs a new placement, which follows the configuration's record.
+            let records = replace_configs(&mut controller, kind, name, &[]).unwrap();
+            let [_, placed] = &records[..] else {
+                panic!("unexpected records {records:?}");
+            };
+            assert_eq!(
+                MetadataRecord::decode(&placed.encode()).as_ref(),
+                Ok(placed)
+            );
+
+            let topic = controller.state.image().topic("t").unwrap();
+            assert_eq!(shards_of(topic, 4, 4), [0, 1, 2, 0], "{key}");
+            assert!(topic.is_wide(), "{key}");
+        }
+    }
+
+    #[test]
+    fn width_of_internal_and_diskless_topics_is_rejected() {
+        let mut controller = controller(4);
+        create(&mut controller, OFFSETS_TOPIC, 4, &[]);
+        let width = ("shard.width", "2");
+        let result = replace_configs(
+            &mut controller,
+            ResourceKind::Topic,
+            OFFSETS_TOPIC,
+            &[width],
+        );
+        assert!(matches!(result, Err(MetadataError::InvalidConfig(_))));
+
+        let diskless = [width, ("storage.mode", "diskless")];
+        let diskless = diskless.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let error = check_shard_width("t", &Overrides::new(), &diskless.into()).unwrap_err();
+        assert!(
+            error.to_string().contains("the diskless topic t"),
+            "{error}"
         );
     }
 

@@ -82,7 +82,7 @@ pub struct Saturation {
     pub broker: i32,
     /// The shard's index on that broker.
     pub shard: u16,
-    /// The shard's load, from 0 to 100.
+    /// The shard's load, from 0 to 100. It includes the waits for space in the WAL.
     pub load_percent: u8,
     /// The part of `load_percent` that the topic caused, on the same scale.
     pub topic_percent: u8,
@@ -105,6 +105,8 @@ pub enum PlacementReason {
         /// The time for which the traffic had been low, in seconds.
         quiet_s: u32,
     },
+    /// The topic's width is no longer fixed, and the shard balancer starts from that width.
+    WidthUnset,
 }
 
 impl fmt::Display for PlacementReason {
@@ -112,6 +114,7 @@ impl fmt::Display for PlacementReason {
         let (action, saturation) = match self {
             Self::Created => return f.write_str("placed at creation"),
             Self::Requested => return f.write_str("placed on request"),
+            Self::WidthUnset => return f.write_str("kept the width that is no longer fixed"),
             Self::Narrowed { quiet_s } => {
                 return write!(f, "narrowed after {quiet_s} s of low load");
             }
@@ -120,7 +123,8 @@ impl fmt::Display for PlacementReason {
         };
         write!(
             f,
-            "{action} because shard {} of broker {} had a load of {}% ({}% from this topic)",
+            "{action} because shard {} of broker {} had a load of {}% (busy or waiting for WAL \
+             space; {}% from this topic)",
             saturation.shard, saturation.broker, saturation.load_percent, saturation.topic_percent
         )
     }
@@ -131,7 +135,8 @@ impl fmt::Display for PlacementReason {
 pub struct PlacementCause {
     /// The reason.
     pub reason: PlacementReason,
-    /// The Unix time in ms, or 0 for [`PlacementReason::Created`].
+    /// The Unix time in ms, or 0 for [`PlacementReason::Created`] and
+    /// [`PlacementReason::WidthUnset`].
     pub time_ms: i64,
 }
 
@@ -142,6 +147,7 @@ mod tag {
     pub(super) const WIDENED: u8 = 2;
     pub(super) const SHIFTED: u8 = 3;
     pub(super) const NARROWED: u8 = 4;
+    pub(super) const WIDTH_UNSET: u8 = 5;
 }
 
 /// Encodes a placement and its cause, for a record or a snapshot.
@@ -165,6 +171,7 @@ pub(crate) fn encode(placement: Placement, cause: PlacementCause, out: &mut Writ
             out.u8(tag::NARROWED);
             out.u32(quiet_s);
         }
+        PlacementReason::WidthUnset => out.u8(tag::WIDTH_UNSET),
     }
 }
 
@@ -188,6 +195,7 @@ pub(crate) fn decode(from: &mut Reader<'_>) -> Result<(Placement, PlacementCause
         tag::NARROWED => PlacementReason::Narrowed {
             quiet_s: from.u32()?,
         },
+        tag::WIDTH_UNSET => PlacementReason::WidthUnset,
         other => {
             let message = format!("unknown placement reason {other}");
             return Err(MetadataError::StoredMetadata(message));

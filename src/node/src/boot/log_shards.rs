@@ -46,6 +46,18 @@ pub(super) fn log_shards(
     Ok(LogShards::EstimatedIops(estimated_iops(&config.data_dir)))
 }
 
+/// Logs a warning if the estimate of an earlier run exists, but could not be read. The
+/// configuration is built before logging starts, so [`log_shards`] cannot do that.
+pub(crate) fn warn_of_invalid_estimate(config: &ServerConfig) {
+    let path = config.data_dir.join(ESTIMATED_IOPS_FILE_NAME);
+    if config.log_shards == LogShards::EstimatedIops(None) && path.exists() {
+        tracing::warn!(
+            path = %path.display(),
+            "ignoring an unreadable estimate of the IOPS limit; the file can be deleted"
+        );
+    }
+}
+
 fn is_wal_on_data_volume(config: &ServerConfig) -> bool {
     let Some(wal_dir) = &config.wal_dir else {
         return true;

@@ -18,7 +18,7 @@ pub(crate) mod in_memory;
 mod listener_keys;
 mod listener_security;
 mod listeners;
-mod log_shards;
+pub(crate) mod log_shards;
 mod otlp;
 mod remote;
 mod unsecured_validator;

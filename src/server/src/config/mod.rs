@@ -154,7 +154,7 @@ pub struct ServerConfig {
     pub wal_bytes: u64,
     /// The maximum size of one WAL batch in bytes, unless a single record batch is larger.
     pub wal_batch_bytes_max: usize,
-    /// The maximum number of concurrent WAL writes per shard.
+    /// The maximum number of concurrent WAL writes per log shard.
     pub wal_in_flight_max: usize,
     /// The size in bytes from which an append is written directly to its segment instead of to the
     /// WAL.

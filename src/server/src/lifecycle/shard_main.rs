@@ -227,7 +227,25 @@ impl ShardMain {
         }
     }
 
-    /// Serves this shard's part of every scrape of `/metrics`, until the future is dropped.
+    /// Answers the admin API's queries for this shard's partitions, until the future is dropped. A
+    /// shard can own partitions without ever having had a connection.
+    async fn serve_partition_queries(&self, me: ShardId) {
+        let list = async || {
+            let partitions = self.broker().map(|broker| broker.partition_stats());
+            let partitions = partitions.into_iter().flatten();
+            partitions.map(|stats| (me.0, stats)).collect()
+        };
+        let count =
+            async || Vec::from_iter(self.broker().map(|broker| (me.0, broker.partition_count())));
+
+        let queries = self.context.shard_queries.clone();
+        let lists = queries.partitions.serve(me.0, list);
+        let counts = queries.partition_counts.serve(me.0, count);
+        join(lists, counts).await;
+    }
+
+    /// Serves this shard's part of every scrape of `/metrics` and of every query for partitions,
+    /// until the future is dropped.
     async fn serve_metrics(self: Rc<Self>, me: ShardId) {
         let config = &self.context.config;
         let queries = self.context.metrics_queries.clone();
@@ -246,8 +264,10 @@ impl ShardMain {
             vec![Arc::new(report.await)]
         };
         let reports = queries.shards.serve(me.0, report);
+        let reports = join(reports, self.serve_partition_queries(me));
         if me != ShardId(0) {
-            return reports.await;
+            reports.await;
+            return;
         }
 
         // Shard 0 also collects the consumer lag, for the whole broker.

@@ -50,6 +50,8 @@ pub struct ShardQueries {
     pub connections: ShardQuery<ConnectionInfo>,
     /// Lists partitions, each with the shard that owns it.
     pub partitions: ShardQuery<(u16, PartitionStats)>,
+    /// Lists shards, each with its number of partitions.
+    pub partition_counts: ShardQuery<(u16, usize)>,
 }
 
 impl ShardQueries {
@@ -57,6 +59,7 @@ impl ShardQueries {
         Self {
             connections: ShardQuery::new(usize::from(shards)),
             partitions: ShardQuery::new(usize::from(shards)),
+            partition_counts: ShardQuery::new(usize::from(shards)),
         }
     }
 }
@@ -122,8 +125,8 @@ impl<T: Clone> ShardQuery<T> {
         let inner = &*self.inner;
         let number = inner.queried.fetch_add(1, Ordering::SeqCst) + 1;
 
-        // Wake the responders. A shard that has never had a connection has no responder task yet,
-        // and is not waited for.
+        // Wake the responders. A shard that has never had a connection has no responder for
+        // connections yet, and is not waited for.
         let mut is_woken = Vec::with_capacity(inner.responders.len());
         for responder in &inner.responders {
             let waker = responder

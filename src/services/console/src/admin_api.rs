@@ -123,6 +123,7 @@ pub(crate) struct Shards {
 pub(crate) struct Shard {
     pub(crate) shard: i64,
     pub(crate) busy_ratio: Option<f64>,
+    pub(crate) partitions: Option<i64>,
     pub(crate) stalls: i64,
 }
 

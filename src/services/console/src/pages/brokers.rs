@@ -177,13 +177,20 @@ async fn shards(cx: &Context) -> Result<Markup> {
             vec![
                 Cell::link(&api.address(), &latency),
                 Cell::id(shard.shard, None),
+                Cell::integer(shard.partitions),
                 Cell::meter(shard.busy_ratio),
                 Cell::integer(shard.stalls),
             ]
         }));
     }
 
-    let columns = &["Admin address", "Shard", "Busy", "Stalls since startup"];
+    let columns = &[
+        "Admin address",
+        "Shard",
+        "Partitions",
+        "Busy",
+        "Stalls since startup",
+    ];
     Ok(html! {
         (Table { id: "shards", columns, order: "Admin address", if_empty: "No admin API responds." }.render(&cx.location, rows))
         @for error in responses.iter().filter_map(|response| response.as_ref().err()) { p.banner.warning { (error) } }
