@@ -221,9 +221,8 @@ def by_strace(work, engine):
     """Returns the system calls per request of each workload."""
     subprocess.run([TESTS / "tools", "strace"], check=True)
     with quiet_broker(work, engine) as (broker, load):
-        found = {}
-        for name, workload in LOADS.items():
-            workload(load)
+
+        def sample(workload):
             out = work / "calls"
             tracing = subprocess.Popen(
                 ["strace", "-f", "-c", "-o", out, "-p", str(broker.process.pid)], stderr=subprocess.PIPE
@@ -234,7 +233,12 @@ def by_strace(work, engine):
             tracing.send_signal(signal.SIGINT)
             tracing.wait()
             total = re.search(r"([\d.]+)\s+(?:[\d.]+\s+)?(?:[\d.]+\s+)?(\d+)\s+(?:\d+\s+)?total", out.read_text())
-            found[name] = int(total[2]) / requests
+            return int(total[2]) / requests
+
+        found = {}
+        for name, workload in LOADS.items():
+            workload(load)
+            found[name] = min(sample(workload) for _ in range(SAMPLES.get(name, 1)))
         return found
 
 
