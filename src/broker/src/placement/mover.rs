@@ -139,6 +139,9 @@ impl BrokerShard {
     }
 
     /// Returns the moves that would put the partitions of `topic` where the metadata places them.
+    ///
+    /// Leaders and followers get separate batches. A moving leader waits for its followers, and a
+    /// moving follower does not fetch, so two nodes with mixed batches would wait for each other.
     fn plan_moves(&self, topic: &Topic, slots: u16) -> Vec<MoveBatch> {
         // Group the misplaced partitions by source and target.
         let mut by_route: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -146,13 +149,15 @@ impl BrokerShard {
         for (partition, &source) in (0..).zip(table.owners_of(topic.id)) {
             let target = topic.placed_shard(partition, slots, self.log_shards);
             if source != target {
-                let tps = by_route.entry((source, target)).or_default();
+                let leader = topic.state(partition).map(|state| state.leader);
+                let is_leader = leader == Some(self.broker_id());
+                let tps = by_route.entry((source, target, is_leader)).or_default();
                 tps.push(TopicPartition::new(topic.id, partition));
             }
         }
 
         let mut batches = Vec::new();
-        for ((source, target), tps) in by_route {
+        for ((source, target, _), tps) in by_route {
             for tps in tps.chunks(BATCH_PARTITIONS_MAX) {
                 batches.push(MoveBatch {
                     source,

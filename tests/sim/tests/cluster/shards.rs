@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use tailwater_broker::produce::{PartitionBatch, ProduceParams};
+use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::{MetadataImage, Placement, PlacementReason, TopicTarget};
 use tailwater_partition::MoveBlocker;
 use tailwater_record::BatchBuilder;
@@ -13,6 +14,7 @@ use tailwater_sim::cluster::{SimCluster, WAIT_MAX, build_batch};
 use tailwater_storage::TopicPartition;
 
 use crate::scenario::*;
+use crate::steady_producer::{ProducerOptions, SteadyProducer};
 
 /// The shard that runs the control plane.
 const FIRST_SHARD: ShardId = ShardId(0);
@@ -176,6 +178,51 @@ fn followers_of_an_idle_partition_stay_in_sync_after_their_leader_moves() {
     });
     cluster.produce(TOPIC, 0, "second");
     cluster.check_log(&["first", "second"]);
+}
+
+/// All nodes move a topic at the same time. The leaders of two nodes once waited for each other's
+/// moving followers, until both moves timed out.
+#[test]
+fn simultaneous_moves_on_all_nodes_delay_produces_only_briefly() {
+    for seed in seed()..seed() + 3 {
+        check_latency_during_moves(seed);
+    }
+}
+
+fn check_latency_during_moves(seed: u64) {
+    let mut spec = spec();
+    spec.shards = vec![1, 3, 2, 3];
+    let mut cluster = SimCluster::started(seed, spec);
+    let replicas: [&[i32]; 3] = [&[A, B, C], &[B, C, A], &[C, A, B]];
+    cluster.create_topic(TOPIC, &replicas.repeat(2), &[]);
+    cluster.wait_until_in_sync();
+
+    let producers = [0, 1, 2, 3, 4, 5].map(|partition| {
+        let options = ProducerOptions {
+            partition,
+            interval: ms(3),
+            timeout: ms(2000),
+        };
+        SteadyProducer::start(&mut cluster, options)
+    });
+    for width in ["1", "2", "1", "3"].repeat(10) {
+        cluster.retry("change the width", async move |client| {
+            let topic = (ResourceKind::Topic, TOPIC);
+            client
+                .alter_configs(A, topic, &[("shard.width", width)])
+                .await
+        });
+        cluster.run_for(ms(10));
+        cluster.wait_until("the moves", WAIT_MAX, SimCluster::are_partitions_placed);
+    }
+
+    assert!(cluster.shard_moves(A) >= 100);
+    for producer in &producers {
+        producer.stop(&mut cluster);
+        let latency = producer.take_latency_max();
+        assert!(latency < ms(100), "a produce took {latency:?}");
+        producer.check_records(&mut cluster);
+    }
 }
 
 /// The new shard would not know that the controller may have added the proposed member (KIP-497).
