@@ -18,6 +18,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count_many};
 
 use crate::isr::Isr;
+use crate::role::isr_timeouts;
 use crate::{Partition, PartitionError};
 
 /// The replication state of a replica in a cluster, for the admin API.
@@ -193,7 +194,7 @@ impl Partition {
         if let Some(mut replica) = self.replica() {
             replica.schedule_check(self, None);
             let now = replica.context.clock();
-            let timeouts = replica.context.timeouts();
+            let timeouts = isr_timeouts(&replica.context, replica.followers_move_until);
             if let Some(isr) = &mut replica.isr {
                 isr.remove_laggards(now, timeouts);
             }

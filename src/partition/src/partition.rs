@@ -263,6 +263,13 @@ impl Partition {
         );
         self.log.configure(config);
         self.write_caching.set(is_write_cached(&topic));
+
+        let place = |topic: &Topic| (topic.placement, topic.config.shard_width);
+        if place(&topic) != place(&self.topic())
+            && let Some(mut replica) = self.replica()
+        {
+            replica.expect_follower_moves();
+        }
         self.topic.replace(topic);
         self.require_reads_from_owner();
     }

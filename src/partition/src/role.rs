@@ -9,11 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState, Topic};
-use tailwater_shards::poll_began;
+use tailwater_shards::{Instant, poll_began};
 
 use crate::commit_waiters::CommitWaiters;
-use crate::isr::{Isr, IsrInputs};
+use crate::isr::{Isr, IsrInputs, IsrTimeouts};
 use crate::{FollowerAck, Partition, ReplicaContext};
+
+/// The time after a change of a topic's placement in which its followers are expected to move.
+const FOLLOWER_MOVES_PERIOD: Duration = Duration::from_secs(30);
+/// What is added to the stall limit in that time. A follower does not fetch while it moves.
+const FOLLOWER_MOVE_TIME: Duration = Duration::from_secs(1);
 
 /// The role of a replica in its partition.
 #[derive(Clone)]
@@ -88,6 +93,8 @@ pub(crate) struct Replica {
     /// ISR with another. It is cleared by a restart, and by a break in the partition's history such
     /// as an unclean election.
     pub(crate) has_been_in_sync: bool,
+    /// The time until which followers may be moving the partition between their shards.
+    pub(crate) followers_move_until: Option<Instant>,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
     pub(crate) waiters: CommitWaiters,
@@ -107,6 +114,7 @@ impl Replica {
             last_ack: None,
             bucket_checked_epoch: 0,
             has_been_in_sync: false,
+            followers_move_until: None,
             check_at: None,
             waiters: CommitWaiters::default(),
         }
@@ -127,7 +135,7 @@ impl Replica {
 
         let context = &*self.context;
         let now = context.clock();
-        let timeouts = context.timeouts();
+        let timeouts = isr_timeouts(context, self.followers_move_until);
         let high_watermark = isr.update(IsrInputs {
             now,
             timeouts,
@@ -156,6 +164,11 @@ impl Replica {
         high_watermark
     }
 
+    /// Gives the followers time to move the partition between their shards.
+    pub(crate) fn expect_follower_moves(&mut self) {
+        self.followers_move_until = Some(poll_began() + FOLLOWER_MOVES_PERIOD);
+    }
+
     /// Returns whether the controller has elected this replica, but the replica has not begun to
     /// lead.
     pub(crate) fn is_waiting_to_lead(&self) -> bool {
@@ -179,4 +192,16 @@ impl Replica {
         self.waiters.wake_upto(i64::MAX);
         self.context.low_watermark_changed.notify_all();
     }
+}
+
+/// Returns the limits on the lag of a partition's followers, which are higher while they may move.
+pub(crate) fn isr_timeouts(
+    context: &ReplicaContext,
+    followers_move_until: Option<Instant>,
+) -> IsrTimeouts {
+    let mut timeouts = context.timeouts();
+    if followers_move_until.is_some_and(|until| poll_began() < until) {
+        timeouts.stall_max = timeouts.stall_max.map(|max| max + FOLLOWER_MOVE_TIME);
+    }
+    timeouts
 }

@@ -78,6 +78,7 @@ struct MovedReplica {
     leader_high_watermark: i64,
     bucket_checked_epoch: i32,
     has_been_in_sync: bool,
+    followers_move_until: Option<Instant>,
 }
 
 impl MovedPartition {
@@ -162,6 +163,7 @@ impl Partition {
                 leader_high_watermark: replica.leader_high_watermark,
                 bucket_checked_epoch: replica.bucket_checked_epoch,
                 has_been_in_sync: replica.has_been_in_sync,
+                followers_move_until: replica.followers_move_until,
             }
         });
         self.close(Lifecycle::Removed);
@@ -233,6 +235,7 @@ impl Partition {
         replica.leader_high_watermark = moved.leader_high_watermark;
         replica.bucket_checked_epoch = moved.bucket_checked_epoch;
         replica.has_been_in_sync = moved.has_been_in_sync;
+        replica.followers_move_until = moved.followers_move_until;
     }
 
     /// Completes a promotion or an election that had to wait while the log rejected changes. Call
