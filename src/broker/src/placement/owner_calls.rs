@@ -2,16 +2,25 @@
 //!
 //! A call first goes to the shard that the table names, and does not block moves, because it may
 //! take long. If it fails while partitions are moving, it waits for the move and is retried once.
-//! The retry blocks further moves, so clients see no error. Calls must be safe to repeat
-//! after `NOT_LEADER_OR_FOLLOWER`, as they are for a client that retries.
+//! The retry blocks further moves for a moment, so clients see no error unless a slow call meets
+//! two moves. Calls must be safe to repeat after `NOT_LEADER_OR_FOLLOWER`, as they are for a client
+//! that retries.
+
+use std::pin::pin;
+use std::time::Duration;
 
 use tailwater_metadata::error_code::{NOT_LEADER_OR_FOLLOWER, UNKNOWN_TOPIC_OR_PARTITION};
-use tailwater_shards::ShardId;
+use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
+use super::router::RouteGuard;
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::scatter_gather;
+
+/// The longest time for which a retried call blocks moves. A move of any topic waits for it,
+/// with its partitions paused.
+const BLOCKING_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// An error that has a Kafka error code.
 pub(crate) trait ErrorCode: Clone {
@@ -36,6 +45,16 @@ fn may_be_due_to_move<T>(result: &Result<T, impl ErrorCode>) -> bool {
     })
 }
 
+/// Runs `call`, and keeps `route` until it ends or [`BLOCKING_TIME_MAX`] has passed.
+async fn block_moves_briefly<T>(route: RouteGuard, call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    if let Ok(result) = timeout(BLOCKING_TIME_MAX, &mut call).await {
+        return result;
+    }
+    drop(route);
+    call.await
+}
+
 impl BrokerShard {
     /// Runs `call` with the shard that owns `tp`, and once more if a move may have made it fail.
     pub(crate) async fn call_owner<T, E: ErrorCode>(
@@ -49,8 +68,8 @@ impl BrokerShard {
             return result;
         }
 
-        let _route = self.router.route(|| std::iter::once(tp)).await;
-        call(self.owner(tp)).await
+        let route = self.router.route(|| std::iter::once(tp)).await;
+        Box::pin(block_moves_briefly(route, call(self.owner(tp)))).await
     }
 
     /// Like [`scatter_gather`], for items that each concern one partition. `call` gets a shard and
@@ -79,9 +98,9 @@ impl BrokerShard {
         sent.retain(|(index, _)| may_be_due_to_move(&results[*index]));
         let (indexes, failed): (Vec<usize>, Vec<_>) = sent.into_iter().unzip();
 
-        let _route = self.router.route(|| failed.iter().map(|(tp, _)| *tp)).await;
+        let route = self.router.route(|| failed.iter().map(|(tp, _)| *tp)).await;
         let routed = failed.into_iter().map(|item| Ok(with_owner(item)));
-        let repeated = Box::pin(scatter_gather(routed, &call)).await;
+        let repeated = Box::pin(block_moves_briefly(route, scatter_gather(routed, &call))).await;
 
         for (index, result) in indexes.into_iter().zip(repeated) {
             results[index] = result;
@@ -101,5 +120,32 @@ impl BrokerShard {
         drop(collected);
         let _route = self.router.route_all().await;
         collect().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::sync::Arc;
+
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::{now, spawn};
+
+    use super::super::ShardTable;
+    use super::super::router::ShardRouter;
+    use super::*;
+
+    #[test]
+    fn call_that_never_ends_delays_a_move_only_briefly() {
+        Simulation::new(1).run(async {
+            let router = ShardRouter::new(ShardTable::default());
+            let route = router.route_all().await;
+            let _call = spawn("call", block_moves_briefly(route, pending::<()>()));
+
+            let began = now();
+            let pause = timeout(2 * BLOCKING_TIME_MAX, router.pause(Arc::default()));
+            assert!(pause.await.is_ok());
+            assert!(began.elapsed() >= BLOCKING_TIME_MAX);
+        });
     }
 }
