@@ -42,7 +42,7 @@ pub struct CompletedMove {
     pub reason: String,
 }
 
-/// A histogram of the pauses of all completed moves since startup.
+/// A histogram of the pauses of all moves since startup, including the abandoned ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MovePauses {
     /// Bucket `i` has the pauses of up to 2^i ms that fit no earlier bucket. The last bucket has
@@ -133,6 +133,13 @@ impl MoveHistory {
         }
     }
 
+    /// Records for how long produces have waited for a move, even if it was abandoned.
+    pub(super) fn record_pause(&self, pause: Duration) {
+        let mut pauses = self.pauses.get();
+        pauses.add(pause);
+        self.pauses.set(pauses);
+    }
+
     /// Records a move of `partitions` that has just ended.
     pub(super) fn record(
         &self,
@@ -143,10 +150,6 @@ impl MoveHistory {
         pause: Duration,
         reason: String,
     ) {
-        let mut pauses = self.pauses.get();
-        pauses.add(pause);
-        self.pauses.set(pauses);
-
         let mut moves = self.moves.borrow_mut();
         if moves.len() == MOVES_MAX {
             moves.pop_front();

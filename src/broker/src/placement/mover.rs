@@ -5,7 +5,7 @@
 //! is and keeps working, and the mover tries again later.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use futures_util::future::select;
 use tailwater_backoff::Backoff;
 use tailwater_metadata::{MetadataImage, Topic};
 use tailwater_shards::sync::{Notify, Permit, Semaphore};
-use tailwater_shards::{Counter, ShardId, YieldBudget, count_many, now, spawn, timeout};
+use tailwater_shards::{Counter, Instant, ShardId, YieldBudget, count_many, now, spawn, timeout};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -138,6 +138,15 @@ impl BrokerShard {
         }
     }
 
+    /// Returns the moves that the open partitions of the topic `id` need.
+    fn plan_moves_by_id(&self, id: Uuid) -> VecDeque<MoveBatch> {
+        let image = self.image();
+        let Some(topic) = image.topic_by_id(id).filter(|topic| !topic.is_pinned()) else {
+            return VecDeque::new();
+        };
+        self.plan_moves(topic, image.slots(self.log_shards)).into()
+    }
+
     /// Returns the moves that would put the partitions of `topic` where the metadata places them.
     ///
     /// Leaders and followers get separate batches. A moving leader waits for its followers, and a
@@ -170,63 +179,110 @@ impl BrokerShard {
     }
 }
 
-/// Moves misplaced partitions until the broker stops.
+/// Moves misplaced partitions until the broker stops. The topics take turns, with one batch each,
+/// so that a large topic does not hold up the others.
 async fn run(broker: Rc<BrokerShard>) {
     let mover = &broker.mover;
-    let mut backoff = RETRY_BACKOFF;
+    let mut planned = BTreeMap::<Uuid, VecDeque<MoveBatch>>::new();
+    let mut retries = Retries::new();
     let mut work = YieldBudget::default();
 
     while !broker.is_stopping() {
-        let mut unfinished = BTreeSet::new();
-        for id in mover.unchecked.take() {
-            let Ok(has_moved_all) = Box::pin(move_topic(&broker, id)).await else {
-                return;
-            };
-            if !has_moved_all {
-                unfinished.insert(id);
-            }
+        // Plan the moves of the topics that have changed, or whose retry is due.
+        let mut unchecked = mover.unchecked.take();
+        unchecked.extend(retries.take_due(|id| !planned.contains_key(id)));
+        for id in unchecked {
+            planned.insert(id, broker.plan_moves_by_id(id));
             work.spend(1).await;
         }
 
+        for (&id, batches) in &mut planned {
+            let Some(batch) = batches.pop_front() else {
+                continue;
+            };
+            match Box::pin(move_planned(&broker, id, batch)).await {
+                Ok(true) => {}
+                Ok(false) => retries.add(id),
+                Err(ShardStopped) => return,
+            }
+            work.spend(1).await;
+        }
+        planned.retain(|_, batches| !batches.is_empty());
+
         // Wait for new placements. If a move was abandoned, wait only until its retry is due.
-        if mover.unchecked.borrow().is_empty() && !broker.is_stopping() {
+        if planned.is_empty() && mover.unchecked.borrow().is_empty() && !broker.is_stopping() {
             let has_work = pin!(mover.has_work.notified());
             let stopping = pin!(broker.stopping.notified());
             let woken = select(has_work, stopping);
-            if unfinished.is_empty() {
-                backoff.reset();
-                woken.await;
-            } else {
-                let _ = timeout(backoff.next_delay(), woken).await;
+            match retries.time_until_due() {
+                Some(wait) => _ = timeout(wait, woken).await,
+                None => {
+                    retries = Retries::new();
+                    woken.await;
+                }
             }
         }
-        mover.unchecked.borrow_mut().append(&mut unfinished);
     }
 }
 
-/// Tries once to move each misplaced partition of a topic. Returns whether all have moved.
-async fn move_topic(broker: &Rc<BrokerShard>, id: Uuid) -> Result<bool, ShardStopped> {
+/// The topics with abandoned moves. They are retried together, after a delay that grows.
+struct Retries {
+    topics: BTreeSet<Uuid>,
+    due_at: Instant,
+    backoff: Backoff,
+}
+
+impl Retries {
+    fn new() -> Self {
+        Self {
+            topics: BTreeSet::new(),
+            due_at: now(),
+            backoff: RETRY_BACKOFF,
+        }
+    }
+
+    fn add(&mut self, id: Uuid) {
+        if self.due_at <= now() {
+            self.due_at = now() + self.backoff.next_delay();
+        }
+        self.topics.insert(id);
+    }
+
+    /// Removes and returns the topics that satisfy `is_idle`, if the delay has passed.
+    fn take_due(&mut self, is_idle: impl Fn(&Uuid) -> bool) -> Vec<Uuid> {
+        if now() < self.due_at {
+            return Vec::new();
+        }
+        self.topics.extract_if(.., is_idle).collect()
+    }
+
+    /// Returns `None` if there is nothing to retry.
+    fn time_until_due(&self) -> Option<Duration> {
+        let wait = self.due_at - now().min(self.due_at);
+        (!self.topics.is_empty()).then_some(wait)
+    }
+}
+
+/// Moves a batch of the topic `id`, unless it is outdated. Returns false if it must be retried.
+async fn move_planned(
+    broker: &Rc<BrokerShard>,
+    id: Uuid,
+    batch: MoveBatch,
+) -> Result<bool, ShardStopped> {
+    let _lock = broker.mover.lock_moves().await;
+
+    // A topic that has been placed again gets a new plan.
     let image = broker.image();
-    let Some(topic) = image.topic_by_id(id).filter(|topic| !topic.is_pinned()) else {
+    let is_outdated = broker.mover.unchecked.borrow().contains(&id);
+    let Some(topic) = image.topic_by_id(id).filter(|_| !is_outdated) else {
         return Ok(true);
     };
 
-    let mut has_moved_all = true;
-    for batch in broker.plan_moves(topic, image.slots(broker.log_shards)) {
-        let _lock = broker.mover.lock_moves().await;
-
-        // Stop if the topic has been placed again, because the remaining batches are outdated.
-        if broker.mover.unchecked.borrow().contains(&id) {
-            return Ok(false);
-        }
-
-        let wanted = batch.tps.len();
-        let moved = move_batch(broker, topic, batch).await?;
-        count_many(Counter::PartitionMoves, moved as u64);
-        count_many(Counter::PartitionMovesPostponed, (wanted - moved) as u64);
-        has_moved_all &= moved == wanted;
-    }
-    Ok(has_moved_all)
+    let wanted = batch.tps.len();
+    let moved = move_batch(broker, topic, batch).await?;
+    count_many(Counter::PartitionMoves, moved as u64);
+    count_many(Counter::PartitionMovesPostponed, (wanted - moved) as u64);
+    Ok(moved == wanted)
 }
 
 /// Moves a batch of partitions, and returns how many of them have moved.
@@ -255,11 +311,11 @@ async fn move_batch(
     let partitions = match switched {
         Ok(partitions) if !partitions.is_empty() => partitions,
         Ok(_) => {
-            resume(broker).await;
+            resume(broker, paused_at).await;
             return Ok(0);
         }
         Err(stopped) => {
-            resume(broker).await;
+            resume(broker, paused_at).await;
             return Err(stopped);
         }
     };
@@ -269,8 +325,7 @@ async fn move_batch(
     let store = async |broker: &Rc<BrokerShard>| broker.store_adopted_partitions().await.is_ok();
     let mut storing = pin!(broker.submit_to(target, CallKind::Control, store).await);
     let stored_in_time = timeout(CHECKPOINT_WAIT_MAX, &mut storing).await;
-    resume(broker).await;
-    let pause = paused_at.elapsed();
+    let pause = resume(broker, paused_at).await;
 
     // The checkpoint fails only when the target shuts down.
     let is_stored = match stored_in_time {
@@ -372,8 +427,12 @@ async fn pause_and_switch(
     Ok(partitions)
 }
 
-/// Lets the waiting produces continue on all shards.
-async fn resume(broker: &BrokerShard) {
+/// Lets the waiting produces continue on all shards. Records the pause, and returns its length.
+async fn resume(broker: &BrokerShard, paused_at: Instant) -> Duration {
     let resume = async |broker: &Rc<BrokerShard>| broker.router.resume();
     broker.broadcast(resume).await;
+
+    let pause = paused_at.elapsed();
+    broker.mover.history.record_pause(pause);
+    pause
 }

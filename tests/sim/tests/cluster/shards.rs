@@ -9,6 +9,7 @@ use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::{MetadataImage, Placement, PlacementReason, TopicTarget};
 use tailwater_partition::MoveBlocker;
 use tailwater_record::BatchBuilder;
+use tailwater_shards::sim::VolumeLimits;
 use tailwater_shards::{ShardId, shard, spawn};
 use tailwater_sim::cluster::{SimCluster, WAIT_MAX, build_batch};
 use tailwater_storage::TopicPartition;
@@ -193,6 +194,10 @@ fn check_latency_during_moves(seed: u64) {
     let mut spec = spec();
     spec.shards = vec![1, 3, 2, 3];
     let mut cluster = SimCluster::started(seed, spec);
+
+    // A fetch that is delayed on a follower's old connection also costs up to 500 ms, until the
+    // follower repeats its position.
+    cluster.sim.network().disable_delay_tail();
     let replicas: [&[i32]; 3] = [&[A, B, C], &[B, C, A], &[C, A, B]];
     cluster.create_topic(TOPIC, &replicas.repeat(2), &[]);
     cluster.wait_until_in_sync();
@@ -223,6 +228,55 @@ fn check_latency_during_moves(seed: u64) {
         assert!(latency < ms(100), "a produce took {latency:?}");
         producer.check_records(&mut cluster);
     }
+}
+
+#[test]
+fn follower_stays_in_the_isr_although_its_move_exceeds_the_stall_limit() {
+    let mut spec = spec()
+        .with("log.shard.width", "0")
+        .with("replica.stall.time.max.ms", "100");
+    spec.shards = vec![1, 1, 2, 1];
+    let mut cluster = start_with(spec, &[]);
+    cluster
+        .machine(B)
+        .faults()
+        .volume_limits(Some(VolumeLimits {
+            latency: ms(40),
+            ..VolumeLimits::GP3
+        }));
+    let options = ProducerOptions {
+        interval: ms(1),
+        timeout: ms(2000),
+        ..ProducerOptions::default()
+    };
+    let producer = SteadyProducer::start(&mut cluster, options);
+    cluster.run_for(ms(3000));
+    let epoch = cluster.view(A).state.partition_epoch;
+    assert!(producer.take_latency_max() < ms(100));
+
+    cluster.move_to_other_shard(B, TOPIC);
+    cluster.run_for(ms(1000));
+    let latency = producer.take_latency_max();
+    assert!(latency > ms(120), "the follower stalled for {latency:?}");
+    assert_eq!(cluster.view(A).state.partition_epoch, epoch);
+    producer.finish(&mut cluster);
+}
+
+#[test]
+fn small_topic_does_not_wait_for_the_moves_of_a_large_one() {
+    const BATCH: u64 = 64;
+    let mut spec = spec().with("log.shard.width", "0");
+    spec.shards = vec![1, 2, 1, 1];
+    let mut cluster = start_with(spec, &[]);
+    cluster.create_topic("large", &[&[A][..]; 16 * BATCH as usize], &[]);
+
+    cluster.move_to_other_shard(A, "large");
+    cluster.request_shard_move(A, TOPIC);
+    cluster.wait_until("the small topic has moved", WAIT_MAX, |cluster| {
+        cluster.shard_moves(A) % BATCH == 1
+    });
+    assert!(cluster.shard_moves(A) < 16 * BATCH);
+    cluster.wait_until("all moves", WAIT_MAX, SimCluster::are_partitions_placed);
 }
 
 /// The new shard would not know that the controller may have added the proposed member (KIP-497).
