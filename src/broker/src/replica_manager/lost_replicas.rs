@@ -93,9 +93,8 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
                     lost.is_reported = true;
                 }
             }
-            // Replace the replicas now if possible, because the resulting metadata may have arrived
-            // before the response.
-            tps.retain(|tp| broker.is_replaceable(*tp));
+            // Metadata that arrived before the response may already allow a replacement, or may
+            // have elected a replica again.
             broker.reconcile_all(tps);
         }
 
