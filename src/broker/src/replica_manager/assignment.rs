@@ -513,6 +513,7 @@ fn update_replica(
         let origin = |topic: &Topic| topic.origin.as_ref().map(Arc::as_ptr);
         current.config != topic.config
             || current.overrides != topic.overrides
+            || current.placement != topic.placement
             || origin(&current) != origin(topic)
     };
     if is_reconfigured {

@@ -236,7 +236,8 @@ fn follower_stays_in_the_isr_although_its_move_exceeds_the_stall_limit() {
         .with("log.shard.width", "0")
         .with("replica.stall.time.max.ms", "100");
     spec.shards = vec![1, 1, 2, 1];
-    let mut cluster = start_with(spec, &[]);
+    let mut cluster = SimCluster::started(seed(), spec);
+    cluster.create_topic(TOPIC, &[&[A, B, C]], &[]);
     cluster
         .machine(B)
         .faults()
@@ -257,8 +258,8 @@ fn follower_stays_in_the_isr_although_its_move_exceeds_the_stall_limit() {
     cluster.move_to_other_shard(B, TOPIC);
     cluster.run_for(ms(1000));
     let latency = producer.take_latency_max();
-    assert!(latency > ms(120), "the follower stalled for {latency:?}");
     assert_eq!(cluster.view(A).state.partition_epoch, epoch);
+    assert!(latency > ms(120), "the follower stalled for {latency:?}");
     producer.finish(&mut cluster);
 }
 
