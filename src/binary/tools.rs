@@ -7,12 +7,12 @@
 //! implementation.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
 use tailwater_node::{Quickstart, Recover, Restore};
-use tailwater_service_host::command as services;
+use tailwater_service_host::{command as services, is_memory_short};
 use tailwater_settings::CommandLine;
 
 use super::serve::serve;
@@ -27,6 +27,8 @@ use crate::catalog;
 const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
 /// How often the services process returns the free pages of its heap to the kernel.
 const SERVICES_TRIM_INTERVAL: Duration = Duration::from_secs(10);
+/// The same while its memory is short. Free pages count as used, and can be the only cause.
+const SERVICES_SHORT_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The function with which client commands load a transform. Only `analytics` provides one.
 #[cfg(feature = "analytics")]
@@ -184,9 +186,13 @@ fn run_serve(matches: &ArgMatches) -> anyhow::Result<()> {
 fn keep_returning_freed_memory() {
     tailwater_shards::set_malloc_thresholds(SERVICES_MMAP_THRESHOLD_BYTES);
     std::thread::spawn(|| {
+        let mut trimmed_at = Instant::now();
         loop {
-            std::thread::sleep(SERVICES_TRIM_INTERVAL);
-            tailwater_shards::trim_malloc_arenas();
+            std::thread::sleep(SERVICES_SHORT_TRIM_INTERVAL);
+            if trimmed_at.elapsed() >= SERVICES_TRIM_INTERVAL || is_memory_short() {
+                tailwater_shards::trim_malloc_arenas();
+                trimmed_at = Instant::now();
+            }
         }
     });
 }

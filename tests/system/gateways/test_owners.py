@@ -19,6 +19,7 @@ from system.harness.cluster import StableCluster, Standalone
 from system.harness.deployment import unique
 from system.harness.ports import free_port
 from system.harness.services import ServicesProcess, create_service_users
+from system.harness.waiting import wait_until
 from system.harness.web import authority, request
 
 NAMES = ["mqtt", "amqp", "redis", "grpc", "graphql", "http", "console", "analytics"]
@@ -133,7 +134,9 @@ def test_unfinished_handshakes_displace_only_each_other(services, device, cleanu
             cleanup.enter_context(stranger).sendall(start)
 
     services.check_all_serve(device)
-    assert services.used_bytes() < MEMORY_BYTES * 3 // 4, "memory is short"
+
+    # The evicted connections' pages go back within a second. After 10 s, the others would have timed out.
+    wait_until("memory is not short", lambda: services.used_bytes() < MEMORY_BYTES * 3 // 4, seconds=5)
 
 
 def fill_buffers(deployment, services, cleanup):

@@ -67,3 +67,4 @@ pub use service::{
 pub use service_client::service_credentials;
 pub use settings::services_ca;
 pub use supervisor::Supervisor;
+pub use tailwater_service::is_memory_short;
