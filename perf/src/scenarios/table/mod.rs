@@ -256,14 +256,8 @@ fn lifecycle(t: &mut Table<'_>) {
     t.load("rolls/rolling", rolling.longer(t.sized(4, 10)))
         .target(metric(P99).over("rolls/without").at_most(1.2));
 
-    t.defaults().fresh();
-    for shards in [1, 16] {
-        t.load(format!("shards/{shards}"), STEADY.partitions(64))
-            .shards(shards)
-            .flags("--wal-size=64MiB");
-    }
-
-    // One shard can carry this load, so more shards must not make it more expensive.
+    // One shard can carry this load, so more shards must not make it more expensive. The brokers
+    // are not fresh, because preparing 32 WALs after startup would count as CPU time of the load.
     let keyed = Traffic::open(4, 500).parked().partitions(32).keyed(32);
     t.load("shards/keyed-1", keyed).placement(Shared);
     t.load("shards/keyed-32", keyed)
@@ -271,6 +265,12 @@ fn lifecycle(t: &mut Table<'_>) {
         .shards(32)
         .target(metric(RECORD_CPU).over("shards/keyed-1").at_most(1.5));
 
+    t.defaults().fresh();
+    for shards in [1, 16] {
+        t.load(format!("shards/{shards}"), STEADY.partitions(64))
+            .shards(shards)
+            .flags("--wal-size=64MiB");
+    }
     t.row("start", startup::empty)
         .target(metric(ELAPSED).at_most(20.0))
         .target(metric(RESIDENT).at_most(20.0));
