@@ -113,6 +113,9 @@ def test_as_many_busy_topics_as_shards_leave_none_idle(deploy, engine):
         with contextlib.closing(Connection(broker.node.address, APIS)) as connection:
             for topic in topics * rounds:
                 produce(connection, topic, [0])
+
+        # The broker repeats a scrape's result for up to a second.
+        time.sleep(1)
         after = Scrape(broker.node.admin).values("wal_writes_total")
 
     # A shard without a topic may write an empty batch, but not one for each round.
