@@ -50,8 +50,12 @@ def test_shards_and_moves_are_shown(cli, target):
     assert cli.rows("top", "--by", "move", "--once") == [narrowed, widened]
     assert cli.rows("topics", "describe", "still", "--moves") == []
 
-    scrape = Scrape(target.node.admin)
-    assert scrape.values("partition_move_pause_seconds_count") == [2]
+    # The broker repeats a scrape's result for up to a second, and `top --by shard` has just scraped.
+    def with_both_pauses():
+        scrape = Scrape(target.node.admin)
+        return scrape.values("partition_move_pause_seconds_count") == [2] and scrape
+
+    scrape = wait_until("the metrics have both pauses", with_both_pauses)
     total_s = (widened["pause_us"] + narrowed["pause_us"]) / 1e6
     assert total_s > 0 and scrape.values("partition_move_pause_seconds_sum") == [pytest.approx(total_s, abs=1e-5)]
 
