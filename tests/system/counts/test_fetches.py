@@ -42,8 +42,8 @@ def disk_bytes_read(broker):
     return total - broker.counter("scrubbed_bytes")
 
 
-# The usual limit of 8 MiB of locked memory is enough for 32 shards on io_uring.
-@pytest.mark.parametrize(("engine", "shards"), [("glommio", 32), ("uring", 32), ("epoll", 64)])
+# The usual limit of 8 MiB of locked memory is enough for only 32 shards on Glommio.
+@pytest.mark.parametrize(("engine", "shards"), [("glommio", 32), ("uring", 64), ("epoll", 64)])
 def test_empty_fetch_of_1000_partitions_takes_under_4_messages(work, engine, shards):
     partitions = 1000
     # The fetches so far and the partitions that they list, from each report of the client's statistics.
