@@ -100,6 +100,10 @@ struct RunArgs {
     /// measurements. Default: target/perf for `run`, otherwise target/perf-GROUP.
     #[arg(long, alias = "dir", value_name = "DIR")]
     out: Option<PathBuf>,
+    /// Keep the brokers' data on a new file system of this type, on a loop device whose image is in
+    /// the output directory. Needs root.
+    #[arg(long, value_name = "TYPE", value_parser = ["xfs", "ext4"], conflicts_with = "against")]
+    file_system: Option<String>,
     /// CPUs for the broker's shards; a single shard uses the first. Default: all but the client's.
     #[arg(long, alias = "broker-cpu", value_delimiter = ',')]
     broker_cpus: Vec<usize>,
@@ -292,6 +296,7 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         against: args.against,
         kind: args.kind,
         broker_flags: args.broker_flags,
+        file_system: args.file_system,
         broker_cpus,
         client_cpus,
         rounds: args.rounds.map(usize::from),

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread::ScopedJoinHandle;
 
 use anyhow::Context;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::SECOND_NS;
@@ -18,6 +18,24 @@ pub(crate) fn pin(cpu: usize) -> anyhow::Result<()> {
     set.set(cpu);
     sched_setaffinity(None, &set)
         .with_context(|| format!("cannot pin to CPU {cpu}: not available to this process"))
+}
+
+/// Pins all threads of another process to `cpus`. Its later threads inherit them.
+pub(crate) fn pin_process(pid: u32, cpus: &[usize]) -> anyhow::Result<()> {
+    let mut set = CpuSet::new();
+    for cpu in cpus {
+        set.set(*cpu);
+    }
+
+    for task in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+        let thread = Pid::from_raw(task.file_name().to_string_lossy().parse()?);
+        match sched_setaffinity(thread, &set) {
+            // A thread can exit at any time.
+            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+            Err(error) => anyhow::bail!("cannot pin process {pid} to CPUs {cpus:?}: {error}"),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the CPUs in this process's affinity mask, in ascending order.
@@ -82,6 +100,8 @@ pub(crate) struct Machine {
     pub(crate) memory: String,
     pub(crate) kernel: String,
     pub(crate) device: String,
+    /// The file system's type, such as `xfs` or `ext4 without a journal`.
+    pub(crate) file_system: String,
     pub(crate) write_cache: String,
     /// The cores that handle disk interrupts.
     pub(crate) disk_interrupt_cores: Vec<usize>,
@@ -100,6 +120,7 @@ impl Machine {
             processor: field("/proc/cpuinfo", "model name"),
             memory: field("/proc/meminfo", "MemTotal"),
             kernel: command_output("uname", &["-r"]),
+            file_system: file_system(&device),
             write_cache: write_cache(&device),
             device,
             disk_interrupt_cores: disk_interrupt_cores(),
@@ -111,12 +132,13 @@ impl Machine {
     /// Formats the description as one line.
     pub(crate) fn line(&self) -> String {
         format!(
-            "{} cores ({}), {}, kernel {}, disk {} (write cache: {}; interrupts on cores {:?}), \
-             load {}, commit {}",
+            "{} cores ({}), {}, kernel {}, {}, disk {} (write cache: {}; interrupts on cores \
+             {:?}), load {}, commit {}",
             self.cores,
             self.processor,
             self.memory,
             self.kernel,
+            self.file_system,
             self.device,
             self.write_cache,
             self.disk_interrupt_cores,
@@ -140,6 +162,24 @@ pub(crate) fn block_device(dir: &Path) -> Option<String> {
     let source = command_output("findmnt", &["-no", "SOURCE", "-T", &dir.to_string_lossy()]);
     let name = source.rsplit('/').next()?.to_owned();
     Path::new("/sys/block").join(&name).exists().then_some(name)
+}
+
+/// Describes the file system that a line of `findmnt` output names. Without a journal, ext4 needs
+/// fewer flushes for an fsync than the file systems of most servers.
+fn file_system(device: &str) -> String {
+    let mut words = device.split_whitespace();
+    let source = words.next().unwrap_or_default();
+    let name = source.rsplit('/').next().unwrap_or_default();
+    let mut description = words.next().unwrap_or("unknown file system").to_owned();
+
+    let journal = fs::read_to_string(format!("/sys/fs/ext4/{name}/journal_task"));
+    if journal.is_ok_and(|task| task.trim() == "<none>") {
+        description += " without a journal";
+    }
+    if name.starts_with("loop") {
+        description += " on a loop device";
+    }
+    description
 }
 
 /// Returns the write cache mode of the device that a line of `findmnt` output names.
@@ -276,6 +316,13 @@ mod tests {
         let line = "7 (a) b (c) S 1 7 7 0 -1 4194304 1 2 3 4 250 50 9 9 20 0 4 0 100";
         assert_eq!(cpu_ticks(line), Some(300));
         assert_eq!(cpu_ticks("7 (cut off"), None);
+    }
+
+    #[test]
+    fn names_file_system_and_loop_device() {
+        assert_eq!(file_system("/dev/nvme9n9 xfs rw"), "xfs");
+        assert_eq!(file_system("/dev/loop999 xfs rw"), "xfs on a loop device");
+        assert_eq!(file_system("unknown"), "unknown file system");
     }
 
     #[test]

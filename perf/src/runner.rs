@@ -7,7 +7,7 @@
 //! - A *scenario* is one benchmark, which is measured on one or more systems.
 //! - A *round* measures every scenario once on each of its systems.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -45,7 +45,7 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
     };
 
     let mut runner = Runner {
-        store: ResultStore::open(out, configuration, Machine::describe(out)?)?,
+        store: ResultStore::open(out, configuration, Machine::describe(&testbed.data_dir)?)?,
         testbed,
         idle: BTreeMap::new(),
         startup_errors: BTreeMap::new(),
@@ -80,7 +80,15 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
 /// Returns whether two scenarios can share their rounds. A cluster cannot be suspended, so cluster
 /// scenarios share rounds only if they use the same deployments.
 fn can_interleave(a: &Scenario, b: &Scenario) -> bool {
-    a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && a.systems == b.systems)
+    let deployed = |scenario: &Scenario| -> BTreeSet<_> {
+        scenario
+            .systems
+            .iter()
+            .copied()
+            .map(System::deployed)
+            .collect()
+    };
+    a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && deployed(a) == deployed(b))
 }
 
 /// One round of a scenario on one system.
@@ -172,13 +180,9 @@ impl Runner {
             setup.flags.retain(|flag| flag.starts_with("--set="));
         }
 
-        // `Repeat` is a second measurement of Tailwater's own deployment, which shows the noise.
-        let key = match system {
-            System::Repeat => (System::Tailwater, setup),
-            _ => (system, setup),
-        };
-
+        let key = (system.deployed(), setup);
         let mut deployment = self.deploy(&key)?;
+        deployment.act_as(system)?;
         self.testbed.sync()?;
         let outcome = match &scenario.workload {
             Workload::Traffic(traffic) => traffic.measure(&mut deployment),
@@ -239,13 +243,34 @@ mod tests {
 
     #[test]
     fn rounds_rotate_order_of_systems() {
-        let table = table_of(Group::Workloads);
+        let table = table_of(Group::Tls);
         let order = interleaved(&table[..1]).into_iter();
         let order: Vec<_> = order.map(|turn| (turn.round, turn.system)).collect();
         assert_eq!(
             order[..4],
             [(0, Tailwater), (0, Kafka), (1, Kafka), (1, Tailwater)]
         );
+    }
+
+    #[test]
+    fn workloads_start_kafka_once_for_each_number_of_nodes() {
+        let mut table = table_of(Group::Workloads);
+        table.retain(|row| !row.id.starts_with("over-time"));
+        let stages: Vec<_> = table.chunk_by(can_interleave).collect();
+        assert_eq!(stages.len(), 2);
+
+        for stage in stages {
+            let mut servers = BTreeSet::new();
+            for Turn {
+                scenario, system, ..
+            } in interleaved(stage)
+            {
+                if system.is_kafka() {
+                    servers.insert((system.deployed(), &scenario.setup));
+                }
+            }
+            assert_eq!(servers.len(), 1);
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub(crate) const P999: &str = "latency p99.9, us";
 /// The histogram of the time from a producer to a consumer.
 pub(crate) const END_TO_END: &str = "end-to-end";
 pub(crate) const END_TO_END_P50: &str = "end-to-end p50, us";
+pub(crate) const END_TO_END_P90: &str = "end-to-end p90, us";
 pub(crate) const END_TO_END_P99: &str = "end-to-end p99, us";
 pub(crate) const RECORD_RATE: &str = "records/s";
 pub(crate) const REQUEST_RATE: &str = "requests/s";
@@ -28,17 +29,19 @@ pub(crate) const ELAPSED: &str = "time, ms";
 pub(crate) const RESIDENT: &str = "resident memory, MB";
 pub(crate) const READ_FROM_DISK: &str = "bytes read from disk per byte";
 pub(crate) const BACKGROUND_SHARE: &str = "background load, share of its intended rate";
+pub(crate) const DELIVERED_SHARE: &str = "delivered records, share of the intended rate";
 pub(crate) const HOST_PAUSED: &str = "host paused, ms";
 pub(crate) const HOST_PAUSE_PERIOD: &str = "host pause period, ms";
 pub(crate) const CLIENT_CPUS: &str = "CPUs used by the load generator";
 pub(crate) const CONNECTIONS: &str = "open connections";
 /// The metrics that describe the conditions of a measurement, for which neither direction is
 /// better.
-pub(crate) const CONDITIONS: [&str; 6] = [
+pub(crate) const CONDITIONS: [&str; 7] = [
     CLIENT_CPUS,
     CONNECTIONS,
     READ_FROM_DISK,
     BACKGROUND_SHARE,
+    DELIVERED_SHARE,
     HOST_PAUSED,
     HOST_PAUSE_PERIOD,
 ];

@@ -33,6 +33,8 @@ pub(crate) struct Settings {
     pub(crate) against: Option<SocketAddr>,
     pub(crate) kind: BrokerKind,
     pub(crate) broker_flags: Vec<String>,
+    /// The type of a file system to create on a loop device, for the servers' data.
+    pub(crate) file_system: Option<String>,
     pub(crate) broker_cpus: Vec<usize>,
     pub(crate) client_cpus: Vec<usize>,
     /// `None` leaves the number to each scenario.

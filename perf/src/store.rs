@@ -153,6 +153,11 @@ impl ResultStore {
         self.outcomes.keys().any(|(scenario, _, _)| scenario == id)
     }
 
+    /// Returns whether a scenario has any outcome on this system.
+    pub(crate) fn has_system(&self, id: &str, system: System) -> bool {
+        self.outcomes(id, system).next().is_some()
+    }
+
     fn outcomes(
         &self,
         id: &str,

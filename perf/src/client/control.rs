@@ -144,6 +144,15 @@ impl ControlClient {
         Ok(block_on(self.client.alter_configs(topic, &changes, false))?)
     }
 
+    /// Sets a default of all brokers, or with `None` removes it.
+    pub(crate) fn set_default(&mut self, key: &str, value: Option<&str>) -> anyhow::Result<()> {
+        let change = match value {
+            Some(value) => ConfigChange::Set(key.to_owned(), value.to_owned()),
+            None => ConfigChange::Reset(key.to_owned()),
+        };
+        Ok(block_on(self.client.alter_broker_configs(None, &[change]))?)
+    }
+
     /// Deletes a topic.
     pub(crate) fn delete(&mut self, topic: &str) -> anyhow::Result<()> {
         Ok(block_on(self.client.delete_topic(topic))?)

@@ -1,5 +1,5 @@
-//! A separate file system for one broker under test. A benchmark can freeze the file system to
-//! emulate a hanging disk, or put it on an emulated cloud volume.
+//! A separate file system for one broker under test, or for a whole run. A benchmark can freeze the
+//! file system to emulate a hanging disk, or put it on an emulated cloud volume.
 //!
 //! The script `perf/peers/loop-disk` does the work. It reads `freeze` and `unfreeze` from its
 //! standard input, and prints a line after mounting and after each command.
@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, bail};
 
-/// An ext4 file system on a loop device. A helper process owns the mount, so that it is thawed and
+/// A file system on a loop device. A helper process owns the mount, so that it is thawed and
 /// unmounted however this process ends: a process that waits for a frozen file system cannot even
 /// be killed.
 pub(super) struct LoopDisk {
@@ -21,11 +21,12 @@ pub(super) struct LoopDisk {
 }
 
 impl LoopDisk {
-    /// Mounts an empty file system on `dir`.
-    pub(super) fn mount(dir: &Path) -> anyhow::Result<Self> {
+    /// Mounts an empty file system on `dir`. Its `kind` is `ext4` or `xfs`.
+    pub(super) fn mount(dir: &Path, kind: &str) -> anyhow::Result<Self> {
         // The helper gets its own process group, so that Ctrl-C does not reach it.
         let mut helper = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/loop-disk"))
             .arg(dir)
+            .arg(kind)
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -45,7 +46,7 @@ impl LoopDisk {
     /// Mounts an empty file system on `dir`, backed by an emulated cloud volume.
     pub(super) fn mount_cloud_volume(dir: &Path) -> anyhow::Result<Self> {
         let volume = super::cloud_volume::mount(&dir.with_extension("img"))?;
-        let mut disk = Self::mount(dir)?;
+        let mut disk = Self::mount(dir, "ext4")?;
         disk.volume = Some(volume);
         Ok(disk)
     }

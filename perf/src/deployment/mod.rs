@@ -79,7 +79,7 @@ pub(crate) struct Deployment {
     /// The topics that [`Deployment::clean_up`] deletes.
     topics: Vec<String>,
     /// The keys of [`Deployment::prepare_once`].
-    prepared: Vec<&'static str>,
+    prepared: Vec<String>,
     // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed
     // last.
     disks: Vec<LoopDisk>,
@@ -135,7 +135,8 @@ impl Deployment {
                     .push(LoopDisk::mount_cloud_volume(&node_dir(id))?);
             }
         } else if setup.has_freezable_disk {
-            self.disks.push(LoopDisk::mount(&node_dir(setup.nodes))?);
+            self.disks
+                .push(LoopDisk::mount(&node_dir(setup.nodes), "ext4")?);
         }
 
         let keystore = setup.has_tls.then(|| self.dir.path().join("broker.pem"));
@@ -193,6 +194,19 @@ impl Deployment {
                 ensure!(live >= self.addrs.len(), "{addr} knows {live} brokers");
                 Ok(())
             })?;
+        }
+        Ok(())
+    }
+
+    /// Makes these servers act as `system`, which must have the same [`System::deployed`]. Kafka
+    /// switches fsync on and off while it runs, so that one warmed-up JVM serves both of its
+    /// systems. The default also applies to the topics of its coordinators.
+    pub(crate) fn act_as(&mut self, system: System) -> Result<()> {
+        if system.is_kafka() && system != self.system {
+            let messages = (system == System::KafkaFsync).then_some("1");
+            self.control()?
+                .set_default("log.flush.interval.messages", messages)?;
+            self.system = system;
         }
         Ok(())
     }
@@ -283,12 +297,12 @@ impl Deployment {
     /// Runs `prepare` unless it has run under this key, for data that several measurements read.
     pub(crate) fn prepare_once(
         &mut self,
-        key: &'static str,
+        key: &str,
         prepare: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        if !self.prepared.contains(&key) {
+        if !self.prepared.iter().any(|done| done == key) {
             prepare(self)?;
-            self.prepared.push(key);
+            self.prepared.push(key.to_owned());
         }
         Ok(())
     }
@@ -351,11 +365,17 @@ impl Deployment {
     ) -> Result<String> {
         let name = format!("perf-{}", now_ns());
         self.topics.push(name.clone());
+
+        // Kafka rejects this key, and caches writes by default.
+        let mut configs = configs.to_vec();
+        if self.system == System::Kafka {
+            configs.retain(|(key, _)| *key != "write.caching");
+        }
         if self.addrs.len() == 1 {
-            return Ok(self.create_named(&name, replicas.len(), configs)?.name);
+            return Ok(self.create_named(&name, replicas.len(), &configs)?.name);
         }
 
-        let configs = [&[("min.insync.replicas", "2")], configs].concat();
+        configs.push(("min.insync.replicas", "2"));
         retry(|| self.client().create_topic(&name, replicas, &configs))?;
         for addr in &self.addrs {
             retry(|| restore_leaders(*addr, &name))?;
@@ -402,6 +422,11 @@ impl Deployment {
     pub(crate) fn total(&self, statistic: impl Fn(u32) -> u64) -> f64 {
         let values = self.pids().map(|pid| statistic(pid) as f64);
         values.reduce(|sum, value| sum + value).unwrap_or(f64::NAN)
+    }
+
+    /// Returns the CPU time that all nodes have used since their startup.
+    pub(crate) fn cpu_seconds(&self) -> f64 {
+        self.total(machine::cpu_ns) / 1e9
     }
 
     /// Returns a field of /proc/PID/status, such as `VmRSS`, summed over all nodes, in MB.

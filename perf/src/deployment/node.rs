@@ -89,7 +89,9 @@ impl NodePlan<'_> {
         fs::create_dir_all(&self.data_dir)?;
         let command = match self.system {
             System::Host => return Ok(None),
-            System::Tailwater | System::Repeat | System::Baseline => self.tailwater(),
+            System::Tailwater | System::Uring | System::Repeat | System::Baseline => {
+                self.tailwater()
+            }
             System::Kafka | System::KafkaFsync => self.kafka()?,
             System::Discard => self.discard()?,
             System::Redis => self.redis(),
@@ -140,7 +142,11 @@ impl NodePlan<'_> {
         }
 
         // The scenario's and the user's flags replace the defaults of the same name.
-        let flags = [&self.setup.flags[..], &self.testbed.settings.broker_flags].concat();
+        let mut flags = [&self.setup.flags[..], &self.testbed.settings.broker_flags].concat();
+        if self.system == System::Uring {
+            flags.retain(|flag| key(flag) != "--engine");
+            flags.push("--engine=uring".to_owned());
+        }
         defaults.retain(|default| flags.iter().all(|flag| key(flag) != key(default)));
 
         let mut command = command(self.testbed.binary(self.system), &[]);
@@ -169,9 +175,6 @@ impl NodePlan<'_> {
         }
         if self.setup.nodes == 1 {
             lines.extend(STANDALONE_KAFKA_SETTINGS);
-        }
-        if self.system == System::KafkaFsync {
-            lines.push("log.flush.interval.messages=1");
         }
 
         lines.extend(node_settings.iter().map(String::as_str));

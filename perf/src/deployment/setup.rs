@@ -8,12 +8,14 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum System {
     /// The binary of `--broker`, or the running broker of `--against`.
     Tailwater,
+    /// The same binary with `--engine=uring`.
+    Uring,
     /// A second measurement of the same brokers in each round (an A/A test), which shows the noise.
     Repeat,
     /// The binary of `--baseline`.
     Baseline,
     Kafka,
-    /// Kafka with an fsync for every message.
+    /// The same Kafka brokers, with `flush.messages=1` as the default of all topics.
     KafkaFsync,
     /// The fake broker that drops all records, which shows a client's limit.
     Discard,
@@ -29,17 +31,30 @@ pub(crate) enum System {
 
 impl System {
     pub(crate) fn is_tailwater(self) -> bool {
-        matches!(self, Self::Tailwater | Self::Repeat | Self::Baseline)
+        matches!(
+            self,
+            Self::Tailwater | Self::Uring | Self::Repeat | Self::Baseline
+        )
     }
 
     pub(crate) fn is_kafka(self) -> bool {
         matches!(self, Self::Kafka | Self::KafkaFsync)
     }
 
+    /// Returns the system whose servers this system uses.
+    pub(crate) fn deployed(self) -> Self {
+        match self {
+            Self::Repeat => Self::Tailwater,
+            Self::KafkaFsync => Self::Kafka,
+            _ => self,
+        }
+    }
+
     /// Returns the name in reports.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Tailwater => "Tailwater",
+            Self::Uring => "Tailwater on uring",
             Self::Repeat => "same broker again",
             Self::Baseline => "baseline",
             Self::Kafka => "Kafka without fsync",

@@ -37,7 +37,7 @@ const RIGHT: f64 = 20.0;
 const TOP: f64 = 40.0;
 const PLOT_HEIGHT: f64 = 300.0;
 const LEGEND_LINE: f64 = 18.0;
-pub(super) const COLOURS: [&str; 8] = [
+const COLOURS: [&str; 8] = [
     "#0b6e99", "#d9730d", "#0f7b6c", "#ad1a72", "#6940a5", "#b8860b", "#e03e3e", "#64473a",
 ];
 

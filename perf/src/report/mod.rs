@@ -8,6 +8,7 @@
 mod bars;
 pub(crate) mod builds;
 mod chart;
+mod headline;
 mod page;
 mod recommendation;
 mod section;
@@ -46,8 +47,8 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
     ));
     page.text(
         "Values are medians of the rounds, with their range. A ratio is the first system's median \
-         over that in the column before. Tailwater fsyncs before it acknowledges a record, unless \
-         a scenario says otherwise.",
+         over that in the column before. Tailwater fsyncs before it acknowledges a record, except \
+         in the scenarios named `cached` or `no-fsync`, and those with acks of 0 or 1.",
     );
 
     for rows in rows.chunk_by(|a, b| a.section() == b.section()) {
@@ -86,6 +87,7 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
     for row in rows {
         for target in &row.targets {
             let evaluation = target.evaluate(row, table, store);
+            let on_uring = target.ratio_on_uring(row, table, store);
             let reference = target
                 .reference(row, table)
                 .map(|key| format!("{} ({})", key.id, label(store, key.system)));
@@ -102,6 +104,7 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
                 evaluation.ratio.map_or(0, |ratio| ratio.rounds).to_string(),
                 target.goal.map(|goal| goal.to_string()).unwrap_or_default(),
                 evaluation.verdict,
+                on_uring.map(format_ratio).unwrap_or_default(),
                 ratio(&noise.values, &noise.references)
                     .map(format_ratio)
                     .unwrap_or_default(),
@@ -119,6 +122,7 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
             "Rounds",
             "Target",
             "Verdict",
+            "Result on uring",
             "Noise (A/A)",
         ];
         page.table(&head, &lines);

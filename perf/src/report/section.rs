@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 
-use super::bars::{BarChart, BarRow};
+use super::bars::{BarChart, BarRow, Scale, Series};
 use super::chart::{Axis, Chart, Line};
 use super::page::Page;
 use super::{label, number, summary};
@@ -38,7 +38,8 @@ impl Section<'_> {
         let main = match self.rows[0].chart {
             ChartKind::Percentiles => svg(self.percentiles()?),
             ChartKind::Curve(metrics) => svg(self.curve(metrics)),
-            ChartKind::Bars => Some(self.bars().svg()),
+            ChartKind::Bars(title) => Some(self.bars(title).svg()),
+            ChartKind::Headline => self.headline().map(|chart| chart.svg()),
         };
         let mut charts = Vec::new();
         if let Some(svg) = main {
@@ -77,7 +78,7 @@ impl Section<'_> {
         format!("{} ({})", row.id, label(self.store, system))
     }
 
-    fn median(&self, row: &Scenario, system: System, metric: &str) -> Option<f64> {
+    pub(super) fn median(&self, row: &Scenario, system: System, metric: &str) -> Option<f64> {
         Some(median(&self.store.rounds(&row.key(system, metric)))).filter(|value| value.is_finite())
     }
 
@@ -198,36 +199,48 @@ impl Section<'_> {
         self.chart(unit(metrics[0]), &values, lines.collect())
     }
 
-    fn bars(&self) -> BarChart {
-        let systems = [System::Tailwater, System::Kafka];
-        let row = |row: &&Scenario| {
-            let value = |system, metric| self.median(row, system, metric);
-            BarRow {
-                systems: if row.systems.contains(&System::Kafka) {
-                    2
-                } else {
-                    1
-                },
-                name: row.id.split_once('/').unwrap_or_default().1.to_owned(),
+    /// Returns the chart of each measured system's throughput, latency and CPU time.
+    fn bars(&self, title: &str) -> BarChart {
+        let mut rows = Vec::new();
+        for row in self.rows {
+            let mut systems = row.systems.clone();
+            systems.retain(|system| self.store.has_system(&row.id, *system));
+
+            let cell = |metrics: &[&str], divisor: f64| -> Vec<Option<f64>> {
+                let value = |system: &System| {
+                    let mut values = metrics.iter();
+                    values.find_map(|metric| Some(self.median(row, *system, metric)? / divisor))
+                };
+                systems.iter().map(value).collect()
+            };
+            let series = |system: &System| Series::of(*system, label(self.store, *system));
+            rows.push(BarRow {
+                heading: None,
+                name: row.name().to_owned(),
+                series: systems.iter().map(series).collect(),
                 cells: vec![
-                    systems.map(|system| value(system, WRITE_RATE).or(value(system, READ_RATE))),
-                    systems.map(|system| value(system, P50).map(|us| us / 1e3)),
-                    systems.map(|system| value(system, P99).map(|us| us / 1e3)),
-                    systems.map(|system| value(system, GIGABYTE_CPU)),
+                    cell(&[WRITE_RATE, READ_RATE], 1.0),
+                    cell(&[P50], 1e3),
+                    cell(&[P99], 1e3),
+                    cell(&[GIGABYTE_CPU], 1.0),
                 ],
-            }
-        };
+            });
+        }
 
         BarChart {
-            title: self.rows[0].section().to_owned(),
-            legend: systems.map(System::label),
+            title: vec![title.to_owned()],
             columns: vec![
                 ["Throughput, MB/s", "higher is better"],
                 ["Produce p50, ms", "lower is better"],
                 ["Produce p99, ms", "lower is better"],
                 ["Broker CPU, s per GB", "lower is better"],
             ],
-            rows: self.rows.iter().map(row).collect(),
+            rows,
+            scale: Scale::Column,
+            notes: vec![format!(
+                "Medians of the rounds, on {}. Each column has its own scale, from zero.",
+                self.store.machine.file_system
+            )],
         }
         .without_empty_columns()
     }

@@ -26,6 +26,7 @@ fn plain_row(settings: &Settings) -> Scenario {
     let rounds = settings.group.defaults(settings.is_full).rounds;
     Scenario {
         id: String::new(),
+        caption: None,
         workload: Workload::Traffic(Traffic::closed(1, 1)),
         systems: vec![System::Tailwater],
         setup: Setup::default(),
@@ -160,6 +161,12 @@ impl Scenario {
     /// Takes a single measurement, whatever `--rounds` says.
     pub(super) fn once(&mut self) -> &mut Self {
         self.rounds = 1;
+        self
+    }
+
+    /// Describes the workload in plain words, for charts.
+    pub(super) fn caption(&mut self, caption: &'static str) -> &mut Self {
+        self.caption = Some(caption);
         self
     }
 

@@ -31,12 +31,13 @@ pub(crate) enum Group {
     Run,
     /// The scenarios of `run` that have targets, with enough rounds for confidence intervals.
     Compare,
-    /// The workloads on which brokers are usually compared, beside Kafka, on one node and on three.
+    /// Common workloads beside Kafka, at equal durability and with both brokers' defaults, on one
+    /// node and on three.
     Workloads,
     /// Large batches: write amplification, throughput, cold reads, and small requests beside them.
     Targets,
-    /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for
-    /// two engines. Needs root.
+    /// A steady producer beside other work, on the local disk and on emulated cloud volumes.
+    /// Needs root.
     Disks,
     /// An overview: `disks`, `workloads` on one node, and two sweeps of `tune`. Needs root.
     Summary,
@@ -116,8 +117,10 @@ pub(crate) enum ChartKind {
     Percentiles,
     /// These metrics against the last part of the scenarios' IDs.
     Curve(&'static [&'static str]),
-    /// Throughput, latency and CPU time beside Kafka's.
-    Bars,
+    /// Throughput, latency and CPU time of each system, under this title.
+    Bars(&'static str),
+    /// End-to-end latency beside Kafka's at equal durability, under a title that states the result.
+    Headline,
 }
 
 /// One row of the table.
@@ -125,6 +128,8 @@ pub(crate) enum ChartKind {
 pub(crate) struct Scenario {
     /// A path that is unique in its group. Its first part is the section of the report.
     pub(crate) id: String,
+    /// The workload in plain words, for charts. Without it, they show the ID.
+    pub(crate) caption: Option<&'static str>,
     pub(crate) workload: Workload,
     /// The systems to measure. Targets apply to the first.
     pub(crate) systems: Vec<System>,
@@ -137,6 +142,12 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub(crate) fn section(&self) -> &str {
         self.id.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns the name in charts: the caption, or else the ID without its section.
+    pub(crate) fn name(&self) -> &str {
+        let short_id = self.id.split_once('/').unwrap_or_default().1;
+        self.caption.unwrap_or(short_id)
     }
 
     /// Returns the key of one of this scenario's results.
@@ -181,6 +192,9 @@ pub(crate) struct Selection {
     /// Skip Apache Kafka.
     #[arg(long)]
     no_kafka: bool,
+    /// Skip the additional measurements on the `uring` engine.
+    #[arg(long)]
+    no_uring: bool,
 }
 
 impl Selection {
@@ -210,6 +224,7 @@ impl Selection {
         let mut scenarios = with_dependencies(&all, &chosen);
         let is_available = |system: &System| match system {
             System::Baseline => settings.baseline.is_some(),
+            System::Uring => !self.no_uring,
             _ => !(self.no_kafka && system.is_kafka()),
         };
         scenarios.retain_mut(|row| {
@@ -301,6 +316,21 @@ pub(crate) mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn equal_durability_pairs_fsync_with_fsync() {
+        let mut compared = 0;
+        for row in table_of(Group::Workloads) {
+            let expected = match row.id.split('/').nth(1) {
+                Some("fsync") => System::KafkaFsync,
+                Some("no-fsync") => System::Kafka,
+                _ => continue,
+            };
+            assert_eq!(row.systems, [System::Tailwater, System::Uring, expected]);
+            compared += 1;
+        }
+        assert!(compared > 0);
     }
 
     #[test]

@@ -80,6 +80,23 @@ impl Target {
         (key != row.key(row.systems[0], self.metric)).then_some(key)
     }
 
+    /// Returns the ratio with `uring` in the place of the default engine, on both of its sides.
+    pub(crate) fn ratio_on_uring(
+        &self,
+        row: &Scenario,
+        table: &[Scenario],
+        store: &ResultStore,
+    ) -> Option<Ratio> {
+        let mut reference = self.reference(row, table);
+        if let Some(key) = &mut reference
+            && key.system == System::Tailwater
+        {
+            key.system = System::Uring;
+        }
+        let paired = store.paired(&row.key(System::Uring, self.metric), reference.as_ref());
+        ratio(&paired.values, &paired.references)
+    }
+
     /// Returns the ratio over the rounds that have both results, and the verdict. A fixed limit has
     /// the reference 1.
     pub(crate) fn evaluate(
@@ -129,7 +146,7 @@ impl Target {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::deployment::System::{Kafka, Tailwater};
+    use crate::deployment::System::{Kafka, Tailwater, Uring};
     use crate::sample::{P99, Sample};
     use crate::scenarios::Group;
     use crate::scenarios::tests::table_of;
@@ -162,6 +179,20 @@ mod tests {
         let verdict = |kafka| verdict(&target, rounds(&[1.0, 2.0, 90.0]), kafka);
         assert_eq!(verdict(&[4.0; 3]), "met (few rounds)");
         assert_eq!(verdict(&[3.0; 3]), "missed (few rounds)");
+    }
+
+    #[test]
+    fn ratio_on_uring_replaces_only_the_default_engine() {
+        let table = table_of(Group::Cluster);
+        let (_dir, mut store) = store_of(Group::Cluster);
+        put_rounds(&mut store, &table[0].id, Tailwater, rounds(&[100.0]));
+        put_rounds(&mut store, &table[0].id, Uring, rounds(&[2.0]));
+        put_rounds(&mut store, &table[1].id, Uring, rounds(&[6.0]));
+        put_rounds(&mut store, &table[1].id, Kafka, rounds(&[12.0]));
+
+        let ratio = |target: Target| target.ratio_on_uring(&table[1], &table, &store).unwrap();
+        assert_eq!(ratio(metric(P99).over(&table[0].id)).median, 3.0);
+        assert_eq!(ratio(metric(P99).over_system(Kafka)).median, 0.5);
     }
 
     #[test]

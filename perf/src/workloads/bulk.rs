@@ -54,7 +54,7 @@ pub(crate) fn at_retention(deployment: &mut Deployment, traffic: Traffic) -> Res
 
 /// Makes later reads of all existing records go to the disk. Newer records displace them from
 /// Tailwater's tail cache, and all segments are evicted from the page cache.
-fn evict_caches(deployment: &mut Deployment) -> Result<()> {
+pub(super) fn evict_caches(deployment: &mut Deployment) -> Result<()> {
     fill(&deployment.create_topics(3, &[])?, TAIL_CACHE_MIB)?;
     deployment.testbed.sync()?;
     for (path, _) in files_below(deployment.dir()) {
@@ -67,17 +67,18 @@ fn evict_caches(deployment: &mut Deployment) -> Result<()> {
     Ok(())
 }
 
+/// Returns the size of a backlog: 128 MiB for each second of the measurement, up to 1.5 GiB.
+pub(super) fn backlog_mib(deployment: &Deployment) -> usize {
+    (128.0 * deployment.duration.as_secs_f64()).min(1536.0) as usize
+}
+
 /// Measures the rate at which a backlog is drained, and the latency of a steady 5 MB/s of new
 /// records meanwhile.
 pub(crate) fn backlog(deployment: &mut Deployment) -> Result<Sample> {
     let topics = deployment.create_topics(PARTITIONS, &[])?;
     let duration = deployment.duration;
 
-    // Build a backlog of 128 MiB for each second of the measurement, up to 1.5 GiB.
-    fill(
-        &topics,
-        (128.0 * duration.as_secs_f64()).min(1536.0) as usize,
-    )?;
+    fill(&topics, backlog_mib(deployment))?;
     evict_caches(deployment)?;
 
     let producers = Traffic::open(4, 1000).parked().records(5);

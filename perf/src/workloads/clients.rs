@@ -66,7 +66,7 @@ impl Client {
                 own.arg("librdkafka");
                 (own, WARM_UP)
             }
-            Self::Java => (java("Produce", cpu), JAVA_WARM_UP),
+            Self::Java => (java("Produce", &[], cpu), JAVA_WARM_UP),
         };
         command.arg(topic.leader.to_string()).arg(&topic.name);
         command.args([warm_up, deployment.duration].map(|time| time.as_millis().to_string()));
@@ -83,9 +83,10 @@ impl Client {
 }
 
 /// Returns the command for a Java class in `perf/drivers`.
-pub(super) fn java(class: &str, cpus: &[usize]) -> Command {
+pub(super) fn java(class: &str, jvm_options: &[&str], cpus: &[usize]) -> Command {
     let mut java = command(script("peers/kafka"), cpus);
     java.arg("client")
+        .args(jvm_options)
         .arg(script(&format!("drivers/{class}.java")));
     java
 }

@@ -43,6 +43,10 @@ pub(crate) enum Disturbance {
     Rebalance,
     /// Creating and deleting topics of 100 partitions, up to five a second.
     Topics,
+    /// 10 MiB/s in batches of 16 KiB, to 500 partitions.
+    Partitions,
+    /// Five Metadata requests a second for 5,000 partitions.
+    Metadata,
 }
 
 /// Runs a disturbance for the given time.
@@ -135,6 +139,17 @@ impl Disturbance {
                     Ok(())
                 })
             }
+            Self::Partitions => {
+                let topics = deployment.create_topics(500, &[])?;
+                let traffic = Traffic::open(2, 640).parked().records(16);
+                // One second writes to every partition, which creates its files.
+                traffic.run(&topics, Duration::from_secs(1))?;
+                Box::new(move |duration| traffic.run(&topics, duration).map(drop))
+            }
+            Self::Metadata => {
+                let topics = deployment.create_topics(deployment.scaled(5000), &[])?;
+                Box::new(move |duration| request_metadata(&topics[0], duration))
+            }
             Self::Compaction => {
                 let configs = [
                     ("cleanup.policy", "compact"),
@@ -170,6 +185,19 @@ fn repeat(topic: Topic, batches: Vec<Bytes>, per_second: u32) -> Background {
             }
             Ok(())
         })
+    })
+}
+
+/// Requests the metadata of `topic` up to five times a second.
+fn request_metadata(topic: &Topic, duration: Duration) -> Result<()> {
+    on_cpu(topic.client_cpus[0], || {
+        let mut client = BrokerClient::new(topic.leader);
+        let began = Instant::now();
+        while began.elapsed() < duration {
+            client.partitions(&topic.name)?;
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        Ok(())
     })
 }
 

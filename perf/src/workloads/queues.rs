@@ -154,7 +154,9 @@ impl Member {
 pub(crate) fn throughput(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     // Repeat the measurement on Kafka until the JVM has compiled its code, because the common
     // warm-up has no share groups.
-    super::traffic::until_compiled(deployment, |deployment| accept_backlog(deployment, members))
+    super::traffic::until_compiled(deployment, None, |deployment| {
+        accept_backlog(deployment, members)
+    })
 }
 
 fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {

@@ -21,19 +21,21 @@ use crate::sample::{self, Sample};
 use crate::settings::BrokerKind;
 
 pub(super) const RECORD_BYTES: usize = 1024;
+/// The topic configuration with which Tailwater, like Kafka by default, does not wait for an fsync.
+pub(super) const WRITE_CACHING: TopicConfigs<'_> = &[("write.caching", "true")];
 /// The unmeasured load that opens the files of a new topic.
-const RAMP_UP: Duration = Duration::from_millis(500);
+pub(super) const RAMP_UP: Duration = Duration::from_millis(500);
 /// A saturating load runs in steps of at most this length, between which its disk space is checked.
 const STEP: Duration = Duration::from_secs(2);
 /// The disk space at which a saturating load ends early. One more step at 3 GB/s stays below 10 GB.
-const STORED_BYTES_MAX: u64 = 3_500_000_000;
+pub(super) const STORED_BYTES_MAX: u64 = 3_500_000_000;
 /// The wait after a load, so that its cost includes work that a broker defers.
-const DEFERRED_WORK: Duration = Duration::from_secs(1);
+pub(super) const DEFERRED_WORK: Duration = Duration::from_secs(1);
 /// The share of a cold reader's bytes that must come from the disk. Below it, the result would
 /// describe a cache.
 const FROM_DISK_MIN: f64 = 0.75;
 /// The share of an offered rate that a broker must acknowledge for the rate to count as sustained.
-const SUSTAINED: f64 = 0.95;
+pub(crate) const SUSTAINED: f64 = 0.95;
 
 /// A consumer of old data, with the size of that data in MiB.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -134,7 +136,7 @@ impl Traffic {
     /// Sets the topic's `write.caching`, so that the broker acknowledges a write before it is
     /// durable.
     pub(crate) const fn cached(self) -> Self {
-        self.configs(&[("write.caching", "true")])
+        self.configs(WRITE_CACHING)
     }
 
     /// Adds consumers that long-poll for the new records.
@@ -347,7 +349,7 @@ impl Traffic {
     }
 }
 
-fn disk_space_bytes(deployment: &Deployment) -> u64 {
+pub(super) fn disk_space_bytes(deployment: &Deployment) -> u64 {
     let files = files_below(deployment.dir());
     files.iter().map(|(_, file)| file.blocks() * 512).sum()
 }
@@ -448,7 +450,7 @@ pub(crate) fn warm_up(deployment: &mut Deployment) -> Result<()> {
 
 /// Repeats a load of about `duration` until the JIT compilers are mostly idle.
 fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
-    until_compiled(deployment, |deployment| {
+    until_compiled(deployment, None, |deployment| {
         // Long polls, small requests, large requests and fetches.
         let topics = deployment.create_topics(6, &[])?;
         let followed = Traffic::closed(4, 4).parked().consumers(1);
@@ -462,18 +464,21 @@ fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
     })
 }
 
-/// Repeats `pass` on Kafka until its JIT compilers are mostly idle, and returns the last result.
+/// Repeats `pass` until the JIT compilers of Kafka, and of the JVM with the process ID
+/// `client_pid`, are mostly idle. Returns the last result.
 pub(crate) fn until_compiled<T>(
     deployment: &mut Deployment,
-    pass: impl Fn(&mut Deployment) -> Result<T>,
+    client_pid: Option<u32>,
+    mut pass: impl FnMut(&mut Deployment) -> Result<T>,
 ) -> Result<T> {
     const PASSES_MAX: usize = 8;
     const COMPILING_SHARE_MAX: f64 = 0.25;
-    if !deployment.system.is_kafka() || deployment.testbed.settings.warm_up.is_zero() {
+    let has_jvm = deployment.system.is_kafka() || client_pid.is_some();
+    if !has_jvm || deployment.testbed.settings.warm_up.is_zero() {
         return pass(deployment);
     }
 
-    let compilers = JitCompilers::unpin(deployment.pids())?;
+    let compilers = JitCompilers::unpin(deployment.pids().chain(client_pid))?;
     for _ in 1..PASSES_MAX {
         let began = Instant::now();
         let busy_before = compilers.busy_time();
@@ -493,7 +498,7 @@ pub(crate) fn until_compiled<T>(
         }
         deployment.clean_up()?;
     }
-    eprintln!("    warning: Kafka is not fully warmed up; raise --warm-up-seconds");
+    eprintln!("    warning: a JVM is not fully warmed up; raise --warm-up-seconds");
     pass(deployment)
 }
 

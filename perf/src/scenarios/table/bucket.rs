@@ -70,6 +70,7 @@ pub(super) fn diskless_topics(t: &mut Table<'_>) {
     })
     .target(in_time())
     .target(metric(PUT_RATE).over("diskless-produce/1").at_most(1.1));
+    t.template.beside(Uring);
     t.default_rounds(10);
     t.row("diskless-neighbor/none", |deployment| {
         diskless::beside(deployment, Neighbor::None)

@@ -1,10 +1,13 @@
 //! The benchmarks of a steady producer while the broker does other work, on local disks and on
-//! emulated cloud volumes. Each is run for two of the broker's I/O engines.
+//! emulated cloud volumes. Each is run on the default I/O engine and on `uring`.
 //!
 //! Each `t.row` adds one benchmark to the table, starting from `t.template`. A target such as
 //! `metric(P99).over(id).at_most(2.0)` limits the ratio of its result to that of the row `id`.
 
 use super::*;
+use crate::workloads::disturbance::Disturbance::{
+    Backlog, Bulk, Compaction, Deletion, Gzip, Metadata, Partitions, Rebalance, Retention, Topics,
+};
 
 /// Adds a row for a steady producer alone, and a row for the producer beside each of
 /// `disturbances`. A disturbance may multiply the producer's p99 by at most `ratio_max`. With
@@ -29,56 +32,47 @@ fn disturbed(
             .target(metric(P99).over(&alone).at_most(ratio_max));
         // Kafka works on these partitions' files for so long that it would slow its next
         // measurements.
-        if matches!(disturbance, Disturbance::Rebalance | Disturbance::Topics) {
-            row.on(Tailwater);
+        if matches!(disturbance, Rebalance | Topics | Partitions | Metadata) {
+            row.on(Tailwater).beside(Uring);
         }
     }
 }
 
 pub(super) fn local_disk(t: &mut Table<'_>) {
-    use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Rebalance, Retention, Topics};
     t.row("disk/raw-2000", |deployment| {
         host::group_commit(deployment, 2000)
     })
     .on(Host);
-    let with_engine = |t: &mut Table<'_>, engine| {
-        t.defaults()
-            .nodes(1)
-            .chart(Bars)
-            .flags(&format!("--engine={engine}"));
-    };
 
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        if engine == COMPARED_ENGINES[0] {
-            t.template.beside(Kafka);
-        }
-        disturbed(
-            t,
-            &format!("local/{engine}"),
-            false,
-            &[
-                Gzip, Retention, Compaction, Backlog, Bulk, Deletion, Rebalance, Topics,
-            ],
-            2.0,
-        );
-    }
+    t.defaults()
+        .nodes(1)
+        .beside(Uring)
+        .beside(Kafka)
+        .chart(Bars("A steady producer beside other work"));
+    let disturbances = [
+        Gzip, Retention, Compaction, Backlog, Bulk, Deletion, Rebalance, Topics, Partitions,
+        Metadata,
+    ];
+    disturbed(t, "local", false, &disturbances, 2.0);
 
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        t.template.flags(SPINNING);
-        disturbed(t, &format!("cached/{engine}"), true, &[Gzip, Backlog], 3.0);
-    }
+    t.defaults()
+        .nodes(1)
+        .beside(Uring)
+        .flags(SPINNING)
+        .chart(Bars(
+            "A steady producer with write.caching beside other work",
+        ));
+    disturbed(t, "cached", true, &[Gzip, Backlog], 3.0);
 }
 
 pub(super) fn cloud_volumes(t: &mut Table<'_>) {
-    let with_engine = |t: &mut Table<'_>, engine| {
+    let in_cloud = |t: &mut Table<'_>, title| {
         t.defaults()
             .in_cloud()
             .fresh()
             .placement(Shared)
-            .chart(Bars)
-            .flags(&format!("--engine={engine}"));
+            .beside(Uring)
+            .chart(Bars(title));
     };
 
     // `settled(rate, partitions)` is a workload that sends `rate` requests per second, and measures
@@ -92,55 +86,34 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
         }
     };
 
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        let id = |shards| format!("cloud/{engine}/shards-{shards}");
-        t.row(id(1), settled(4000, 48));
-        for shards in [4, 16] {
-            t.row(id(shards), settled(4000, 48))
-                .shards(shards)
-                .target(metric(P50).over(&id(1)).at_most(1.5));
-        }
-        disturbed(
-            t,
-            &format!("cloud/{engine}"),
-            false,
-            &[Disturbance::Bulk],
-            3.0,
-        );
-        t.template.flags("--disk-iops=3000 --disk-bandwidth=125MiB");
-        disturbed(
-            t,
-            &format!("cloud/{engine}/limits-set"),
-            false,
-            &[Disturbance::Bulk],
-            3.0,
-        );
+    in_cloud(t, "Latency on an emulated cloud volume");
+    t.row("cloud/shards-1", settled(4000, 48));
+    for shards in [4, 16] {
+        t.row(format!("cloud/shards-{shards}"), settled(4000, 48))
+            .shards(shards)
+            .target(metric(P50).over("cloud/shards-1").at_most(1.5));
     }
+    disturbed(t, "cloud", false, &[Bulk], 3.0);
+    t.template.flags("--disk-iops=3000 --disk-bandwidth=125MiB");
+    disturbed(t, "cloud/limits-set", false, &[Bulk], 3.0);
 
     // Measure the share of the volume's bandwidth that producers get.
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        for (kib, shards, share_min) in [(4, 1, 0.45), (4, 8, 0.4), (16, 1, 0.8), (64, 1, 0.8)] {
-            // A larger WAL would absorb a short measurement.
-            t.row(
-                format!("bandwidth/{engine}/{kib}KiB-shards-{shards}"),
-                move |deployment| disturbance::bandwidth_share(deployment, kib),
-            )
-            .shards(shards)
-            .flags(&format!("--wal-size={}MiB", 256 / shards))
-            .target(metric(disturbance::BANDWIDTH_SHARE).at_least(share_min));
-        }
+    in_cloud(t, "Throughput on an emulated cloud volume");
+    for (kib, shards, share_min) in [(4, 1, 0.45), (4, 8, 0.4), (16, 1, 0.8), (64, 1, 0.8)] {
+        // A larger WAL would absorb a short measurement.
+        t.row(
+            format!("bandwidth/{kib}KiB-shards-{shards}"),
+            move |deployment| disturbance::bandwidth_share(deployment, kib),
+        )
+        .shards(shards)
+        .flags(&format!("--wal-size={}MiB", 256 / shards))
+        .target(metric(disturbance::BANDWIDTH_SHARE).at_least(share_min));
     }
 
-    // Measure replication between three nodes.
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        t.template.nodes(3);
-        // Without load, a request takes one round trip and one durable write.
-        let idle = format!("replication/{engine}/idle");
-        t.row(&idle, settled(200, 1));
-        t.row(format!("replication/{engine}/loaded"), settled(2000, 1))
-            .target(metric(P50).over(&idle).at_most(1.3));
-    }
+    // Without load, a replicated request takes one round trip and one durable write.
+    in_cloud(t, "Three nodes with a round trip of 1 ms");
+    t.template.nodes(3);
+    t.row("replication/idle", settled(200, 1));
+    t.row("replication/loaded", settled(2000, 1))
+        .target(metric(P50).over("replication/idle").at_most(1.15));
 }

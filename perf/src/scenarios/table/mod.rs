@@ -15,6 +15,7 @@
 //! microseconds.
 
 mod bucket;
+mod common;
 mod disks;
 mod services;
 
@@ -22,14 +23,14 @@ use anyhow::Result;
 use rustix::process::Signal;
 use tailwater_shards::Engine;
 
-use super::ChartKind::{self, Bars, Curve};
+use super::ChartKind::{Bars, Curve, Headline};
 use super::builder::Table;
 use super::target::metric;
 use super::{Group, Scenario, Workload, with_dependencies};
 use crate::deployment::Deployment;
 use crate::deployment::Placement::{Separate, Shared, Swapped};
 use crate::deployment::System::{
-    Baseline, Discard, Host, Kafka, KafkaFsync, Redis, Repeat, Tailwater,
+    Baseline, Discard, Host, Kafka, KafkaFsync, Redis, Repeat, Tailwater, Uring,
 };
 use crate::load::WaitMode::{Park, Spin};
 use crate::sample::*;
@@ -39,6 +40,7 @@ use crate::workloads::clients::Client;
 use crate::workloads::disturbance::Disturbance;
 use crate::workloads::faults::NodeFault;
 use crate::workloads::groups::Protocol;
+use crate::workloads::through::{JavaLoad, NODE_CPU};
 use crate::workloads::traffic::Background::{Backfill, Backlog, ColdBackfill};
 use crate::workloads::traffic::Traffic;
 use crate::workloads::*;
@@ -54,7 +56,6 @@ const STREAM: Traffic = STEADY.partitions(4).records(20);
 /// Too little memory to cache the old data that a backfill reads.
 const SMALL_MEMORY: &str = "--memory=64MiB";
 const SPINNING: &str = "--poll=spin --staging-dir=/dev/shm";
-const COMPARED_ENGINES: [&str; 2] = ["uring", "glommio"];
 const STOPS: [(&str, Signal); 2] = [("sigterm", Signal::TERM), ("sigkill", Signal::KILL)];
 
 /// Returns the scenarios of the group in `settings`.
@@ -62,15 +63,15 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
     let parts: &[fn(&mut Table<'_>)] = match settings.group {
         Group::Run => &[baselines, latency, shapes, reads, lifecycle, placements],
         Group::Compare => &[baselines, latency, shapes, reads, lifecycle, only_targets],
-        Group::Workloads => &[common_workloads],
+        Group::Workloads => &[common::one_node, common::three_nodes],
         Group::Targets => &[large_batches],
         Group::Queues => &[share_groups],
         Group::Disks => &[disks::local_disk, disks::cloud_volumes],
         Group::Summary => &[
-            common_workloads,
             latency_knobs,
             throughput_knobs,
             only_overview,
+            common::one_node,
             disks::local_disk,
             disks::cloud_volumes,
         ],
@@ -326,43 +327,8 @@ fn only_targets(t: &mut Table<'_>) {
 }
 
 fn only_overview(t: &mut Table<'_>) {
-    let sections = ["workloads-1-node", "over-time-1-node", "poll", "batch"];
+    let sections = ["poll", "batch"];
     t.rows.retain(|row| sections.contains(&row.section()));
-}
-
-fn common_workloads(t: &mut Table<'_>) {
-    // The Java producer has five requests in flight by default.
-    let producers = |count| {
-        Traffic::closed(count, 5)
-            .parked()
-            .partitions(bulk::PARTITIONS)
-    };
-    let few = producers(4).records(125);
-    let many = producers(50).records(10);
-    let keyed = producers(4).partitions(48).keyed(16).records(2);
-
-    for (nodes, suffix) in [(1, "1-node"), (3, "3-nodes")] {
-        let id = |name| format!("workloads-{suffix}/{name}");
-        t.defaults().nodes(nodes).beside(Kafka).chart(Bars);
-        t.row(id("producers-4"), move |deployment| {
-            few.saturate(deployment)
-        });
-        t.row(id("producers-50"), move |deployment| {
-            many.saturate(deployment)
-        });
-        t.row(id("keyed"), move |deployment| keyed.saturate(deployment));
-        t.row(id("retention"), move |deployment| {
-            bulk::at_retention(deployment, few)
-        });
-        t.row(id("backlog"), bulk::backlog);
-        t.row(id("kafka-tools/producer"), kafka_tools::producer);
-        t.row(id("kafka-tools/consumer"), kafka_tools::consumer);
-        if t.settings.long_seconds > 0 {
-            t.row(format!("over-time-{suffix}/long"), bulk::long_run)
-                .chart(ChartKind::Percentiles)
-                .once();
-        }
-    }
 }
 
 fn large_batches(t: &mut Table<'_>) {
@@ -372,8 +338,9 @@ fn large_batches(t: &mut Table<'_>) {
     t.row("produce", |deployment| {
         bulk::LARGE_BATCHES.saturate(deployment)
     })
+    .beside(Uring)
     .target(metric(WRITE_AMPLIFICATION).at_most(1.15))
-    .target(metric(WRITE_RATE).over("disk/writes").at_least(0.7))
+    .target(metric(WRITE_RATE).over("disk/writes").at_least(0.8))
     .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.2));
     t.row("cold-read", bulk::cold_read)
         .target(metric(READ_RATE).over("disk/reads").at_least(0.7));
@@ -405,6 +372,24 @@ fn three_nodes(t: &mut Table<'_>) {
         .nodes(3)
         .target(metric(P50).over_system(KafkaFsync).at_most(0.5))
         .target(metric(P99).over_system(KafkaFsync).at_most(0.5));
+
+    // The producer has a CPU of its own in both rows, so that it sends the same requests.
+    let producer = JavaLoad::unlimited(through::DEFAULT_BATCH_BYTES);
+    t.defaults().beside(Uring);
+    t.row("replication-cost/standalone", move |deployment| {
+        producer.throughput(deployment)
+    })
+    .nodes(1);
+    t.row("replication-cost/replicated", move |deployment| {
+        producer.throughput(deployment)
+    })
+    .nodes(3)
+    .placement(Separate)
+    .target(
+        metric(NODE_CPU)
+            .over("replication-cost/standalone")
+            .at_most(1.5),
+    );
 
     t.defaults().nodes(3).beside(Kafka);
     t.row("memory", cluster::memory)
@@ -627,8 +612,10 @@ fn tls(t: &mut Table<'_>) {
 
 fn java_clients(t: &mut Table<'_>) {
     t.defaults().shards(2).placement(Shared).beside(Kafka);
-    t.row("cost", through::cost)
-        .target(metric(RECORD_CPU).at_most(150.0));
+    t.row("cost", |deployment| {
+        through::SEVERAL_CLIENTS.latency(deployment)
+    })
+    .target(metric(RECORD_CPU).at_most(150.0));
     t.row("counts", through::counts).once();
 }
 
