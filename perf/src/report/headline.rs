@@ -153,6 +153,8 @@ impl Score {
         } else if self.kafka > self.tailwater {
             let share = share(self.kafka);
             format!("Kafka has lower p99 latency than Tailwater in {share}")
+        } else if self.not_comparable == total {
+            "This run cannot compare the latency of Tailwater and Kafka".to_owned()
         } else {
             "Neither Tailwater nor Kafka has lower p99 latency overall".to_owned()
         }
@@ -263,6 +265,11 @@ mod tests {
             ],
             "Tailwater has lower p99 latency than Kafka in 1 of 5 workloads",
             "1 within noise, 3 not comparable.",
+        );
+        assert_title(
+            &[[LOW, OVERLOADED]],
+            "This run cannot compare",
+            "1 not comparable.",
         );
     }
 

@@ -53,6 +53,23 @@ pub(crate) enum Disturbance {
 pub(super) type Background = Box<dyn FnOnce(Duration) -> Result<()> + Send>;
 
 impl Disturbance {
+    /// Describes the steady producer's situation, for charts.
+    pub(crate) fn caption(self) -> &'static str {
+        match self {
+            Self::None => "Alone",
+            Self::Deletion => "Beside the deletion of 1 GiB",
+            Self::Bulk => "Beside a bulk producer",
+            Self::Backlog => "Beside a backlog reader",
+            Self::Gzip => "Beside gzip batches",
+            Self::Retention => "Beside retention",
+            Self::Compaction => "Beside compaction",
+            Self::Rebalance => "Beside a large rebalance",
+            Self::Topics => "Beside short-lived topics",
+            Self::Partitions => "Beside 500 busy partitions",
+            Self::Metadata => "Beside metadata requests",
+        }
+    }
+
     /// Measures 2,000 unbatched records per second, with `write.caching` if `is_cached`.
     pub(crate) fn measure(self, deployment: &mut Deployment, is_cached: bool) -> Result<Sample> {
         let steady = if is_cached {

@@ -22,13 +22,15 @@ fn disturbed(
     let alone = format!("{prefix}/alone");
     t.row(&alone, move |deployment| {
         Disturbance::None.measure(deployment, is_cached)
-    });
+    })
+    .caption(Disturbance::None.caption());
     for &disturbance in disturbances {
         let row = t
             .row(
                 format!("{prefix}/{disturbance:?}").to_lowercase(),
                 move |deployment| disturbance.measure(deployment, is_cached),
             )
+            .caption(disturbance.caption())
             .target(metric(P99).over(&alone).at_most(ratio_max));
         // Kafka works on these partitions' files for so long that it would slow its next
         // measurements.
@@ -96,6 +98,10 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
     disturbed(t, "cloud", false, &[Bulk], 3.0);
     t.template.flags("--disk-iops=3000 --disk-bandwidth=125MiB");
     disturbed(t, "cloud/limits-set", false, &[Bulk], 3.0);
+    if let [.., alone, bulk] = &mut t.rows[..] {
+        alone.caption("Alone, with the limits set");
+        bulk.caption("Beside a bulk producer,\nwith the limits set");
+    }
 
     // Measure the share of the volume's bandwidth that producers get.
     in_cloud(t, "Throughput on an emulated cloud volume");
