@@ -86,7 +86,7 @@ impl Pool {
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         if *threads < unfinished_jobs.min(self.threads_max) {
             let name = format!("{}-{threads}", self.name);
-            match start_thread(name, Arc::clone(&self.jobs), self.cpus, Priority::Low) {
+            match start_thread(name, Arc::clone(&self.jobs), self.cpus) {
                 Ok(()) => *threads += 1,
                 // The job can wait for an existing thread.
                 Err(error) => assert!(*threads > 0, "failed to spawn a worker thread: {error}"),
@@ -203,42 +203,22 @@ pub(crate) async fn run_job<T: Send + 'static>(
     done.await.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The scheduling priority of a pool's threads.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Priority {
-    /// The priority of the shard that starts the threads.
-    Inherited,
-    /// The priority that [`crate::lower_thread_priority`] sets.
-    Low,
-}
-
-/// Starts threads and returns their queue. They run on `cpus`, or else on the caller's CPUs.
-pub(crate) fn start_threads(
-    name: &str,
-    threads: usize,
-    cpus: Option<CpuSet>,
-    priority: Priority,
-) -> Sender<Job> {
+/// Starts low-priority threads and returns their queue. They run on `cpus`, or else on the caller's
+/// CPUs.
+pub(crate) fn start_threads(name: &str, threads: usize, cpus: Option<CpuSet>) -> Sender<Job> {
     let (sender, jobs) = channel();
     let jobs = Arc::new(Mutex::new(jobs));
     for index in 0..threads {
-        let started = start_thread(format!("{name}-{index}"), Arc::clone(&jobs), cpus, priority);
+        let started = start_thread(format!("{name}-{index}"), Arc::clone(&jobs), cpus);
         started.expect("failed to spawn a worker thread");
     }
     sender
 }
 
-/// Starts a thread that runs `jobs` until their sender is dropped.
-fn start_thread(
-    name: String,
-    jobs: Jobs,
-    cpus: Option<CpuSet>,
-    priority: Priority,
-) -> io::Result<()> {
+/// Starts a low-priority thread that runs `jobs` until their sender is dropped.
+fn start_thread(name: String, jobs: Jobs, cpus: Option<CpuSet>) -> io::Result<()> {
     let work = move || {
-        if priority == Priority::Low {
-            let _ = crate::lower_thread_priority();
-        }
+        let _ = crate::lower_thread_priority();
         if let Some(cpus) = cpus {
             let _ = rustix::thread::sched_setaffinity(None, &cpus);
         }

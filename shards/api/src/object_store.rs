@@ -66,14 +66,13 @@ pub trait ObjectStore: Send + Sync + fmt::Debug {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// The lane for writing *journals*: the objects in which a shard stores the newest batches of
-    /// its diskless partitions. Acknowledgements wait for these requests, so the lane runs at the
-    /// shards' priority.
+    /// its diskless partitions. Acknowledgements wait for these requests.
     Journal,
     /// The lane for a *takeover*, in which a new leader loads a diskless partition from the bucket.
-    /// The partition is unavailable meanwhile, so this lane also runs at the shards' priority.
+    /// The partition is unavailable meanwhile.
     Takeover,
-    /// The low-priority lane, for uploads, remote reads and the deletion of unreferenced objects. A
-    /// newly opened store uses this lane.
+    /// The lane for uploads, remote reads and the deletion of unreferenced objects. A newly
+    /// opened store uses this lane.
     Bulk,
 }
 

@@ -18,7 +18,7 @@ use super::{
     Lane, ObjectError, ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode, check_name,
     directory_prefix,
 };
-use crate::worker_pool::{Job, Priority, run_job, start_threads};
+use crate::worker_pool::{Job, run_job, start_threads};
 
 /// Threads per lane. They mostly wait for the disk or the file server.
 const THREADS: usize = 8;
@@ -102,13 +102,13 @@ impl DirectoryStore {
             };
 
             let submit = |job| {
-                let (thread_name, priority) = match lane {
-                    Lane::Journal | Lane::Takeover => ("remote-urgent", Priority::Inherited),
-                    Lane::Bulk => ("remote-files", Priority::Low),
+                let thread_name = match lane {
+                    Lane::Journal | Lane::Takeover => "remote-urgent",
+                    Lane::Bulk => "remote-files",
                 };
 
                 // The lane's threads start with its first request.
-                let start = || start_threads(thread_name, THREADS, state.cpus, priority);
+                let start = || start_threads(thread_name, THREADS, state.cpus);
                 let sent = queue.jobs.get_or_init(start).send(job);
                 sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
             };

@@ -77,6 +77,14 @@ pub(crate) fn build_client(
     Ok(match scheme {
         "s3" => {
             aws_profile::apply(&mut environment)?;
+
+            // Do not hash payloads for the signature if TLS protects them anyway, as it does unless
+            // HTTP is allowed.
+            if !environment.contains_key("AWS_ALLOW_HTTP") {
+                let unsigned = environment.entry("AWS_UNSIGNED_PAYLOAD".to_owned());
+                unsigned.or_insert_with(|| "true".to_owned());
+            }
+
             // Every compatible server has DeleteObject, but not every one has DeleteObjects.
             let builder =
                 configured!(AmazonS3Builder::new(), "AWS_").with_disable_bulk_delete(true);

@@ -6,10 +6,14 @@
 //! between servers.
 //!
 //! Each handle belongs to a [`Lane`], a queue whose requests never wait behind those of another
-//! lane. The bulk lane, for uploads and remote reads, runs on an executor at low priority. The two
-//! other lanes run at normal priority, because clients wait for them. They serve *diskless* topics,
-//! whose records are acknowledged only once they are in the bucket: the *journal* lane writes new
-//! records, and the *takeover* lane loads a partition for its new leader.
+//! lane. The bulk lane, for uploads and remote reads, has an executor of its own. The two other
+//! lanes share one, and clients wait for them. They serve *diskless* topics, whose records are
+//! acknowledged only once they are in the bucket: the *journal* lane writes new records, and the
+//! *takeover* lane loads a partition for its new leader.
+//!
+//! All threads run at low priority. A request to the bucket takes tens of milliseconds anyway,
+//! while a produce request to a local topic would be delayed noticeably if its shard were
+//! preempted.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -54,7 +58,7 @@ pub struct CloudStore {
 
 struct StoreState {
     url: String,
-    /// Runs [`Lane::Bulk`] at low priority.
+    /// Runs [`Lane::Bulk`].
     bulk: Executor,
     /// Runs the other lanes.
     urgent: Executor,
@@ -62,7 +66,7 @@ struct StoreState {
 }
 
 /// A tokio runtime with its own HTTP client. With a shared client, an urgent request could reuse a
-/// connection that the low-priority threads drive.
+/// connection that the busy threads of the bulk lane drive.
 struct Executor {
     bucket: Arc<BucketClient>,
     handle: Handle,
@@ -71,17 +75,13 @@ struct Executor {
 }
 
 impl Executor {
-    fn start(
-        bucket: BucketClient,
-        thread_name: &str,
-        on_thread_start: fn(),
-    ) -> Result<Self, OpenError> {
+    fn start(bucket: BucketClient, thread_name: &str) -> Result<Self, OpenError> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(cpus.min(THREADS_MAX))
             .max_blocking_threads(THREADS_MAX)
             .thread_name(thread_name)
-            .on_thread_start(on_thread_start)
+            .on_thread_start(|| drop(lower_thread_priority()))
             .enable_all()
             .build()?;
         Ok(Self {
@@ -119,22 +119,18 @@ impl CloudStore {
             prefix,
         } = parse_url(url).ok_or(OpenError::InvalidUrl)?;
         let environment = Vec::from_iter(environment);
-        let start = |thread_name: &str, on_thread_start: fn()| {
+        let start = |thread_name: &str| {
             // The broker retries by itself.
             let retries_max = 0;
             let client = build_client(scheme, bucket, environment.clone(), retries_max)?;
             let prefix = prefix.clone();
-            Executor::start(
-                BucketClient { client, prefix },
-                thread_name,
-                on_thread_start,
-            )
+            Executor::start(BucketClient { client, prefix }, thread_name)
         };
 
         let state = Arc::new(StoreState {
             url: url.to_owned(),
-            bulk: start("remote-storage", || drop(lower_thread_priority()))?,
-            urgent: start("remote-urgent", || {})?,
+            bulk: start("remote-storage")?,
+            urgent: start("remote-urgent")?,
             in_flight: Lane::ALL.map(|_| Arc::new(Semaphore::new(IN_FLIGHT_MAX))),
         });
         Ok(Self {

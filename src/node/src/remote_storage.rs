@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
@@ -18,6 +19,9 @@ use tailwater_shards::timeout;
 use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
 use crate::offline::{OfflineError, run_on_shard};
+
+/// The most shards whose object store requests are confined to one other CPU.
+const SHARDS_PER_STORE_CPU_MAX: usize = 8;
 
 /// The reason why an object store cannot be opened. It omits the URL, which may contain
 /// credentials.
@@ -78,6 +82,38 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, OpenError> {
         }),
         _ => Err(OpenError::InvalidUrl),
     }
+}
+
+/// Opens the store like [`open`], with its threads on the CPUs other than `shard_cpus`. If there
+/// are too few of those to keep up with the shards, the threads may run on any CPU.
+///
+/// # Errors
+/// Fails like [`open`].
+pub(crate) fn open_beside_shards(
+    url: &str,
+    shard_cpus: &[usize],
+) -> Result<Arc<dyn ObjectStore>, OpenError> {
+    let Ok(usable) = sched_getaffinity(None) else {
+        return open(url);
+    };
+
+    let mut others = usable;
+    for cpu in shard_cpus {
+        others.unset(*cpu);
+    }
+    if others.count() as usize * SHARDS_PER_STORE_CPU_MAX < shard_cpus.len() {
+        return open(url);
+    }
+
+    // The store's threads get the affinity that this thread has while it opens the store.
+    if sched_setaffinity(None, &others).is_err() {
+        return open(url);
+    }
+    let store = open(url);
+    if let Err(error) = sched_setaffinity(None, &usable) {
+        tracing::warn!(%error, "failed to restore the CPU affinity of the main thread");
+    }
+    store
 }
 
 /// Checks that the bucket can be listed and, for a read-only broker, that its metadata backup can

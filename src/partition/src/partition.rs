@@ -409,7 +409,8 @@ impl Partition {
         format!("{}-{}", self.topic.borrow().name, self.tp.partition)
     }
 
-    /// Returns whether acks=all is satisfied without an fsync (`write.caching`).
+    /// Returns whether acks=all is satisfied without an fsync of the log, as with `write.caching`
+    /// or a diskless topic.
     #[inline]
     pub fn write_caching(&self) -> bool {
         self.write_caching.get()
@@ -772,8 +773,11 @@ impl Partition {
     }
 }
 
+/// Returns whether the topic's appends are acknowledged without a local fsync. Those of a diskless
+/// topic are: its records are durable in the bucket, and every restart replaces its local log.
 fn is_write_cached(topic: &Topic) -> bool {
-    topic.config.write_caching && !topic.is_internal() && topic.mirror().is_none()
+    let is_requested = topic.config.write_caching || topic.config.is_diskless;
+    is_requested && !topic.is_internal() && topic.mirror().is_none()
 }
 
 /// The log's callbacks into its partition. The reference is weak, because the log may outlive the

@@ -273,7 +273,7 @@ def test_partitions_wait_for_a_bucket_that_appears_empty(deployment, is_cluster,
 
 
 @pytest.mark.slow
-def test_only_bulk_requests_run_at_low_priority(deployment):
+def test_journal_and_bulk_requests_have_own_threads_of_low_priority(deployment):
     node = deployment.start_standalone("glommio")
     events = create_events(deployment, 1)
 
@@ -288,12 +288,12 @@ def test_only_bulk_requests_run_at_low_priority(deployment):
         return sum(int((task / "io").read_text().split("wchar:")[1].split()[0]) for task in threads(name)) >> 20
 
     own = os.getpriority(os.PRIO_PROCESS, node.process.pid)
-    for name, nice in [("remote-urgent", own), ("remote-storage", max(own, 10))]:
-        assert {os.getpriority(os.PRIO_PROCESS, int(task.name)) for task in threads(name)} == {nice}
+    for name in ["remote-urgent", "remote-storage"]:
+        assert {os.getpriority(os.PRIO_PROCESS, int(task.name)) for task in threads(name)} == {max(own, 10)}
     events.write(4)
     assert sent_mib("remote-urgent") > 0 == sent_mib("remote-storage")
     deployment.command("topics", "alter", "events", "-c", "segment.ms=100")
-    deployment.wait("low-priority threads upload the segment", lambda: sent_mib("remote-storage"))
+    deployment.wait("the bulk threads upload the segment", lambda: sent_mib("remote-storage"))
 
 
 @pytest.mark.parametrize("store", ["file"], indirect=True)

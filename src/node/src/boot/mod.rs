@@ -203,6 +203,8 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     }
 
     let shards = cpus.len();
+    let is_pinned = is_pinned(settings)?;
+    let pinned_cpus = if is_pinned { cpus.clone() } else { Vec::new() };
     let encryption = crate::encryption::master_keys(settings)?;
     let mut config = ServerConfig {
         cluster,
@@ -225,7 +227,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
         poll,
-        is_pinned: is_pinned(settings)?,
+        is_pinned,
         napi_busy_poll_us: napi_busy_poll_us(settings, poll)?,
         engine: settings.parse("engine", |text| {
             keyword(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
@@ -240,7 +242,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         link_secrets: settings
             .parse("link-secrets-dir", directory)?
             .map(|path| std::sync::Arc::new(crate::link_secrets::SecretsDirectory(path)) as _),
-        remote: remote::remote_config(settings)?,
+        remote: remote::remote_config(settings, &pinned_cpus)?,
         limits,
         series_limits: series_limits(settings)?,
         process: tailwater_server::ProcessHandles::default(),

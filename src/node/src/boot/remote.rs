@@ -22,9 +22,13 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Opens the bucket, if one is configured, without sending it a request. The server later adds the
-/// master encryption keys to the result.
-pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
-    let config = open_bucket(settings)?;
+/// master encryption keys to the result. The store's threads avoid `shard_cpus`, if there are
+/// enough other CPUs.
+pub(super) fn remote_config(
+    settings: &Settings,
+    shard_cpus: &[usize],
+) -> Result<Option<RemoteConfig>, SettingsError> {
+    let config = open_bucket(settings, shard_cpus)?;
     check_kafka_switch(settings, config.is_some())?;
     let Some(mut config) = config else {
         return Ok(None);
@@ -51,9 +55,14 @@ pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>,
 }
 
 /// Opens the bucket that either `remote-storage` or `read-only` names.
-fn open_bucket(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
-    let open =
-        |url: &str| remote_storage::open(url).map(|store| RemoteConfig::new(store, url.to_owned()));
+fn open_bucket(
+    settings: &Settings,
+    shard_cpus: &[usize],
+) -> Result<Option<RemoteConfig>, SettingsError> {
+    let open = |url: &str| {
+        let store = remote_storage::open_beside_shards(url, shard_cpus);
+        store.map(|store| RemoteConfig::new(store, url.to_owned()))
+    };
 
     let writable = settings.parse(URL_KEY, open)?;
     if writable.is_some() && settings.value(READ_ONLY_KEY).is_some() {

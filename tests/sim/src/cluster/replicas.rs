@@ -42,7 +42,8 @@ pub struct ReplicaView {
     pub last_stable_offset: i64,
     /// The high watermark.
     pub high_watermark: i64,
-    /// The durable end offset, or the written one with `write.caching`.
+    /// The durable end offset, or the written one with `write.caching`. For a diskless topic, whose
+    /// records are stored in the bucket, it is the log end offset.
     pub stored_end: i64,
     /// The log end offset.
     pub log_end: i64,
@@ -102,13 +103,17 @@ pub(super) fn replicas_of(broker: &Broker, node: i32) -> Vec<ReplicaView> {
                 state,
                 is_leader: replica.is_leader(),
                 is_online: replica.check_online().is_ok() && !replica.is_recovering(),
-                write_caching: replica.write_caching(),
+                write_caching: replica.write_caching() && !replica.is_diskless(),
                 is_diskless: replica.is_diskless(),
                 log_start: replica.log_start(),
                 local_log_start: replica.local_log_start(),
                 last_stable_offset: replica.last_stable_offset().0,
                 high_watermark: replica.high_watermark().0,
-                stored_end: replica.stored_end(),
+                stored_end: if replica.is_diskless() {
+                    replica.log_end()
+                } else {
+                    replica.stored_end()
+                },
                 log_end: replica.log_end(),
                 tp,
             }));

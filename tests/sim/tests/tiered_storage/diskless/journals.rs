@@ -39,6 +39,30 @@ fn partitions_share_puts_fences_and_downloads() {
 }
 
 #[test]
+fn records_cause_no_fsync_and_survive_power_loss() {
+    const REQUESTS: u64 = 40;
+
+    // A standalone broker stores marks in its WAL, which would hide the records' fsyncs.
+    let spec = ClusterSpec {
+        shards: vec![1],
+        ..ClusterSpec::standalone()
+    };
+    let (mut tiered, _) = start_without_marks(spec, BROKER);
+    let before = tiered.counter(BROKER, Counter::WalFsyncs);
+    for _ in 0..REQUESTS {
+        tiered.write();
+        tiered.run_for(ms(110));
+    }
+    let fsyncs = tiered.counter(BROKER, Counter::WalFsyncs) - before;
+    assert!(fsyncs <= REQUESTS / 8, "{fsyncs} fsyncs");
+
+    tiered.power_off(BROKER);
+    tiered.start(BROKER);
+    tiered.write();
+    tiered.check_log();
+}
+
+#[test]
 fn hanging_bucket_limits_pending_bytes_and_spares_local_topics() {
     let (mut tiered, store) = standalone();
     tiered.create_topic("local", &[&[BROKER]], &[]);
