@@ -148,6 +148,9 @@ mutant! {
     /// Injected bug (staging buffer): an entry of the staging buffer (shared memory that survives a
     /// process kill) is overwritten before its WAL batch has been written.
     StagingOverwritten,
+    /// Injected bug (staging buffer): only the first appends of an open WAL batch are copied to the
+    /// staging buffer, but all are acknowledged.
+    OpenBatchNotStaged,
     /// Injected bug (replication): a Raft vote is written but not fsynced before it is reported.
     RaftVoteNotSynced,
     /// Injected bug (replication): a Raft member accepts requests that are addressed to an earlier
@@ -159,6 +162,9 @@ mutant! {
     /// Injected bug (recovery): the staging buffer, the shared memory in which a killed process
     /// left its unwritten WAL entries, is ignored.
     StagingNotReplayed,
+    /// Injected bug (recovery): an incomplete copy of a WAL batch in the staging buffer replaces
+    /// the complete batch in the WAL.
+    StagedPrefixReplacesBatch,
     /// Injected bug (recovery): a WAL entry's body is accepted without verifying its checksum.
     TornTailAccepted,
     /// Injected bug (recovery): durable data that has become corrupt is mistaken for an interrupted

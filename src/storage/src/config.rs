@@ -73,7 +73,7 @@ pub struct StorageConfig {
     /// the staging buffer.
     pub memory_bytes: usize,
     /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the
-    /// background.
+    /// background. Large write-cached batches raise it up to six times.
     pub segment_flush_bytes: u64,
     /// When a WAL file is freed, a partition with fewer unflushed bytes than this has them
     /// relocated (copied to the head of the WAL). Other partitions are flushed to their segments.
@@ -274,7 +274,7 @@ impl Default for LogConfig {
             retention_ms: 7 * 24 * 3600 * 1000,
             retention_bytes: -1,
             flush_ms: 100,
-            flush_bytes: 262_144,
+            flush_bytes: 16 << 20,
         }
     }
 }

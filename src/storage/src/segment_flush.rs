@@ -3,8 +3,9 @@
 //!
 //! A shard's WAL is a ring of files. The oldest file can be reused once it holds no *live* data,
 //! meaning records that are neither in a segment file nor in a newer WAL file. [`run_flush_task`]
-//! flushes a log to its segment whenever enough of its data has accumulated. When the WAL fills up,
-//! the task also moves the remaining live data out of the oldest file ([`free_oldest_file`]).
+//! flushes a log to its segment whenever enough of its data has accumulated, or is about to be
+//! [evicted](eviction) from memory. When the WAL fills up, the task also moves the remaining live
+//! data out of the oldest file ([`free_oldest_file`]).
 //!
 //! # Example
 //!
@@ -38,6 +39,7 @@
 //! In the code, an *extent* is a run of one log's record batches in the WAL, an *LSN* is a position
 //! in the WAL, and a *generation* is one run of the broker.
 
+mod eviction;
 mod group;
 mod previous;
 
@@ -118,6 +120,9 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
         }
         if !shared.needs_segment_flush.borrow().is_empty() {
             flush_large_logs(shared).await?;
+        }
+        if let Some(horizon) = shared.wal.take_eviction_horizon() {
+            Box::pin(eviction::flush_before_eviction(shared, horizon)).await?;
         }
 
         // Free one WAL file if the WAL is filling up or appends already wait for space (it is
@@ -436,7 +441,8 @@ async fn close_and_flush_together(
     for log in &logs {
         log.close_active();
     }
-    group::flush_in_groups(shared, &logs).await
+    group::flush_in_groups(shared, &logs).await?;
+    Ok(())
 }
 
 /// Returns the logs that depend on the WAL files matching `is_old` and have too little data to

@@ -88,6 +88,9 @@ pub(crate) struct StorageShard {
     flush_permits: Semaphore,
     /// Whether a move to another shard is waiting for segment flushes.
     pub(crate) is_flushing_for_move: Cell<bool>,
+    /// The unflushed bytes of the logs that are being flushed because the tail cache is about to
+    /// evict their records. 0 while no such flush is running.
+    pub(crate) eviction_backlog_bytes: Cell<u64>,
     pub(crate) cleaner: Cleaner,
     /// The logs that may be damaged, and await a check.
     pub(crate) suspects: Suspects,
@@ -175,10 +178,17 @@ impl StorageShard {
         let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         let is_awaited = self.has_flush_waiters() || self.is_flushing_for_move.get();
+
+        // Small flushes spend most of their time in pauses. They must not hold up the next flush
+        // before eviction.
+        let eviction_bytes = self.eviction_backlog_bytes.get();
+        let is_small = backlog_bytes < self.config.segment_flush_bytes;
+        let is_behind = is_small && self.wal.has_eviction_horizon();
+
         match self.pressure() {
-            WalPressure::Low if !is_awaited => {
+            WalPressure::Low if !is_awaited && !is_behind => {
                 let demand = WriteDemand::for_backlog(
-                    backlog_bytes + other_logs_bytes,
+                    backlog_bytes.max(eviction_bytes) + other_logs_bytes,
                     self.wal.left_for_appends(),
                 );
 
@@ -334,6 +344,7 @@ impl Storage {
             root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
             flush_permits: Semaphore::new(CONCURRENT_FLUSHES_MAX as u64),
             is_flushing_for_move: Cell::new(false),
+            eviction_backlog_bytes: Cell::new(0),
             cleaner: Cleaner::new(),
             suspects: Suspects::default(),
             stopping: Cell::new(false),

@@ -223,6 +223,7 @@ impl Log {
                         .add_cached(len, &self.inner.config.borrow()),
                 )
             } else {
+                self.inner.flush.add_uncached();
                 None
             };
             self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), fsync_within);

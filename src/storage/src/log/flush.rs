@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::config::LogConfig;
+use crate::config::{LogConfig, StorageConfig};
 use crate::segment::SegmentName;
 use crate::segment::index::MemIndex;
 use crate::wal::WalSeq;
@@ -39,6 +39,14 @@ pub(crate) struct FlushRange {
 /// The capacity that an empty queue of pending appends may keep.
 const IDLE_PENDING_CAPACITY_MAX: usize = 8;
 
+/// The number of write-cached batches that share a segment flush. Its fsync costs two device
+/// flushes on a journaling file system, which would otherwise be most of a large batch's cost.
+const CACHED_BATCHES_PER_FLUSH: u64 = 48;
+
+/// The largest factor by which write-cached batches raise `segment_flush_bytes`. By default, a
+/// larger backlog would be written in larger steps, which delay other logs' acknowledgements.
+const FLUSH_BYTES_FACTOR_MAX: u64 = 6;
+
 /// A log's appends in one WAL batch that is not durable yet.
 struct PendingAppends {
     /// The offset after their last record.
@@ -59,6 +67,8 @@ pub(super) struct FlushState {
     pending: RefCell<VecDeque<PendingAppends>>,
     /// Write-cached bytes appended since an fsync was last requested or completed.
     cached_bytes: Cell<u64>,
+    /// The size of the last append through the WAL if it was write-cached, and otherwise 0.
+    last_cached_len: Cell<u64>,
     unflushed_bytes: Cell<u64>,
 }
 
@@ -68,6 +78,7 @@ impl FlushState {
         Self {
             pending: RefCell::default(),
             cached_bytes: Cell::new(0),
+            last_cached_len: Cell::new(0),
             unflushed_bytes: Cell::new(unflushed_bytes),
         }
     }
@@ -76,6 +87,27 @@ impl FlushState {
     #[inline]
     pub(super) fn unflushed_bytes(&self) -> u64 {
         self.unflushed_bytes.get()
+    }
+
+    /// Returns whether the log has enough unflushed data to justify a write and an fsync.
+    #[inline]
+    pub(super) fn is_segment_flush_due(&self, config: &StorageConfig) -> bool {
+        let bytes_min = config.segment_flush_bytes;
+        let cached_bytes_min = CACHED_BATCHES_PER_FLUSH * self.last_cached_len.get();
+        let unflushed = self.unflushed_bytes();
+        unflushed >= bytes_min
+            && unflushed >= cached_bytes_min.min(FLUSH_BYTES_FACTOR_MAX * bytes_min)
+    }
+
+    /// Returns whether the last append through the WAL was write-cached.
+    pub(super) fn is_write_cached(&self) -> bool {
+        self.last_cached_len.get() > 0
+    }
+
+    /// Records an append through the WAL that is not write-cached.
+    #[inline]
+    pub(super) fn add_uncached(&self) {
+        self.last_cached_len.set(0);
     }
 
     /// Returns the WAL sequence number of the first pending append that ends above `offset`.
@@ -97,6 +129,8 @@ impl FlushState {
     /// `flush.ms`, or zero once `flush.bytes` is reached.
     #[inline]
     pub(super) fn add_cached(&self, len: u64, config: &LogConfig) -> Duration {
+        self.last_cached_len.set(len);
+
         let unsynced = self.cached_bytes.get() + len;
         if unsynced >= config.flush_bytes || config.flush_ms == 0 {
             self.cached_bytes.set(0);

@@ -38,6 +38,10 @@ impl WalListener for LogInner {
         self.tail.borrow_mut().push(extent);
     }
 
+    fn repositioned(&self, base: i64, position: u64) {
+        self.tail.borrow_mut().set_wal_position(base, position);
+    }
+
     fn is_replica(&self) -> bool {
         self.is_replica.get()
     }
@@ -57,7 +61,7 @@ impl WalListener for LogInner {
         // went directly to its segment file, and hardly counts as unflushed. After such an append,
         // request a flush if an earlier segment still has records only in the WAL.
         let is_external = self.commit_external(&shared, end);
-        if self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
+        if self.flush.is_segment_flush_due(&shared.config)
             || (is_external && self.has_unflushed_segment_before_bypass())
         {
             shared.needs_segment_flush.borrow_mut().insert(self.tp);

@@ -33,6 +33,7 @@ use crate::config::{BLOCK, Compaction};
 use crate::error::StorageError;
 use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
+use crate::wal::Wal;
 use crate::wal::file::WalFile;
 
 /// The guard of [`Log::pause_compaction`].
@@ -43,6 +44,12 @@ impl Drop for CompactionPause {
     fn drop(&mut self) {
         self.0.inner.cleaner.pauses.update(|pauses| pauses - 1);
     }
+}
+
+/// Returns whether the extent's records are only in the WAL and in the tail cache, there under an
+/// LSN up to `horizon`.
+fn is_cached_upto(extent: &WalExtent, horizon: u64) -> bool {
+    extent.lsn <= horizon && extent.mem.is_some() && !extent.is_external()
 }
 
 /// Segment flush and relocation.
@@ -56,8 +63,36 @@ impl Log {
     /// left an unflushed segment behind while its newer records bypass the WAL.
     pub(crate) fn needs_flush(&self) -> bool {
         let shared = self.inner.shared.upgrade();
-        shared.is_some_and(|shared| self.unflushed() >= shared.config.segment_flush_bytes)
+        shared.is_some_and(|shared| self.inner.flush.is_segment_flush_due(&shared.config))
             || self.inner.has_unflushed_segment_before_bypass()
+    }
+
+    /// Returns whether the log's last append through the WAL was write-cached.
+    pub(crate) fn is_write_cached(&self) -> bool {
+        self.inner.flush.is_write_cached()
+    }
+
+    /// Returns whether an unflushed extent is in the tail cache under an LSN up to `horizon`.
+    pub(crate) fn has_cached_unflushed_upto(&self, horizon: u64) -> bool {
+        let tail = self.inner.tail.borrow();
+        let mut extents = tail.unflushed();
+        extents.any(|extent| is_cached_upto(extent, horizon))
+    }
+
+    /// Postpones the eviction of the unflushed extents that are in the tail cache under an LSN up
+    /// to `horizon`. Returns the memory that their copies take.
+    pub(crate) fn recache_unflushed_upto(&self, wal: &Wal, horizon: u64) -> usize {
+        let listener = self.wal_listener();
+        let durable = self.inner.offsets.durable();
+
+        let mut bytes = 0;
+        self.inner.tail.borrow_mut().change_unflushed(|extent| {
+            // An extent that is not durable may be unwritten, and must then stay under its own LSN.
+            if is_cached_upto(extent, horizon) && extent.span.end <= durable {
+                bytes += wal.recache(&listener, extent);
+            }
+        });
+        bytes
     }
 
     /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at

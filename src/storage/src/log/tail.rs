@@ -200,6 +200,21 @@ impl Tail {
         bytes
     }
 
+    /// Sets the position in its WAL file of the extent at `base`.
+    pub(crate) fn set_wal_position(&mut self, base: i64, position: u64) {
+        if let Some(index) = self.index_of(base) {
+            self.extents[index].location.position = position;
+        }
+    }
+
+    /// Calls `change` on each unflushed extent.
+    pub(crate) fn change_unflushed(&mut self, mut change: impl FnMut(&mut WalExtent)) {
+        let begin = self.extents.partition_point(|extent| extent.in_segment);
+        for index in begin..self.extents.len() {
+            change(&mut self.extents[index]);
+        }
+    }
+
     /// Releases the memory of the extent at `base`, if it still belongs to the WAL batch at `lsn`.
     pub(crate) fn evict_memory(&mut self, base: i64, lsn: u64) {
         let Some(index) = self.index_of(base) else {
@@ -207,7 +222,7 @@ impl Tail {
         };
         let extent = &mut self.extents[index];
 
-        // The extent was relocated, and its memory now belongs to a newer WAL batch.
+        // The extent was relocated or recached, and now has newer memory.
         if extent.lsn != lsn {
             return;
         }

@@ -14,7 +14,8 @@
 //! Invariants:
 //!
 //! - A block that is already on disk, including everything acknowledged as durable, is never
-//!   rewritten.
+//!   rewritten. The ring may have only the first entries of a batch that grew there, after a power
+//!   loss or because the rest was overwritten. Such a copy never replaces the batch in the WAL.
 //! - A batch is replayed only if its predecessor is present. A data directory that is older than
 //!   its ring, such as a restored backup, therefore receives nothing.
 //!
@@ -29,6 +30,7 @@ use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, staging};
 use super::scan::OldWal;
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
+use crate::wal::format::{EntryHeader, WAL_BATCH_HEADER_BYTES};
 use crate::wal::reader::OldFile;
 use crate::wal::staging::{Staged, StagingLocation, decrypt_ring, staged_batches};
 
@@ -79,8 +81,8 @@ async fn read_staged(
     match staging::read(&path, RING_BYTES_MAX).await {
         Ok(ring) => Ok(staged_batches(
             &decrypt_ring(&path, ring),
-            wal.generation,
-            wal.shard,
+            location.id,
+            wal.id(),
         )),
         // A missing ring file is normal: the machine has rebooted since the ring was created, or
         // the process shut down cleanly.
@@ -94,6 +96,10 @@ async fn read_staged(
 async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for wal_batch in staged {
+        if has_other_version(wal, &wal_batch).await {
+            continue;
+        }
+
         let prev_lsn = wal_batch.header.prev_lsn;
         let prev_crc = wal_batch.header.prev_crc;
 
@@ -108,6 +114,37 @@ async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
         }
     }
     taken
+}
+
+/// Returns whether the WAL has the batch with other entries. The staged copy is then incomplete,
+/// because a batch is written only after its last entry is staged.
+async fn has_other_version(wal: &mut OldWal, staged: &Staged) -> bool {
+    if mutant::is_injected(Mutant::StagedPrefixReplacesBatch) {
+        return false;
+    }
+
+    let lsn = staged.header.lsn;
+    let Some(file) = wal.files.iter_mut().find(|file| file.covers(lsn)) else {
+        return false;
+    };
+    if let Some(on_disk) = file.header_at(lsn).await {
+        return on_disk.crc != staged.crc;
+    }
+
+    // The header may be corrupt, in which case the scan can still recover the entries. The first
+    // entry also tells the versions apart, because its body follows the last entry header.
+    let Some(block) = file.at(file.position_of(lsn), BLOCK_BYTES).await else {
+        return false;
+    };
+    let first_entry = |bytes: &[u8]| EntryHeader::decode(bytes.get(WAL_BATCH_HEADER_BYTES..)?);
+    let Some((on_disk, copy)) = first_entry(&block).zip(first_entry(&staged.bytes)) else {
+        return false;
+    };
+    let moved_copy = EntryHeader {
+        body_offset: on_disk.body_offset,
+        ..copy
+    };
+    on_disk != copy && on_disk == moved_copy
 }
 
 /// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that

@@ -208,9 +208,13 @@ async fn write_steps(
         position = step_end;
 
         // Unless the flush is urgent, fsync along the way, so that no single fsync stalls the WAL
-        // for long. A short remainder is left to the caller's final fsync.
-        let is_paced = demand != WriteDemand::URGENT;
-        if is_paced && position - synced_upto >= SYNC_BYTES && range.upto - position >= SYNC_BYTES {
+        // for long. A short remainder is left to the caller's final fsync. So is a write-cached
+        // log, whose producers have chosen to save fsyncs.
+        let syncs_early = demand != WriteDemand::URGENT && !log.is_write_cached();
+        if syncs_early
+            && position - synced_upto >= SYNC_BYTES
+            && range.upto - position >= SYNC_BYTES
+        {
             sync(file, path).await?;
             synced_upto = position;
         }

@@ -36,7 +36,7 @@ const GROUP_LOGS_MIN: usize = 16;
 const GROUP_LOGS_MAX: usize = 1024;
 
 /// Number of files from which a group syncs the whole file system, which also writes other
-/// processes' data.
+/// processes' data. Any group of write-cached logs does so, because those are meant to save fsyncs.
 const SYNCFS_FILES_MIN: usize = 64;
 
 /// A range that is written to its segment file but not synced.
@@ -54,16 +54,17 @@ impl UnsyncedRange<'_> {
     }
 }
 
-/// Flushes the next range of each log, if there are enough logs to form a group.
+/// Flushes the next range of each log, as long as there are enough logs to form a group. Returns
+/// how many of the first logs it has handled.
 pub(super) async fn flush_in_groups(
     shared: &StorageShard,
-    mut logs: &[&Log],
-) -> Result<(), StorageError> {
-    while logs.len() >= GROUP_LOGS_MIN && !shared.stopping.get() {
-        let handled = flush_group(shared, logs).await?;
-        logs = &logs[handled..];
+    logs: &[&Log],
+) -> Result<usize, StorageError> {
+    let mut handled = 0;
+    while logs.len() - handled >= GROUP_LOGS_MIN && !shared.stopping.get() {
+        handled += flush_group(shared, &logs[handled..]).await?;
     }
-    Ok(())
+    Ok(handled)
 }
 
 /// Flushes the first logs as one group, and returns how many logs it handled. If some segment
@@ -134,7 +135,8 @@ async fn write_indexes(
         .await;
     let files = results.into_iter().filter_map(Result::transpose);
     let files = files.collect::<Result<Vec<_>, _>>()?;
-    sync(&shared.config.data_dir, &files, BTreeSet::new()).await
+    let data_dir = &shared.config.data_dir;
+    sync(data_dir, &files, BTreeSet::new(), SYNCFS_FILES_MIN).await
 }
 
 /// Writes a log's next range. Skips a segment whose file is missing, and a log that is bypassing
@@ -189,18 +191,26 @@ async fn sync_segments(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result
         .filter(|unsynced| unsynced.range.from == 0)
         .flat_map(|unsynced| unsynced.path.ancestors().skip(1))
         .filter(|path| path.starts_with(data_dir));
-    sync(data_dir, &files, directories.collect()).await
+
+    let is_write_cached = |unsynced: &UnsyncedRange<'_>| unsynced.log.is_write_cached();
+    let syncfs_files_min = if written.iter().all(is_write_cached) {
+        GROUP_LOGS_MIN
+    } else {
+        SYNCFS_FILES_MIN
+    };
+    sync(data_dir, &files, directories.collect(), syncfs_files_min).await
 }
 
-/// Syncs the files and directories, or their whole file system.
+/// Syncs the files and directories, or from `syncfs_files_min` files their whole file system.
 async fn sync(
     data_dir: &Path,
     files: &[PathBuf],
     directories: BTreeSet<&Path>,
+    syncfs_files_min: usize,
 ) -> Result<(), StorageError> {
     // One sync of the file system replaces many fsyncs. The call returns `false` where that is
     // unsafe or slow.
-    if files.len() >= SYNCFS_FILES_MIN {
+    if files.len() >= syncfs_files_min {
         let synced = dir::try_sync_file_system(IoClass::SegmentFlush, files).await;
         if synced.map_err(StorageError::unsynced(data_dir))? {
             return Ok(());

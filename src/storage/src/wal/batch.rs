@@ -34,6 +34,7 @@ use crate::ids::{Generation, TopicPartition};
 
 /// One entry of the WAL batch being built, such as a run of one log's record batches or a metadata
 /// change.
+#[derive(Clone)]
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
     /// The log that the entry belongs to. `None` for metadata entries and for the seal records that
@@ -45,7 +46,7 @@ pub(crate) struct PlannedEntry {
 type Entries = SmallVec<[PlannedEntry; 1]>;
 
 /// Per-append list that needs no heap allocation for the usual small WAL batch.
-type PerAppend<T> = SmallVec<[T; 16]>;
+pub(super) type PerAppend<T> = SmallVec<[T; 16]>;
 
 /// The layout of a WAL batch: its entries and the positions of their bodies.
 pub(crate) struct BatchLayout {
@@ -230,7 +231,7 @@ impl BatchLayout {
 }
 
 /// Returns the size of all headers of a WAL batch with this many entries. The bodies follow them.
-fn head_bytes(entries: usize) -> usize {
+pub(super) fn head_bytes(entries: usize) -> usize {
     WAL_BATCH_HEADER_BYTES + entries * ENTRY_HEADER_BYTES
 }
 
@@ -252,6 +253,38 @@ pub(crate) struct BatchChain {
     pub(crate) checkpoint: u64,
 }
 
+impl BatchChain {
+    /// Returns the header of a batch at this position, with `length` bytes including padding.
+    pub(super) fn header(self, length: usize, entries: usize) -> WalBatchHeader {
+        WalBatchHeader {
+            generation: self.generation,
+            shard: self.shard,
+            lsn: self.lsn,
+            prev_lsn: self.prev_lsn,
+            prev_crc: self.prev_crc,
+            length: u32::try_from(length).expect("a WAL batch is far below 4 GiB"),
+            durable_lsn: self.durable_lsn,
+            entries: u32::try_from(entries).expect("entry count is bounded by the batch size"),
+            checkpoint: self.checkpoint,
+        }
+    }
+}
+
+/// Returns the items in the order of their bodies: by entry, and within an entry by append order.
+#[inline]
+pub(super) fn in_body_order<'a>(
+    plan: &BatchLayout,
+    items: &'a [PendingEntry],
+) -> PerAppend<&'a PendingEntry> {
+    if plan.entry_of_item.is_sorted() {
+        return items.iter().collect();
+    }
+
+    let mut order: PerAppend<_> = plan.entry_of_item.iter().copied().zip(items).collect();
+    order.sort_by_key(|(entry, _)| *entry);
+    order.into_iter().map(|(_, item)| item).collect()
+}
+
 /// Encodes a WAL batch from queued items, patching offsets and epochs. This is the only copy of the
 /// records between the request frame and the WAL.
 pub(crate) fn build_append_batch(
@@ -260,13 +293,7 @@ pub(crate) fn build_append_batch(
     chain: BatchChain,
     spares: &mut BufferPool,
 ) -> EncodedBatch {
-    // Bodies are ordered by entry, and within an entry by append order.
-    let mut in_body_order: PerAppend<&PendingEntry> = items.iter().collect();
-    if !plan.entry_of_item.is_sorted() {
-        let mut order: PerAppend<_> = plan.entry_of_item.iter().copied().zip(items).collect();
-        order.sort_by_key(|(entry, _)| *entry);
-        in_body_order = order.into_iter().map(|(_, item)| item).collect();
-    }
+    let in_body_order = in_body_order(plan, items);
 
     // `gathered` copies the bodies behind the space for the headers. The closure then patches the
     // record batches in that copy, and writes the headers.
@@ -318,17 +345,6 @@ fn write_headers(plan: &mut BatchLayout, buf: &mut [u8], chain: BatchChain) -> u
             .encode_into(&mut buf[at..at + ENTRY_HEADER_BYTES]);
     }
 
-    let header = WalBatchHeader {
-        generation: chain.generation,
-        shard: chain.shard,
-        lsn: chain.lsn,
-        prev_lsn: chain.prev_lsn,
-        prev_crc: chain.prev_crc,
-        length: u32::try_from(plan.length).expect("a WAL batch is far below 4 GiB"),
-        durable_lsn: chain.durable_lsn,
-        entries: u32::try_from(plan.entries.len())
-            .expect("entry count is bounded by the batch size"),
-        checkpoint: chain.checkpoint,
-    };
+    let header = chain.header(plan.length, plan.entries.len());
     header.encode_into(buf)
 }

@@ -13,9 +13,15 @@
 //! plus the bookkeeping for each batch and extent. Above the limit, the oldest batches are evicted,
 //! and their logs read those extents from the WAL or the segment instead. Slices held by readers
 //! stay valid.
+//!
+//! The cache announces its evictions, so that the segment flush task can [save unflushed
+//! records](crate::segment_flush) first. It divides its contents into *stripes* of an eighth of its
+//! size. Whenever a stripe is full, the *horizon* advances to the LSN that was inserted five
+//! stripes earlier, which leaves two stripes before anything newer than the last horizon is
+//! evicted.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -33,6 +39,12 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// A chunk is at most the cache size divided by this, rounded down to whole blocks.
 const CHUNK_DIVISOR: usize = 12;
+
+/// The number of stripes that fit in the cache.
+const STRIPES: usize = 8;
+
+/// The number of stripes that are newer than the horizon.
+const STRIPES_AFTER_HORIZON: usize = 5;
 
 /// Bookkeeping bytes charged per cached WAL batch. This cost and the per-extent cost are twice the
 /// item size, because a short queue may use only half of its allocated capacity.
@@ -153,6 +165,12 @@ pub(crate) struct TailCache {
     bytes_max: usize,
     /// The part of `bytes_max` that is temporarily used outside the cache.
     lent: usize,
+    /// The memory of the batches in the stripe that is being filled.
+    stripe_bytes: usize,
+    /// The last LSN of each full stripe after the horizon, oldest first.
+    stripe_ends: VecDeque<u64>,
+    /// The horizon, until it is taken.
+    horizon: Option<u64>,
 }
 
 impl TailCache {
@@ -166,6 +184,9 @@ impl TailCache {
             open_chunk: None,
             bytes_max,
             lent: 0,
+            stripe_bytes: 0,
+            stripe_ends: VecDeque::new(),
+            horizon: None,
         }
     }
 
@@ -173,20 +194,82 @@ impl TailCache {
     /// are small, and otherwise the batch's own buffer.
     pub(crate) fn memory_of(&mut self, plan: &BatchLayout, built: &EncodedBatch) -> BatchMemory {
         let extents = plan.extents_range();
+        let copy = self.copy_to_chunk(&built.buf[extents.clone()], extents.start);
+        copy.unwrap_or_else(|| BatchMemory {
+            bytes: built.buf.bytes(),
+            begin: 0,
+            weight: Weight::Dedicated(footprint(plan.length)),
+        })
+    }
+
+    /// Returns a copy of the extents that `plan` has added to the open batch `open_batch`.
+    pub(crate) fn copy_of(&mut self, plan: &BatchLayout, open_batch: &[u8]) -> BatchMemory {
+        let extents = plan.extents_range();
         let begin = extents.start;
-        let is_small_enough =
-            |arena: &&mut Arena| (1..=arena.part_bytes_max()).contains(&extents.len());
-        let Some(arena) = self.arena.as_mut().filter(is_small_enough) else {
-            return BatchMemory {
-                bytes: built.buf.bytes(),
-                begin: 0,
-                weight: Weight::Dedicated(footprint(plan.length)),
-            };
+        let records = &open_batch[extents];
+        let copy = self.copy_to_chunk(records, begin);
+        copy.unwrap_or_else(|| BatchMemory {
+            bytes: Bytes::copy_from_slice(records),
+            begin,
+            weight: Weight::Dedicated(records.len()),
+        })
+    }
+
+    /// Gives a small extent a copy of its records, which is cached under `lsn`. Returns the memory
+    /// that the copy takes.
+    pub(crate) fn recache(
+        &mut self,
+        log: &Rc<dyn WalListener>,
+        extent: &mut WalExtent,
+        lsn: u64,
+    ) -> usize {
+        let records = extent.mem.as_ref();
+        let Some(copy) = records.and_then(|records| self.copy_to_chunk(records, 0)) else {
+            return 0;
         };
+
+        let cached = CachedExtent {
+            log: Rc::clone(log),
+            base: extent.span.base,
+        };
+        self.insert(lsn, &copy, CachedExtents::from_buf([cached]));
+        extent.lsn = lsn;
+        extent.mem = Some(copy.bytes);
+        extent.len as usize + WAL_BATCH_COST + EXTENT_COST
+    }
+
+    /// Returns how much memory [`Self::recache`] may take for each horizon. That is less than a
+    /// stripe, so that the copies alone cannot keep advancing the horizon.
+    pub(crate) fn recache_bytes_max(&self) -> usize {
+        self.stripe_bytes_max() * 3 / 4
+    }
+
+    fn stripe_bytes_max(&self) -> usize {
+        (self.bytes_max - self.lent) / STRIPES
+    }
+
+    /// Takes the horizon, if it has advanced since the last call.
+    pub(crate) fn take_horizon(&mut self) -> Option<u64> {
+        self.horizon.take()
+    }
+
+    /// Returns the horizon, unless it has been taken.
+    pub(crate) fn horizon(&self) -> Option<u64> {
+        self.horizon
+    }
+
+    /// Copies `records`, which start at position `begin` of their WAL batch, to a shared chunk.
+    /// Returns `None` if they are empty or too large for that.
+    #[inline]
+    fn copy_to_chunk(&mut self, records: &[u8], begin: usize) -> Option<BatchMemory> {
+        let arena = self.arena.as_mut()?;
+        if !(1..=arena.part_bytes_max()).contains(&records.len()) {
+            return None;
+        }
 
         // Copy the records to the open chunk. If they start a new chunk, replace the guard. The old
         // chunk stays counted for as long as a cached batch holds its guard.
-        let packed = arena.put(&built.buf[extents]);
+        let packed = arena.put(records);
         if packed.is_first {
             self.open_chunk = None;
         }
@@ -194,11 +277,11 @@ impl TailCache {
         let chunk = self
             .open_chunk
             .get_or_insert_with(|| Chunk::new(&self.chunk_bytes, chunk_bytes));
-        BatchMemory {
+        Some(BatchMemory {
             bytes: packed.bytes,
             begin,
             weight: Weight::Shared(Rc::clone(chunk)),
-        }
+        })
     }
 
     /// Registers a WAL batch whose extents' logs hold slices of `memory`.
@@ -214,7 +297,21 @@ impl TailCache {
             extents,
         };
         self.bytes += wal_batch.bytes();
+        self.stripe_bytes += wal_batch.bytes();
+        if let Weight::Shared(_) = wal_batch.weight {
+            self.stripe_bytes += memory.bytes.len();
+        }
         self.wal_batches.push_back(wal_batch);
+
+        // What exceeds a stripe counts towards the next, so that large batches do not delay the
+        // horizon.
+        if let Some(excess) = self.stripe_bytes.checked_sub(self.stripe_bytes_max()) {
+            self.stripe_bytes = excess.min(self.stripe_bytes_max());
+            self.stripe_ends.push_back(lsn);
+            if self.stripe_ends.len() > STRIPES_AFTER_HORIZON {
+                self.horizon = self.stripe_ends.pop_front();
+            }
+        }
     }
 
     /// Evicts the oldest batches until the cache is within its limit.

@@ -12,6 +12,8 @@
 //! ([`reserve_wal_write`]). Beyond the in-flight limit, it builds batches only for the *staging
 //! buffer*, a memory-mapped file in which unwritten batches survive a process crash.
 //!
+//! Small write-cached appends get no batch of their own, but [join the open one](super::linger).
+//!
 //! An idle WAL ends with a *no-op batch*, which has no entries. Its header proves to recovery that
 //! the last real batch was durable. The [end marker](super::end_marker) is a second such proof.
 //!
@@ -49,10 +51,14 @@ use crate::config::blocks;
 const HELD_UNDELAYED_MAX: usize = 2;
 /// The minimum time between two such batches, once [`HELD_UNDELAYED_MAX`] are waiting.
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
+/// The size from which a batch is not delayed, because its padding is small.
+const UNDELAYED_BYTES_MIN: usize = 64 << 10;
 
 /// The flusher's next action.
 enum FlusherAction {
     Write(DiskWrite),
+    /// Appends were added to the open batch, which needs no write yet.
+    Extended,
     /// Wait for a notification.
     Wait,
     /// Wait for a notification or until this time.
@@ -114,11 +120,11 @@ impl Wal {
             match self.next_step() {
                 FlusherAction::Write(outgoing) => {
                     noop_due = None;
-                    self.writes.last_built.set(outgoing.built);
                     self.stage_if_wanted();
                     self.send(outgoing);
                     self.notify_replicas();
                 }
+                FlusherAction::Extended => noop_due = None,
                 FlusherAction::Wait => notified.await,
                 FlusherAction::WaitUntil(next) => {
                     let _is_due = timeout(next - now(), notified).await;
@@ -204,7 +210,7 @@ impl Wal {
     }
 
     /// Decides what the flusher does next, and builds the batch if that is a write.
-    fn next_step(&self) -> FlusherAction {
+    fn next_step(self: &Rc<Self>) -> FlusherAction {
         let is_empty = self.write_queue.borrow().is_empty();
 
         // Wait if the queue is empty but some batch is not durable yet, or if unwritten batches are
@@ -213,13 +219,19 @@ impl Wal {
             return FlusherAction::Wait;
         }
 
+        if self.append_to_open_batch() {
+            return FlusherAction::Extended;
+        }
+
         // With all write slots busy, build a batch only to stage it, and not too often.
         if self.writes.in_flight.get() >= self.limits.wal_in_flight_max {
             if !self.should_stage_next() {
                 return FlusherAction::Wait;
             }
             let next_build_at = self.writes.last_built.get() + HELD_BATCH_INTERVAL;
-            if self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX && now() < next_build_at {
+            let is_delayed = self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX
+                && self.write_queue.borrow().bytes() < UNDELAYED_BYTES_MIN;
+            if is_delayed && now() < next_build_at {
                 return FlusherAction::WaitUntil(next_build_at);
             }
         }
@@ -230,10 +242,17 @@ impl Wal {
         if let Some(start) = self.reserve_next_write() {
             return FlusherAction::WaitUntil(start);
         }
+
+        // The next batch follows the open one, and shares its write if possible.
+        let was_open = self.close_open_batch();
         if let Some(outgoing) = self.build_next_batch() {
             return FlusherAction::Write(outgoing);
         }
+
         // The WAL has no space for the queued items yet.
+        if was_open {
+            self.submit_held();
+        }
         FlusherAction::Wait
     }
 
@@ -336,7 +355,8 @@ impl Wal {
             }
         }
 
-        let log_updates = self.place_extents(&plan, &pending.items, &placement, &built);
+        let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
+        let log_updates = self.place_extents(&plan, &pending.items, &placement, &memory);
 
         self.write_queue.borrow_mut().recycle(pending.items);
         self.signals.capacity_freed.notify_all();
@@ -477,7 +497,7 @@ impl Wal {
 
     /// Returns the header fields that link a batch at `placement` to the stream. The first batch
     /// links to itself.
-    fn chain_at(&self, placement: &Placement) -> BatchChain {
+    pub(super) fn chain_at(&self, placement: &Placement) -> BatchChain {
         let previous = self.chain.get().before.unwrap_or(BatchLink {
             lsn: placement.lsn,
             crc: 0,
@@ -495,16 +515,15 @@ impl Wal {
 
     /// Tells each log where its newly appended records are in the WAL, and adds their memory to the
     /// tail cache. Returns the changes that take effect when the batch completes.
-    fn place_extents(
+    pub(super) fn place_extents(
         &self,
         plan: &BatchLayout,
         items: &[PendingEntry],
         placement: &Placement,
-        built: &EncodedBatch,
+        memory: &BatchMemory,
     ) -> SmallVec<[LogUpdate; 1]> {
         let mut log_updates = SmallVec::with_capacity(plan.entries.len());
         let mut cached = CachedExtents::with_capacity(plan.entries.len());
-        let memory = self.tail_cache.borrow_mut().memory_of(plan, built);
         let mut externals = items.iter().filter_map(PendingEntry::external);
 
         for entry in &plan.entries {
@@ -556,7 +575,7 @@ impl Wal {
 
         self.tail_cache
             .borrow_mut()
-            .insert(placement.lsn, &memory, cached);
+            .insert(placement.lsn, memory, cached);
         log_updates
     }
 
@@ -616,6 +635,7 @@ impl Wal {
 
         let id = progress.allocate_id();
         let built_at = now();
+        self.writes.last_built.set(built_at);
         self.times.built(id, end_seq, built_at);
         if urgent {
             progress.sync_wanted_upto_id = id;
@@ -636,7 +656,7 @@ impl Wal {
             written: false,
             covered: false,
             durable: false,
-            io_began: built_at,
+            io_began: Some(built_at),
         };
         if mutant::is_injected(Mutant::EndMarkerAhead) {
             self.end_marker.note(&batch);
@@ -648,7 +668,6 @@ impl Wal {
             placement,
             buf: built.buf,
             with_fsync,
-            built: built_at,
         }
     }
 }

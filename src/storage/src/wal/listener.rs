@@ -32,6 +32,10 @@ pub(crate) trait WalListener {
     /// Called when a run of the log's record batches (an extent) has been placed in a WAL batch.
     fn placed(&self, extent: WalExtent);
 
+    /// Called when the extent that starts at offset `base` gets its final position in its WAL file,
+    /// because its [open batch](super::open_batch) is closed.
+    fn repositioned(&self, base: i64, position: u64);
+
     /// Returns whether the log's extents are readable as soon as they are placed, so that
     /// [`WalListener::observe`] must be called at that point too.
     fn is_replica(&self) -> bool;
@@ -83,7 +87,8 @@ pub(crate) struct WalExtent {
     /// and the WAL has only an [entry that describes them](super::external). This is the size of
     /// that entry's body.
     pub(crate) external_body_len: Option<NonZeroU16>,
-    /// LSN of the WAL batch whose memory `mem` references.
+    /// The LSN under which the tail cache has `mem`. It is that of the WAL batch, unless the
+    /// records were [copied within the cache](super::Wal::recache).
     pub(crate) lsn: u64,
     /// The records, while they are in the tail cache.
     pub(crate) mem: Option<Bytes>,

@@ -4,7 +4,8 @@
 //! [`Wal::push`] is the entry point of the write path:
 //!
 //! 1. [`write_queue`] holds the data in its request frame.
-//! 2. [`batch`] copies it once into a WAL batch, when the [`flusher`] decides to.
+//! 2. [`batch`] copies it once into a WAL batch, when the [`flusher`] decides to. Small
+//!    write-cached appends are instead added to the [`open_batch`], which they share.
 //! 3. [`writer`] writes and fsyncs the batch.
 //! 4. [`progress`] advances the written and durable positions, in order. Such a byte position in
 //!    the WAL is an *LSN*.
@@ -34,7 +35,9 @@ pub(crate) mod file;
 mod flusher;
 pub(crate) mod format;
 
+mod linger;
 pub(crate) mod listener;
+mod open_batch;
 mod preallocator;
 mod progress;
 pub(crate) mod reader;
@@ -62,7 +65,7 @@ use self::append_group::{GROUP_SIZE_FACTOR, GroupPosition};
 use self::cache::TailCache;
 use self::end_marker::EndMarkerFile;
 use self::file::{Fill, WalFile, WalName};
-use self::listener::WalListener;
+use self::listener::{WalExtent, WalListener};
 use self::progress::Progress;
 use self::ring::Ring;
 use self::staging::{Staging, StagingLocation};
@@ -628,6 +631,32 @@ impl Wal {
         // No need to evict now: the cache grows only when the next WAL batch is added, and eviction
         // runs at that point.
         self.tail_cache.borrow_mut().lend(bytes);
+    }
+
+    /// Takes the LSN up to which the tail cache will soon evict, if it has advanced since the last
+    /// call. Returns `None` if the WAL files up to there are freed, so that no record is unflushed.
+    pub(crate) fn take_eviction_horizon(&self) -> Option<u64> {
+        let horizon = self.tail_cache.borrow_mut().take_horizon();
+        horizon.filter(|lsn| *lsn >= self.replay_lsn())
+    }
+
+    /// Returns whether [`Self::take_eviction_horizon`] has a result.
+    pub(crate) fn has_eviction_horizon(&self) -> bool {
+        let horizon = self.tail_cache.borrow().horizon();
+        horizon.is_some_and(|lsn| lsn >= self.replay_lsn())
+    }
+
+    /// Returns how much of the tail cache may be used by [`Self::recache`] for each horizon.
+    pub(crate) fn recache_bytes_max(&self) -> usize {
+        self.tail_cache.borrow().recache_bytes_max()
+    }
+
+    /// Copies a log's extent to the newest part of the tail cache, which postpones its eviction.
+    /// Returns the memory that the copy takes.
+    pub(crate) fn recache(&self, log: &Rc<dyn WalListener>, extent: &mut WalExtent) -> usize {
+        // The copy needs an LSN that is written, and that no WAL batch has.
+        let lsn = self.durable_lsn().saturating_sub(1);
+        self.tail_cache.borrow_mut().recache(log, extent, lsn)
     }
 
     /// Returns the tail cache's memory usage in bytes.

@@ -47,6 +47,7 @@ use tailwater_shards::{Instant, SharedBuf};
 use super::cache::BatchMemory;
 use super::file::WalFile;
 use super::listener::WalListener;
+use super::ring::Placement;
 use super::write_queue::Relocation;
 
 /// The change to one log that takes effect when a WAL batch completes.
@@ -84,7 +85,8 @@ pub(crate) struct InFlightBatch {
     pub(crate) relocated: Vec<RelocatedExtent>,
     /// All metadata entries in the batch have numbers below this; 0 if it has none.
     pub(crate) metadata_end: u64,
-    /// The encoded batch, kept for the staging buffer until it is written.
+    /// The encoded batch, kept for the staging buffer until it is written. A batch that began as an
+    /// [open batch](super::open_batch) is always staged, and has none.
     pub(crate) unwritten: Option<SharedBuf>,
     /// Whether a caller only needs the batch to survive a process crash.
     pub(crate) wants_staging: bool,
@@ -96,11 +98,32 @@ pub(crate) struct InFlightBatch {
     /// flight or done.
     pub(crate) covered: bool,
     pub(crate) durable: bool,
-    /// When the batch was built or, later, when its separate fsync began.
-    pub(crate) io_began: Instant,
+    /// When the batch was built or, later, when its separate fsync began. `None` while it is open.
+    pub(crate) io_began: Option<Instant>,
 }
 
 impl InFlightBatch {
+    /// Creates an [open batch](super::open_batch), for [`Progress::extend_open`] to fill.
+    pub(crate) fn open(id: u64, placement: &Placement) -> Self {
+        Self {
+            id,
+            end_seq: 0,
+            lsn: placement.lsn,
+            end_lsn: placement.lsn,
+            file: Rc::clone(&placement.file),
+            log_updates: SmallVec::new(),
+            relocated: Vec::new(),
+            metadata_end: 0,
+            unwritten: None,
+            wants_staging: true,
+            staged: true,
+            written: false,
+            covered: false,
+            durable: false,
+            io_began: None,
+        }
+    }
+
     fn is_kept(&self) -> bool {
         self.written || self.staged
     }
@@ -312,7 +335,7 @@ impl Progress {
         let in_flight =
             |batch: &&InFlightBatch| !batch.written || (batch.covered && !batch.durable);
         let batches = self.batches.iter().filter(in_flight);
-        batches.map(|batch| batch.io_began).min()
+        batches.filter_map(|batch| batch.io_began).min()
     }
 
     /// Returns the changes to the logs in the last batch built.
@@ -326,10 +349,54 @@ impl Progress {
         !self.kept_waiters.is_empty() || waiting.any(|batch| batch.wants_staging)
     }
 
-    /// Returns whether all batches from `id` on are staged and no fsync has been requested for
-    /// them. Batches are staged in order, so it is enough to check the last one.
-    pub(crate) fn is_only_staged_from(&self, id: u64) -> bool {
-        self.batches.back().is_some_and(|last| last.staged) && id > self.sync_wanted_upto_id
+    /// Returns whether the batch `id` needs an fsync for which no caller waits, because it was
+    /// acknowledged from the staging buffer.
+    pub(crate) fn is_fsync_unawaited(&self, id: u64) -> bool {
+        let index = self.batches.partition_point(|batch| batch.id < id);
+        let is_staged = self.batches.get(index).is_some_and(|batch| batch.staged);
+        is_staged && id <= self.sync_wanted_upto_id && self.durable_waiters.is_empty()
+    }
+
+    /// Returns whether all built batches survive a process crash.
+    pub(crate) fn is_all_kept(&self) -> bool {
+        self.kept_prefix == self.batches.len()
+    }
+
+    /// Records that the open batch has grown by appends that are staged. All earlier batches must
+    /// be kept.
+    pub(crate) fn extend_open(
+        &mut self,
+        end_seq: u64,
+        end_lsn: u64,
+        log_updates: SmallVec<[LogUpdate; 1]>,
+    ) -> Advance {
+        let batch = self.batches.back_mut().expect("a batch is open");
+        batch.end_seq = end_seq;
+        batch.end_lsn = end_lsn;
+
+        // Consecutive updates of one log become durable as one.
+        for update in &log_updates {
+            match batch.log_updates.last_mut() {
+                Some(last) if Rc::ptr_eq(&last.log, &update.log) => {
+                    last.end = update.end;
+                    last.bytes += update.bytes;
+                }
+                _ => batch.log_updates.push(update.clone()),
+            }
+        }
+
+        assert!(self.kept_prefix + 1 >= self.batches.len());
+        self.kept_prefix = self.batches.len();
+        self.kept_seq = end_seq;
+        let mut advance = self.advance();
+        advance.kept = log_updates;
+        advance
+    }
+
+    /// Records that the open batch is closed, and waits for its write from now on.
+    pub(crate) fn close_open(&mut self, now: Instant) {
+        let batch = self.batches.back_mut().expect("a batch is open");
+        batch.io_began = Some(now);
     }
 
     /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put`
@@ -420,7 +487,7 @@ impl Progress {
         {
             if files.iter().any(|file| Rc::ptr_eq(file, &batch.file)) {
                 batch.covered = true;
-                batch.io_began = now;
+                batch.io_began = Some(now);
                 ids.push(batch.id);
             }
         }
@@ -520,7 +587,8 @@ impl Progress {
         assert!(self.written_prefix <= self.kept_prefix && self.kept_prefix <= self.batches.len());
         for (index, batch) in self.batches.iter().enumerate() {
             assert!(batch.written || !batch.durable);
-            assert!(batch.written != batch.unwritten.is_some());
+            assert!(batch.is_kept() || batch.unwritten.is_some());
+            assert!(!batch.written || batch.unwritten.is_none());
             assert!(index >= self.written_prefix || batch.written);
             assert!(index >= self.kept_prefix || batch.is_kept());
         }

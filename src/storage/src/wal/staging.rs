@@ -14,6 +14,9 @@
 //! that marks whether a batch starts there. Block contents are not trusted for this, because record
 //! data can imitate a batch header. An interrupted copy is detected by its checksums.
 //!
+//! An [open batch](super::open_batch) is copied piece by piece as it grows, in a layout of its own.
+//! It keeps that layout here after it is closed, and recovery converts it.
+//!
 //! Invariants: an unwritten batch is never overwritten, and no table word refers to an overwritten
 //! block.
 //!
@@ -34,8 +37,9 @@ use uuid::Uuid;
 
 use super::file::usize_of;
 use super::format::{DecodedHeader, WalBatchHeader, entry_headers};
+use super::open_batch::{EntryMask, close_staged};
 use crate::encryption::staging_cipher;
-use crate::ids::Generation;
+use crate::ids::WalId;
 
 /// Location of a generation's staging buffers, identified by a random ID chosen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,9 +104,10 @@ impl StagingLocation {
 }
 
 /// Table word for a block at which no batch starts. Otherwise the word is the batch's block-aligned
-/// LSN with [`BEGINS`] set.
+/// LSN with [`BEGINS`] set, or with [`BEGINS_OPEN`] if it has the layout of an open batch.
 const NONE: u64 = 0;
 const BEGINS: u64 = 1;
+const BEGINS_OPEN: u64 = 2;
 const WORD_BYTES: usize = size_of::<u64>();
 
 /// Returns the size of the table for a ring of `ring_bytes`.
@@ -117,6 +122,8 @@ pub(crate) struct Staging {
     cipher: Option<Box<FileCipher>>,
     ring_bytes: usize,
     path: PathBuf,
+    /// The [`StagingLocation::id`].
+    id: Uuid,
 }
 
 impl Staging {
@@ -133,6 +140,7 @@ impl Staging {
                 cipher: staging_cipher(&path),
                 ring_bytes: bytes,
                 path,
+                id: location.id,
             }),
             Err(error) => {
                 tracing::warn!(
@@ -174,17 +182,58 @@ impl Staging {
         true
     }
 
-    /// Writes whole blocks to the ring. They are encrypted first, because the kernel may write a
-    /// page back at any time.
-    fn write_blocks(&self, at: usize, blocks: &[u8]) {
-        let Some(cipher) = &self.cipher else {
-            return self.memory.write(at, blocks);
-        };
-        let mut encrypted = [0; BLOCK_BYTES];
-        for (at, block) in (at..).step_by(BLOCK_BYTES).zip(blocks.chunks(BLOCK_BYTES)) {
-            cipher.encrypt(at as u64, block, &mut encrypted);
-            self.memory.write(at, &encrypted);
+    /// Returns the mask for the entries of an open batch at `lsn`.
+    pub(super) fn entry_mask(&self, lsn: u64) -> EntryMask {
+        EntryMask::new(self.id, lsn)
+    }
+
+    /// Copies the part of an open batch that follows its first `staged_bytes`. The caller must have
+    /// checked that the ring [holds](Self::holds) it.
+    pub(super) fn put_open(&self, lsn: u64, open_batch: &[u8], staged_bytes: usize) {
+        if staged_bytes > 0 && mutant::is_injected(Mutant::OpenBatchNotStaged) {
+            return;
         }
+
+        let start = usize_of(lsn % self.ring_bytes as u64);
+        let mut from = staged_bytes;
+        while from < open_batch.len() {
+            let block_start = from - from % BLOCK_BYTES;
+            let block_end = open_batch.len().min(block_start + BLOCK_BYTES);
+            let at = (start + block_start) % self.ring_bytes;
+            if from == block_start {
+                self.set_table_word(at, NONE);
+            }
+            self.write_block(at, &open_batch[block_start..block_end], from - block_start);
+            from = block_end;
+        }
+
+        if staged_bytes == 0 {
+            self.set_table_word(start, lsn | BEGINS_OPEN);
+        }
+    }
+
+    /// Writes whole blocks to the ring.
+    fn write_blocks(&self, at: usize, blocks: &[u8]) {
+        if self.cipher.is_none() {
+            return self.memory.write(at, blocks);
+        }
+        for (at, block) in (at..).step_by(BLOCK_BYTES).zip(blocks.chunks(BLOCK_BYTES)) {
+            self.write_block(at, block, 0);
+        }
+    }
+
+    /// Writes `block`, which may be incomplete, to the ring's block at `at`, except for its first
+    /// `skipped` bytes. It is encrypted first, because the kernel may write a page back at any
+    /// time.
+    fn write_block(&self, at: usize, block: &[u8], skipped: usize) {
+        let Some(cipher) = &self.cipher else {
+            return self.memory.write(at + skipped, &block[skipped..]);
+        };
+
+        let mut buffer = [0; BLOCK_BYTES];
+        let encrypted = &mut buffer[..block.len()];
+        cipher.encrypt(at as u64, block, encrypted);
+        self.memory.write(at + skipped, &encrypted[skipped..]);
     }
 
     /// Writes the table word for the block at `position` in the ring.
@@ -226,22 +275,35 @@ pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the complete batches of one WAL from the contents of its staging buffer, in LSN order.
-pub(crate) fn staged_batches(contents: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
+/// An open batch is closed after its last complete entry. `id` is the [`StagingLocation::id`].
+pub(crate) fn staged_batches(contents: &[u8], id: Uuid, wal: WalId) -> Vec<Staged> {
     // The file has one table word for each block of the ring, which gives the number of blocks.
     let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
     let Some((ring, table)) = contents.split_at_checked(blocks * BLOCK_BYTES) else {
         return Vec::new();
     };
 
+    // Repeat the ring, so that a batch that wraps around is contiguous.
+    let repeated = ring.repeat(2);
+
     // Look for a batch at each block that the table marks as a start.
     let (words, _) = table.as_chunks::<WORD_BYTES>();
     let mut found = Vec::new();
     for (block, word) in words.iter().take(blocks).enumerate() {
         let word = u64::from_le_bytes(*word);
-        if word & BEGINS != 0
-            && let Some(staged) = staged_batch_at(ring, block * BLOCK_BYTES, word & !BEGINS)
-            && staged.header.generation == generation
-            && staged.header.shard == shard
+        let lsn = word & !(BEGINS | BEGINS_OPEN);
+        let rest = &repeated[block * BLOCK_BYTES..][..ring.len()];
+        let staged = match word - lsn {
+            BEGINS => whole_batch(rest),
+            BEGINS_OPEN => {
+                close_staged(rest, EntryMask::new(id, lsn)).and_then(|closed| whole_batch(&closed))
+            }
+            _ => None,
+        };
+
+        if let Some(staged) = staged
+            && staged.header.lsn == lsn
+            && WalId::new(staged.header.generation, staged.header.shard) == wal
         {
             found.push(staged);
         }
@@ -251,24 +313,24 @@ pub(crate) fn staged_batches(contents: &[u8], generation: Generation, shard: u16
     found
 }
 
-/// Returns the batch at the ring position `at`, if it has this LSN and all its checksums match.
-fn staged_batch_at(ring: &[u8], at: usize, lsn: u64) -> Option<Staged> {
-    let DecodedHeader { header, crc } = WalBatchHeader::decode(ring.get(at..)?)?;
-    let len = usize::try_from(header.length).ok()?;
-    let first = ring.get(at..ring.len().min(at.checked_add(len)?))?;
-    let wrapped = ring.get(..len.checked_sub(first.len())?)?;
-    let bytes = [first, wrapped].concat();
+/// Returns the batch at the start of `bytes`, if all its checksums match.
+fn whole_batch(bytes: &[u8]) -> Option<Staged> {
+    let DecodedHeader { header, crc } = WalBatchHeader::decode(bytes)?;
+    let bytes = bytes.get(..usize::try_from(header.length).ok()?)?;
 
-    let is_whole = header.lsn == lsn
-        && entry_headers(&header, &bytes)
-            .all(|entry| entry.is_some_and(|entry| entry.body(&bytes).is_some()));
-    is_whole.then_some(Staged { header, crc, bytes })
+    let is_whole = entry_headers(&header, bytes)
+        .all(|entry| entry.is_some_and(|entry| entry.body(bytes).is_some()));
+    is_whole.then(|| Staged {
+        header,
+        crc,
+        bytes: bytes.to_vec(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::TopicPartition;
+    use crate::ids::{Generation, TopicPartition};
     use crate::wal::format::{EntryHeader, EntryKind, WAL_BATCH_HEADER_BYTES};
     use tailwater_record::crc32c;
 
@@ -334,8 +396,12 @@ mod tests {
         put_upto(left, lsn, wal_batch, wal_batch.len());
     }
 
+    fn batches_of(ring: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
+        staged_batches(ring, Uuid::nil(), WalId::new(generation, shard))
+    }
+
     fn lsns(ring: &[u8]) -> Vec<u64> {
-        let found = staged_batches(ring, GENERATION, 3);
+        let found = batches_of(ring, GENERATION, 3);
         found.iter().map(|staged| staged.header.lsn).collect()
     }
 
@@ -353,18 +419,18 @@ mod tests {
                 .iter()
                 .filter(|(at, _)| at + RING_BYTES as u64 >= lsn);
             let whole: Vec<_> = whole.collect();
-            let found = staged_batches(&ring, GENERATION, 3);
+            let found = batches_of(&ring, GENERATION, 3);
             assert_eq!(found.len(), whole.len());
             for (staged, (at, bytes)) in found.iter().zip(whole) {
                 assert_eq!((staged.header.lsn, &staged.bytes), (*at, bytes));
             }
         }
         assert!(
-            staged_batches(&ring, GENERATION, 2).is_empty(),
+            batches_of(&ring, GENERATION, 2).is_empty(),
             "batches of another shard must be ignored"
         );
         assert!(
-            staged_batches(&ring, Generation(8), 3).is_empty(),
+            batches_of(&ring, Generation(8), 3).is_empty(),
             "batches of another generation must be ignored"
         );
     }

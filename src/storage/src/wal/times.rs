@@ -68,9 +68,11 @@ impl BatchTimeHistory {
         self.change(id, |times| times.durable_ns = poll_began().as_nanos());
     }
 
-    fn change(&self, id: u64, change: impl FnOnce(&mut WalBatchTimes)) {
+    /// Changes the entries of a batch. An open batch has one for each time that it was extended.
+    fn change(&self, id: u64, change: impl Fn(&mut WalBatchTimes)) {
         let mut entries = self.entries.borrow_mut();
-        if let Some(entry) = entries.iter_mut().rfind(|entry| entry.id == id) {
+        let earlier = entries.iter_mut().rev().skip_while(|entry| entry.id > id);
+        for entry in earlier.take_while(|entry| entry.id == id) {
             change(&mut entry.times);
         }
     }

@@ -324,6 +324,19 @@ impl WriteQueue {
         self.batches.front()
     }
 
+    /// Returns the size of the next pending batch, if it has only write-cached record batches whose
+    /// fsync can wait, and no relocation is queued.
+    #[inline]
+    pub(crate) fn next_cached_bytes(&self) -> Option<usize> {
+        let next = self.batches.front()?;
+        if next.urgent || next.seq <= self.urgent_upto || self.has_relocations() {
+            return None;
+        }
+
+        let is_records = |item: &PendingEntry| matches!(item, PendingEntry::Batch { .. });
+        next.items.iter().all(is_records).then_some(next.bytes)
+    }
+
     /// Removes the next pending batch.
     pub(crate) fn pop(&mut self) -> Option<PendingBatch> {
         let mut pending = self.batches.pop_front()?;

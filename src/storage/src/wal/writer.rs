@@ -6,9 +6,8 @@
 //! [`super::progress`], and `apply_advance` passes the result on to the logs and the waiters.
 //!
 //! The *staging buffer* is a memory-mapped file in which copies of unwritten batches survive a
-//! process crash. With one, batches are also built and staged while all writes are in flight, and
-//! they *linger* while no caller needs them on disk. Such batches are later coalesced into one
-//! write.
+//! process crash. With one, batches are also built and staged while all writes are in flight. Such
+//! batches are later coalesced into one write.
 //!
 //! A batch for which no caller needs durability, as with *write-cached* topics (`write.caching`),
 //! is written without an fsync, until its deadline or until another fsync covers it. A failed write
@@ -31,17 +30,15 @@ use tailwater_shards::{
 
 use super::cache::CachedExtent;
 use super::listener::WalPosition;
+use super::open_batch::OpenBatch;
 use super::progress::{Advance, InFlightBatch, PendingSync};
 use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
-/// Linger time of a WAL batch that is already in the staging buffer and that no caller needs on
-/// disk yet. The wait lets later batches share its disk write, which costs as much CPU time as
-/// several requests.
-const LINGER: Duration = Duration::from_millis(5);
-
-/// Maximum number of lingering batches, because each takes whole blocks of the WAL.
-const LINGERING_MAX: usize = 32;
+/// The size from which a write of staged batches leaves its fsync to a separate task. A few such
+/// writes reach the limit on unwritten bytes, so their producers would wait for the fsync if it
+/// occupied a write slot.
+const BACKGROUND_FSYNC_BYTES_MIN: usize = 64 << 10;
 
 /// Time without other appends after which a shard counts as serving only write-cached topics.
 const WRITE_CACHED_ONLY_AFTER: Duration = Duration::from_secs(1);
@@ -49,6 +46,8 @@ const WRITE_CACHED_ONLY_AFTER: Duration = Duration::from_secs(1);
 /// The state of the writer tasks and the timers. A [`DiskWrite`] is first `held`, then `ready`, and
 /// then owned by the writer task that performs it.
 pub(super) struct WriterState {
+    /// The batch that accepts small write-cached appends. It follows the held batches.
+    pub(super) open: RefCell<Option<OpenBatch>>,
     /// Batches waiting for a write slot, in order. Bounded by the limit on unwritten bytes.
     pub(super) held: RefCell<VecDeque<DiskWrite>>,
     /// Writes that are ready for a writer task.
@@ -59,8 +58,10 @@ pub(super) struct WriterState {
     pub(super) last_built: Cell<Instant>,
     /// Buffers that are reused for new batches.
     pub(super) spares: RefCell<BufferPool>,
-    /// Whether the linger timer is running.
-    lingers: Cell<bool>,
+    /// Whether the timer that closes the open batch is running.
+    pub(super) has_linger_timer: Cell<bool>,
+    /// Whether the task of [`Wal::sync_in_background`] is running.
+    is_syncing_in_background: Cell<bool>,
     /// When the fsync timer task must fsync all batches: the deadline of the oldest write-cached
     /// data, or the time at which a caller requested an fsync.
     pub(super) fsync_due: Cell<Option<Instant>>,
@@ -74,12 +75,14 @@ pub(super) struct WriterState {
 impl WriterState {
     pub(super) fn new() -> Self {
         Self {
+            open: RefCell::default(),
             held: RefCell::default(),
             ready: RefCell::default(),
             in_flight: Cell::new(0),
             last_built: Cell::new(now()),
             spares: RefCell::default(),
-            lingers: Cell::new(false),
+            has_linger_timer: Cell::new(false),
+            is_syncing_in_background: Cell::new(false),
             fsync_due: Cell::new(None),
             has_queued_uncached: Cell::new(false),
             last_uncached_at: Cell::new(None),
@@ -95,8 +98,6 @@ pub(super) struct DiskWrite {
     pub(super) buf: SharedBuf,
     /// Whether to write and fsync in a single operation, which may cover no other write.
     pub(super) with_fsync: bool,
-    /// When the first batch was built.
-    pub(super) built: Instant,
 }
 
 impl DiskWrite {
@@ -124,24 +125,27 @@ impl DiskWrite {
             buf: buf.freeze(),
             // The combined write gets a separate fsync afterwards, if any of its batches needs one.
             with_fsync: false,
-            built: first.built,
         })
     }
 }
 
 impl Wal {
-    /// Submits a batch for writing. It is held while all write slots are busy or while it lingers.
+    /// Submits a batch for writing. It is held while all write slots are busy.
     pub(super) fn send(self: &Rc<Self>, outgoing: DiskWrite) {
+        self.hold(outgoing);
+        self.submit_held();
+    }
+
+    /// Adds a batch to those that wait for a write slot.
+    pub(super) fn hold(&self, outgoing: DiskWrite) {
         if self.ring.borrow().needs_preallocation() {
             self.signals.preallocate.notify_one();
         }
         self.writes.held.borrow_mut().push_back(outgoing);
-        self.submit_held();
     }
 
-    /// Hands held batches to the writer tasks. The rest are submitted when a write completes or
-    /// their linger time ends.
-    fn submit_held(self: &Rc<Self>) {
+    /// Hands held batches to the writer tasks. The rest are submitted when a write completes.
+    pub(super) fn submit_held(self: &Rc<Self>) {
         while self.writes.in_flight.get() < self.limits.wal_in_flight_max
             && let Some(next) = self.take_due_write()
         {
@@ -174,39 +178,10 @@ impl Wal {
         }
     }
 
-    /// Dequeues the next write. If the held batches are lingering, returns `None` instead, and
-    /// starts the linger timer unless it is running.
+    /// Dequeues the next write, which includes the open batch if that is due.
     fn take_due_write(self: &Rc<Self>) -> Option<DiskWrite> {
-        let Some(until) = self.lingers_until() else {
-            return self.take_held_write();
-        };
-        if !self.writes.lingers.replace(true) {
-            spawn("wal-linger", Rc::clone(self).linger(until)).detach();
-        }
-        None
-    }
-
-    /// Returns the time until which the held batches may linger: they must be staged, small, and
-    /// not needed on disk by any caller.
-    fn lingers_until(&self) -> Option<Instant> {
-        let held = self.writes.held.borrow();
-        let first = held.front()?;
-        let progress = self.progress.borrow();
-        let is_small = held.len() <= LINGERING_MAX
-            && progress.unwritten_bytes() < self.limits.wal_batch_bytes_max as u64;
-        let until = first.built + LINGER;
-        if is_small && progress.is_only_staged_from(*first.ids.start()) && now() < until {
-            Some(until)
-        } else {
-            None
-        }
-    }
-
-    /// Runs the linger timer, which submits the held batches at `until`.
-    async fn linger(self: Rc<Self>, until: Instant) {
-        sleep_until(until).await;
-        self.writes.lingers.set(false);
-        self.submit_held();
+        self.close_open_batch_if_due();
+        self.take_held_write()
     }
 
     /// Dequeues the oldest held batches, as many as fit in one write.
@@ -236,13 +211,12 @@ impl Wal {
     }
 
     /// Performs one write, and the fsync that its batches need, if any.
-    async fn write(&self, outgoing: DiskWrite) {
+    async fn write(self: &Rc<Self>, outgoing: DiskWrite) {
         let DiskWrite {
             ids,
             placement,
             buf,
             with_fsync,
-            ..
         } = outgoing;
 
         let file = placement.file.handle();
@@ -265,6 +239,7 @@ impl Wal {
             file.write_durable_with_callback(IoClass::Wal, position, &buf, record_write_time)
                 .await
         };
+        let is_large = buf.len() >= BACKGROUND_FSYNC_BYTES_MIN;
         drop(buf);
         if let Err(error) = written {
             fatal(&format!(
@@ -285,9 +260,29 @@ impl Wal {
             .borrow_mut()
             .record_written(ids.clone(), with_fsync);
         self.apply_advance(advance);
-        if !with_fsync {
+        if with_fsync {
+            return;
+        }
+
+        if is_large && self.progress.borrow().is_fsync_unawaited(*ids.start()) {
+            self.sync_in_background();
+        } else {
             self.sync_if_wanted(ids).await;
         }
+    }
+
+    /// Has a task issue the requested fsyncs of written batches, one after the other.
+    fn sync_in_background(self: &Rc<Self>) {
+        if self.writes.is_syncing_in_background.replace(true) {
+            return;
+        }
+
+        let wal = Rc::clone(self);
+        let task = async move {
+            while wal.sync_if_wanted(0..=u64::MAX).await {}
+            wal.writes.is_syncing_in_background.set(false);
+        };
+        spawn("wal-fsync", task).detach();
     }
 
     /// Returns whether the shard is appending, but only write-cached records that are acknowledged
@@ -327,7 +322,7 @@ impl Wal {
 
     /// Copies the built batches to the staging buffer as far as they fit, and reports that they now
     /// survive a process crash.
-    fn stage(&self) {
+    pub(super) fn stage(&self) {
         let Some(staging) = &self.staging else { return };
         let put = |unwritten_lsn, lsn, wal_batch: &[u8]| staging.put(unwritten_lsn, lsn, wal_batch);
         let advance = self.progress.borrow_mut().stage(put);
@@ -336,8 +331,9 @@ impl Wal {
 
     /// Does nothing unless an fsync has been requested for one of the batches `ids`. Otherwise
     /// fsyncs the files of the last such batch and of all earlier ones, skipping batches that are
-    /// not written yet or that an fsync in flight already covers.
-    async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
+    /// not written yet or that an fsync in flight already covers. Returns whether there were any
+    /// others.
+    async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) -> bool {
         let sync = {
             let mut progress = self.progress.borrow_mut();
             let last_wanted = progress.sync_wanted_upto_id.min(*ids.end());
@@ -349,7 +345,7 @@ impl Wal {
         };
 
         let Some(PendingSync { ids, files }) = sync else {
-            return;
+            return false;
         };
         for file in files {
             if let Err(error) = file.handle().sync(IoClass::Wal).await {
@@ -361,11 +357,12 @@ impl Wal {
         let advance = self.progress.borrow_mut().end_sync(&ids);
         self.apply_advance(advance);
         self.signals.flusher_work.notify_one();
+        true
     }
 
     /// Applies progress in order: first all log offsets advance, then observers are notified, then
     /// waiters are woken.
-    fn apply_advance(&self, advance: Advance) {
+    pub(super) fn apply_advance(&self, advance: Advance) {
         // The *kept* updates are those that now survive a process crash, staged or written.
         for update in &advance.kept {
             if let Some(end) = update.end {
@@ -402,10 +399,14 @@ impl Wal {
         }
 
         // Shrink the tail cache after writes too: write-cached batches may not become durable for a
-        // long time.
+        // long time. The segment flush task acts on the evictions that the cache announces.
         if any_kept || any_durable {
             let unwritten_lsn = self.progress.borrow().unwritten_lsn();
-            self.tail_cache.borrow_mut().shrink(unwritten_lsn);
+            let mut tail_cache = self.tail_cache.borrow_mut();
+            tail_cache.shrink(unwritten_lsn);
+            if tail_cache.horizon().is_some() {
+                self.signals.needs_segment_flush.notify_one();
+            }
         }
 
         // Wake the segment flush task if it may be waiting for these batches to become durable:
@@ -512,7 +513,7 @@ impl Wal {
                 last
             };
 
-            // The request ends the lingering of held batches. `u64::MAX` stands for all queued
+            // The request closes the open batch. `u64::MAX` stands for all queued
             // batches, and the fsync for `last` includes all earlier written ones.
             self.submit_held();
             self.write_queue.borrow_mut().make_urgent(u64::MAX);

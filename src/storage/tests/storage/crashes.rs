@@ -35,6 +35,11 @@ fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
         // the WAL.
         world.config.disk_limits.bytes = Some(4 << 20);
     }
+    if seed % 7 < 2 {
+        // With only write-cached topics, a WAL batch often stays open for several appends.
+        world.topic(1, 3, true);
+        world.config.staging_bytes = 64 << 10;
+    }
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = |n: u64| {
         random ^= random << 13;

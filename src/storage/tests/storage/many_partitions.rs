@@ -4,9 +4,10 @@
 use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
-use tailwater_shards::{IoClass, io_stats};
+use tailwater_shards::{IoClass, io_stats, sleep};
 use tailwater_storage::{Durability, Log, StorageConfig, verify, verify_directory};
 
 use crate::checks::read_all;
@@ -101,6 +102,62 @@ fn request_for_many_partitions_costs_about_one_sync() {
             let all = after.total().syncs - before.total().syncs;
             assert!(all < 2 * REQUESTS, "{all} syncs");
         });
+    }
+}
+
+/// Appends records of 1 KiB to the logs in turn until the WAL has turned over, and returns the
+/// bytes read from the WAL for each byte appended. Half of the logs get only a few records.
+fn bytes_read_back_per_byte(partitions: usize) -> f64 {
+    // For 10,000 partitions, this is the default WAL and the cache of a shard with 640 MiB.
+    let config = StorageConfig {
+        wal_bytes: partitions as u64 * (52 << 10),
+        wal_first_file_bytes: 1 << 20,
+        memory_bytes: partitions * (23 << 10),
+        disk_reserve_bytes: 0,
+        ..StorageConfig::new(DATA)
+    };
+    solo(
+        &mut Simulation::new(4),
+        &config,
+        move |started| async move {
+            let logs = open_logs(&started, partitions as i32);
+            let batch = one(1024, 0);
+
+            let mut appended_bytes = 0;
+            let mut round = 0;
+            while appended_bytes < config.wal_bytes {
+                let active = if round % 16 == 0 {
+                    partitions
+                } else {
+                    partitions / 2
+                };
+                for some_logs in logs[..active].chunks(25) {
+                    for log in some_logs {
+                        append(log, batch.clone(), Durability::Durable).unwrap();
+                        appended_bytes += batch.len() as u64;
+                    }
+                    let last = some_logs.last().unwrap();
+                    last.wait_durable(last.log_end_offset().0).await.unwrap();
+                    sleep(Duration::from_millis(1)).await;
+                }
+                round += 1;
+            }
+
+            started.storage.check_invariants();
+            let read_bytes = io_stats().class(IoClass::TailRead).bytes_read;
+            for log in [&logs[0], &logs[partitions - 1]] {
+                assert_eq!(read_all(log).await.len() as i64, log.log_end_offset().0);
+            }
+            read_bytes as f64 / appended_bytes as f64
+        },
+    )
+}
+
+#[test]
+fn many_active_logs_are_flushed_from_memory() {
+    for partitions in [300, 1000] {
+        let read = bytes_read_back_per_byte(partitions);
+        assert!(read < 0.1, "{read} with {partitions} logs");
     }
 }
 

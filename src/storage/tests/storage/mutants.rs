@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 53] = [
+const BUGS: [Mutant; 55] = [
     Mutant::AppendOvertakesBypass,
     Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
@@ -38,7 +38,9 @@ const BUGS: [Mutant; 53] = [
     Mutant::EndMarkerNotWritten,
     Mutant::EndMarkerAhead,
     Mutant::StagingOverwritten,
+    Mutant::OpenBatchNotStaged,
     Mutant::StagingNotReplayed,
+    Mutant::StagedPrefixReplacesBatch,
     Mutant::TornTailAccepted,
     Mutant::CorruptionTreatedAsTornTail,
     Mutant::StaleBatchPastSeal,
@@ -118,6 +120,9 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
             bypass::check_checkpoint_during_commit(seed)
         }
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
+        _ if bug == Mutant::StagedPrefixReplacesBatch => {
+            crate::staging::check_stale_ring_spares_durable_batch(seed);
+        }
         _ if bug == Mutant::GroupFlushNotSynced => crate::many_partitions::history(seed),
         _ if bug == Mutant::TopicKeyNotSynced => {
             crate::encryption::encrypted(crashes::history, seed)

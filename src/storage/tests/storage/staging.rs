@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching, Simulation};
 use tailwater_shards::{IoClass, io_stats, now, sleep};
-use tailwater_storage::{Durability, STAGING_DIR_NAME, StorageConfig};
+use tailwater_storage::{Durability, LogConfig, STAGING_DIR_NAME, StorageConfig};
 
 use crate::checks::read_all;
 use crate::harness::small;
-use crate::single_shard::{append, boot, both, fill, logged, one, restore, solo};
+use crate::single_shard::{
+    Started, append, boot, both, fill, logged, one, restore, solo, until_files_are_ready,
+};
 
 /// The number of WAL batches that can be in flight or held without delay.
 const RECORDS: i64 = 4;
@@ -116,35 +118,206 @@ fn staging_ring_in_data_directory_survives_kill() {
     assert_eq!(read.len() as i64, RECORDS);
 }
 
-#[test]
-fn lingering_batches_are_coalesced_into_one_write() {
-    let mut sim = Simulation::new(4);
-    let writes = Matching::kind(IoKind::Write).on(".wal");
-    sim.faults()
-        .slow(writes, 10_000, Duration::from_micros(500));
+/// Appends write-cached records to two logs, each after the previous one is acknowledged.
+async fn append_cached(started: &Started, records: usize) {
+    let logs = [started.log(0), started.log(1)];
+    for number in 0..records {
+        let log = &logs[usize::from(number % 3 == 2)];
+        let appended = append(log, one(500 + number, 0), Durability::Cached).unwrap();
+        log.wait_written(appended.end_offset()).await.unwrap();
+    }
+}
+
+async fn count_records(started: &Started) -> usize {
+    read_all(&started.log(0)).await.len() + read_all(&started.log(1)).await.len()
+}
+
+/// Kills the process while a batch is open, which for most seeds follows closed batches and has
+/// wrapped around the ring.
+pub fn check_open_batch_survives_kill(seed: u64) {
     let config = StorageConfig {
-        wal_batch_bytes_max: 256 << 10,
-        wal_file_bytes: 1 << 20,
-        wal_bytes: 8 << 20,
+        staging_bytes: 48 << 10,
         ..staged()
     };
-    solo(&mut sim, &config, |started| async move {
-        let log = started.log(0);
-        sleep(Duration::from_millis(100)).await;
-        let before = io_stats().class(IoClass::Wal).writes;
-        let start = now();
-        for _ in 0..200 {
-            let appended = append(&log, one(700, 0), Durability::Cached).unwrap();
-            log.wait_written(appended.end_offset()).await.unwrap();
-            sleep(Duration::from_micros(50)).await;
+    let records = seed as usize % 12 * 17;
+    let mut sim = Simulation::new(seed);
+    solo(&mut sim, &config, move |started| async move {
+        append_cached(&started, records).await;
+
+        // The last two records follow a pause, so that they find room in the ring.
+        until_files_are_ready().await;
+        append_cached(&started, 2).await;
+        assert_eq!(count_records(&started).await, records + 2);
+        started.storage.check_invariants();
+    });
+
+    solo(&mut sim, &config, move |started| async move {
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
+        assert!(started.report.staging_replayed_bytes > 0);
+        assert_eq!(count_records(&started).await, records + 2);
+    });
+}
+
+#[test]
+fn open_batch_survives_kill() {
+    for seed in 0..12 {
+        check_open_batch_survives_kill(seed);
+        crate::encryption::encrypted(check_open_batch_survives_kill, seed);
+    }
+}
+
+/// Cuts the power after an open batch has become durable. The ring may then lack its last entry.
+/// For every second seed, the batch's header in the WAL is corrupt too.
+pub fn check_stale_ring_spares_durable_batch(seed: u64) {
+    const ENTRIES: usize = 3;
+    let mut sim = Simulation::new(seed);
+    solo(&mut sim, &staged_on_disk(), |started| async move {
+        append_cached(&started, ENTRIES).await;
+        started.storage.sync().await.unwrap();
+        sleep(Duration::from_millis(50)).await;
+    });
+    sim.power_cut();
+
+    if seed % 2 == 1 {
+        let mut paths = logged(&mut sim).into_iter().map(|(path, _)| path);
+        let first_file = paths.find(|path| path.to_string_lossy().ends_with("0000000001.wal"));
+        sim.faults()
+            .corrupt(&first_file.unwrap(), 4096 + 20, 0xff)
+            .unwrap();
+    }
+    solo(&mut sim, &staged(), |started| async move {
+        assert_eq!(count_records(&started).await, ENTRIES);
+    });
+}
+
+#[test]
+fn stale_ring_spares_durable_batch() {
+    (0..24).for_each(check_stale_ring_spares_durable_batch);
+}
+
+#[test]
+fn open_batch_is_written_after_linger_and_is_no_stall() {
+    solo(&mut Simulation::new(4), &staged(), |started| async move {
+        let config = LogConfig {
+            flush_ms: 60_000,
+            ..LogConfig::default()
+        };
+        let log = started.log_with(0, config);
+        until_files_are_ready().await;
+
+        let writes = || io_stats().class(IoClass::Wal).writes;
+        let before = writes();
+        for _ in 0..9 {
+            append(&log, one(700, 0), Durability::Cached).unwrap();
+            sleep(Duration::from_millis(10)).await;
         }
-        let elapsed_ms = (now() - start).as_millis() as u64;
-        let writes = io_stats().class(IoClass::Wal).writes - before;
-        // A write is due after 5 ms or 32 batches.
-        assert!(
-            writes <= elapsed_ms / 5 + 200 / 32 + 2,
-            "{writes} writes in {elapsed_ms} ms"
+        assert_eq!((writes() - before, log.written_offset().0), (0, 9));
+        assert_eq!(started.storage.wal_stall(), Duration::ZERO);
+
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!((writes() - before, log.durable_offset().0), (1, 0));
+    });
+}
+
+/// Returns the default configuration, except that no append bypasses the WAL.
+fn full_size() -> StorageConfig {
+    StorageConfig {
+        staging_dir: Some(PathBuf::from("/memory")),
+        bypass_bytes_min: 4 << 20,
+        disk_reserve_bytes: 0,
+        ..StorageConfig::new(crate::harness::DATA)
+    }
+}
+
+#[test]
+fn write_cached_record_is_written_about_twice() {
+    const RECORDS: u64 = 6000;
+    let config = StorageConfig {
+        wal_file_bytes: 8 << 20,
+        ..full_size()
+    };
+    for (interval_us, partitions) in [(1000, 1), (1000, 3), (100, 1), (20, 3)] {
+        solo(
+            &mut Simulation::new(4),
+            &config,
+            move |started| async move {
+                let logs = Vec::from_iter((0..partitions).map(|index| started.log(index)));
+                for log in logs.iter().cycle().take(RECORDS as usize) {
+                    let appended = append(log, one(1024, 0), Durability::Cached).unwrap();
+                    log.wait_written(appended.end_offset()).await.unwrap();
+                    sleep(Duration::from_micros(interval_us)).await;
+                }
+                started.storage.sync().await.unwrap();
+
+                // Count every record as flushed to its segment, which the last ones are not yet.
+                let wal_bytes = io_stats().class(IoClass::Wal).bytes_written;
+                let segment_bytes = RECORDS * one(1024, 0).len() as u64;
+                let ratio = (wal_bytes + segment_bytes) as f64 / (RECORDS * 1024) as f64;
+                assert!(ratio < 2.3, "{ratio} at {interval_us} µs");
+            },
         );
+    }
+}
+
+/// Appends 384 MiB in write-cached batches of 128 KiB at about 250 MB/s, which turns the WAL over.
+/// Returns the device flushes per batch, as on a journaling file system: two for a sync that
+/// changes metadata, which any but the WAL's may do.
+fn flushes_per_large_batch(partitions: i32) -> f64 {
+    const BATCHES: usize = 3072;
+    let config = StorageConfig {
+        memory_bytes: 240 << 20,
+        ..full_size()
+    };
+    solo(
+        &mut Simulation::new(6),
+        &config,
+        move |started| async move {
+            let logs = Vec::from_iter((0..partitions).map(|index| started.log(index)));
+            let batch = one(128 << 10, 0);
+            let before = io_stats();
+            for log in logs.iter().cycle().take(BATCHES) {
+                let appended = append(log, batch.clone(), Durability::Cached).unwrap();
+                log.wait_written(appended.end_offset()).await.unwrap();
+                sleep(Duration::from_micros(500)).await;
+            }
+
+            let after = io_stats();
+            let all = after.total().syncs - before.total().syncs;
+            let wal = after.class(IoClass::Wal).syncs - before.class(IoClass::Wal).syncs;
+            (2 * all - wal) as f64 / BATCHES as f64
+        },
+    )
+}
+
+#[test]
+fn large_write_cached_batches_share_device_flushes() {
+    for partitions in [1, 12, 40] {
+        let flushes = flushes_per_large_batch(partitions);
+        assert!(flushes < 0.1, "{flushes} with {partitions} partitions");
+    }
+}
+
+#[test]
+fn large_batches_with_acks_1_wait_for_no_fsync() {
+    let mut sim = Simulation::new(7);
+    let syncs = Matching::kind(IoKind::Sync).on(".wal");
+    sim.faults().slow(syncs, 10_000, Duration::from_millis(50));
+    solo(&mut sim, &full_size(), |started| async move {
+        let log = started.log(0);
+        sleep(Duration::from_secs(1)).await;
+
+        let batch = one(128 << 10, 0);
+        for number in 0..300 {
+            let start = now();
+            let appended = append(&log, batch.clone(), Durability::Durable).unwrap();
+            log.wait_written(appended.end_offset()).await.unwrap();
+            assert_eq!(now(), start, "batch {number} has waited");
+
+            // Send bursts of five, as a producer's requests in flight.
+            if number % 5 == 4 {
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
     });
 }
 
