@@ -51,12 +51,12 @@ impl IoClass {
     /// unlimited.
     ///
     /// An NVMe device serves a few dozen requests in parallel. Further requests queue inside it and
-    /// delay WAL writes, so the limits add up to 64.
+    /// delay WAL writes. Cold reads get fewer than their limit if they cause such delays.
     pub const fn device_in_flight_max(self) -> Option<u64> {
         match self {
             IoClass::Wal | IoClass::Bypass => None,
             IoClass::TailRead => Some(32),
-            IoClass::ColdRead => Some(16),
+            IoClass::ColdRead => Some(32),
             IoClass::SegmentFlush => Some(8),
             IoClass::Maintenance => Some(8),
         }

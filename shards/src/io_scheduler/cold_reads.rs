@@ -4,18 +4,17 @@
 //! reads delay acknowledgements. Two rules limit that delay.
 //!
 //! First, while any shard's WAL is active, the number of concurrent cold reads (the *depth*)
-//! follows the latency of WAL writes. The depth starts at one. It doubles after many WAL writes
-//! that overlapped a read without being delayed, and it halves after each WAL write that was
-//! delayed. See [`ColdReadLimit`].
+//! follows the fraction of WAL writes that reads delay. The depth starts at one, and changes by one
+//! step after each *period* of about 100 ms. See [`DepthController`].
 //!
-//! Second, a read does not start while its own shard has a WAL write in flight. If no gap comes,
-//! the read waits only as long as the previous read took, which at most halves the reader's
-//! throughput. See [`ColdReadQueue::read`].
+//! Second, at a depth of one, a read does not start while its own shard has a WAL write in flight.
+//! If no gap comes, the read waits only as long as the previous read took, which at most halves the
+//! reader's throughput. See [`ColdReadQueue::read`].
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::context::in_shard;
@@ -39,22 +38,100 @@ const LATENCY_SMOOTHING: u64 = 8;
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// A WAL write that overlaps a cold read counts as delayed if it takes this many times as long as
-/// usual.
+/// usual, and at least [`DELAY_NANOS_MIN`] longer. A shard that serves a reader notices any
+/// completion about that much later, whatever the depth.
 const DELAY_FACTOR: u64 = 2;
+const DELAY_NANOS_MIN: u64 = 200_000;
 
-/// The number of consecutive undelayed WAL writes after which a higher depth is tried. Failed
-/// attempts then delay fewer than 1% of the writes.
-const PROBE_WRITES: u32 = 256;
+/// The depths between which the limit moves. The last one is the I/O class's own limit.
+const DEPTHS: [u64; 10] = [1, 2, 3, 4, 6, 8, 12, 16, 24, 32];
 
-/// The maximum number of concurrent cold reads while the WAL is active.
-const DEPTH_MAX: u64 = 8;
+/// The minimum length of a period, and the minimum number of WAL writes in it.
+const PERIOD_NANOS: u64 = 100_000_000;
+const PERIOD_WRITES_MIN: u32 = 32;
+
+/// The depth is too high if more than one in this many WAL writes is delayed. Some writes are slow
+/// on any device, even without reads.
+const WRITES_PER_DELAY: u32 = 8;
+
+/// The number of delayed writes from which a depth that is too high ends its period early.
+const DELAYED_WRITES_EARLY_END: u32 = 8;
+
+/// Each failed increase multiplies the number of periods before the next attempt by this factor, up
+/// to [`HOLD_PERIODS_MAX`]. Failed attempts then delay fewer than 1% of the writes.
+const HOLD_FACTOR: u32 = 4;
+const HOLD_PERIODS_MAX: u32 = 64;
 
 /// The granularity of [`ColdReadLimit::wal_idle_from_nanos`], so that WAL writes seldom write to
 /// its cache line.
 const IDLE_STEP_NANOS: u64 = 10_000_000;
 
-/// A device's limit on concurrent cold reads, which all shards adjust. A race only loses one
-/// adjustment.
+/// Chooses the depth from the WAL writes that overlap a cold read. It has no clock and does no I/O.
+///
+/// For example, a device serves five operations in parallel. The depth rises to 6 in four periods,
+/// and returns to 4 after eight delayed writes. It is tried again after 4, 16 and then 64 periods.
+#[derive(Debug, Default)]
+struct DepthController {
+    /// The index of the depth in [`DEPTHS`].
+    step: usize,
+    /// The start of the current period, and the writes in it.
+    period_began_nanos: u64,
+    writes: u32,
+    delayed_writes: u32,
+    /// Whether the depth was raised at the start of this period.
+    is_probing: bool,
+    /// The number of periods for which the depth is held after a failed increase.
+    hold_periods: u32,
+    /// How many of the `hold_periods` are left.
+    hold_periods_left: u32,
+}
+
+impl DepthController {
+    /// Counts a WAL write that has ended at `now_nanos`, and adjusts the depth if that ends the
+    /// period.
+    fn record_write(&mut self, now_nanos: u64, was_delayed: bool) {
+        if self.writes == 0 {
+            self.period_began_nanos = now_nanos;
+        }
+        self.writes += 1;
+        self.delayed_writes += u32::from(was_delayed);
+
+        let is_too_deep = self.delayed_writes * WRITES_PER_DELAY > self.writes;
+        let is_complete =
+            self.writes >= PERIOD_WRITES_MIN && now_nanos >= self.period_began_nanos + PERIOD_NANOS;
+        let ends_early = is_too_deep && self.delayed_writes >= DELAYED_WRITES_EARLY_END;
+        if is_complete || ends_early {
+            self.end_period(is_too_deep);
+        }
+    }
+
+    fn end_period(&mut self, is_too_deep: bool) {
+        self.writes = 0;
+        self.delayed_writes = 0;
+        let was_probing = std::mem::take(&mut self.is_probing);
+
+        if is_too_deep {
+            self.step = self.step.saturating_sub(1);
+            if was_probing {
+                self.hold_periods = (HOLD_FACTOR * self.hold_periods.max(1)).min(HOLD_PERIODS_MAX);
+                self.hold_periods_left = self.hold_periods;
+            }
+            return;
+        }
+
+        if was_probing {
+            self.hold_periods = 0;
+        }
+        if self.hold_periods_left > 0 {
+            self.hold_periods_left -= 1;
+        } else if self.step + 1 < DEPTHS.len() {
+            self.step += 1;
+            self.is_probing = true;
+        }
+    }
+}
+
+/// A device's limit on concurrent cold reads, which all shards adjust.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct ColdReadLimit {
@@ -62,10 +139,9 @@ pub(super) struct ColdReadLimit {
     wal_idle_from_nanos: AtomicU64,
     reads_in_flight: AtomicU32,
     last_read_ended_nanos: AtomicU64,
-    /// The base-2 logarithm of the limit.
-    depth_log2: AtomicU32,
-    /// The number of undelayed WAL writes since the last adjustment.
-    undelayed_writes: AtomicU32,
+    controller: Mutex<DepthController>,
+    /// A copy of the controller's step, which reads load without the lock.
+    step: AtomicUsize,
 }
 
 impl ColdReadLimit {
@@ -76,20 +152,12 @@ impl ColdReadLimit {
     }
 
     /// Adjusts the limit after a WAL write that overlapped a cold read.
-    fn adjust(&self, was_delayed: bool) {
-        let depth_log2 = self.depth_log2.load(Relaxed);
-        let adjusted = if was_delayed {
-            depth_log2.saturating_sub(1)
-        } else {
-            let undelayed_writes = self.undelayed_writes.fetch_add(1, Relaxed) + 1;
-            if undelayed_writes < PROBE_WRITES {
-                return;
-            }
-            DEPTH_MAX.ilog2().min(depth_log2 + 1)
-        };
-
-        self.depth_log2.store(adjusted, Relaxed);
-        self.undelayed_writes.store(0, Relaxed);
+    fn adjust(&self, ended: Instant, was_delayed: bool) {
+        // Shards never wait for each other. A race only loses one sample.
+        if let Ok(mut controller) = self.controller.try_lock() {
+            controller.record_write(ended.as_nanos(), was_delayed);
+            self.step.store(controller.step, Relaxed);
+        }
     }
 }
 
@@ -136,7 +204,7 @@ impl ColdReadQueue {
         if is_wal_idle {
             return None;
         }
-        Some(1 << self.limit.depth_log2.load(Relaxed))
+        Some(DEPTHS[self.limit.step.load(Relaxed)])
     }
 
     /// Records the start of a WAL write.
@@ -183,34 +251,39 @@ impl ColdReadQueue {
             return;
         }
 
-        let nanos = nanos_between(began, poll_began());
+        let ended = poll_began();
+        let nanos = nanos_between(began, ended);
         let usual = self.usual_wal_nanos.get();
         let overlapped_read = self.limit.has_read_since(began);
 
         // Update the usual duration with the writes that no read overlapped. Include an overlapped
-        // write too if it was faster than usual. A continuous reader overlaps every write, so an
-        // average that is too high would otherwise never be corrected.
-        if !overlapped_read || nanos < usual || usual == 0 {
+        // write too if it was much faster than usual. A continuous reader overlaps every write, so
+        // an average that is too high would otherwise never be corrected.
+        if !overlapped_read || DELAY_FACTOR * nanos < usual || usual == 0 {
             let average = if usual == 0 { nanos } else { usual };
             self.usual_wal_nanos
                 .set(average - average / LATENCY_SMOOTHING + nanos / LATENCY_SMOOTHING);
         }
 
         if overlapped_read {
-            self.limit.adjust(nanos > DELAY_FACTOR * usual);
+            let undelayed_nanos_max = (DELAY_FACTOR * usual).max(usual + DELAY_NANOS_MIN);
+            self.limit.adjust(ended, nanos > undelayed_nanos_max);
         }
     }
 
-    /// Waits for a gap between WAL writes, then records the start of a cold read.
+    /// Records the start of a cold read. First waits for a gap between WAL writes, unless the
+    /// device has shown that it serves reads and WAL writes in parallel.
     pub(super) async fn read(&self) -> InFlight<'_> {
-        let gap = async {
-            while self.wal_writes_in_flight.get() > 0 {
-                self.gap.notified().await;
-            }
-        };
-        let wait_max = self.read_duration.get().min(WAIT_MAX);
-        // The read starts whether or not a gap has come.
-        let _found_gap = timeout(wait_max, gap).await;
+        if self.limit.step.load(Relaxed) == 0 {
+            let gap = async {
+                while self.wal_writes_in_flight.get() > 0 {
+                    self.gap.notified().await;
+                }
+            };
+            let wait_max = self.read_duration.get().min(WAIT_MAX);
+            // The read starts whether or not a gap has come.
+            let _found_gap = timeout(wait_max, gap).await;
+        }
 
         self.limit.reads_in_flight.fetch_add(1, Relaxed);
         InFlight::Read(self, now())
@@ -254,22 +327,42 @@ mod tests {
         }
     }
 
+    /// Records one write per millisecond for a minute. `is_delayed` gets the write's number and the
+    /// depth. Returns the depth after each write.
+    fn depths_during(is_delayed: impl Fn(u64, u64) -> bool) -> Vec<u64> {
+        let mut controller = DepthController::default();
+        let mut depths = Vec::new();
+        for write in 0..60_000 {
+            let was_delayed = is_delayed(write, DEPTHS[controller.step]);
+            controller.record_write(write * 1_000_000, was_delayed);
+            depths.push(DEPTHS[controller.step]);
+        }
+        depths
+    }
+
     #[test]
-    fn concurrency_grows_until_reads_delay_wal_writes() {
-        Simulation::new(1).run(async {
-            let queue = ColdReadQueue::new(Arc::default());
-            write_wal(&queue, 2 * PROBE_WRITES, MS).await;
-            assert_eq!(queue.depth_max(), Some(1), "no read has been tried");
-            let _read = queue.read().await;
-            for depth in [2, 4, DEPTH_MAX, DEPTH_MAX] {
-                write_wal(&queue, PROBE_WRITES, MS).await;
-                assert_eq!(queue.depth_max(), Some(depth));
-            }
-            for depth in [4, 2, 1, 1] {
-                write_wal(&queue, 1, 3 * MS).await;
-                assert_eq!(queue.depth_max(), Some(depth));
-            }
-        });
+    fn occasional_slow_writes_do_not_lower_the_depth() {
+        let depths = depths_during(|write, _| write % 20 == 0);
+        let class_limit = crate::IoClass::ColdRead.device_in_flight_max();
+        assert!(
+            depths[1_000..]
+                .iter()
+                .all(|depth| Some(*depth) == class_limit)
+        );
+    }
+
+    #[test]
+    fn depth_that_delays_writes_is_seldom_tried() {
+        let depths = depths_during(|_, depth| depth > 4);
+        assert!(depths[400..].iter().all(|depth| *depth >= 4));
+        let delayed_writes = depths.iter().filter(|depth| **depth > 4).count();
+        assert!((1..120).contains(&delayed_writes), "{delayed_writes}");
+    }
+
+    #[test]
+    fn depth_recovers_within_a_second_of_a_slow_episode() {
+        let depths = depths_during(|write, _| (5_000..6_000).contains(&write));
+        assert_eq!([depths[5_100], depths[7_100]], [1, 32]);
     }
 
     #[test]
@@ -296,10 +389,10 @@ mod tests {
             write_wal(&writer, 100, MS).await;
             assert_eq!(reader.depth_max(), Some(1));
             let _read = reader.read().await;
-            write_wal(&writer, 2 * PROBE_WRITES, MS).await;
+            write_wal(&writer, 310, MS).await;
             assert_eq!(reader.depth_max(), Some(4));
-            write_wal(&writer, 1, 3 * MS).await;
-            assert_eq!(reader.depth_max(), Some(2));
+            write_wal(&writer, DELAYED_WRITES_EARLY_END, 3 * MS).await;
+            assert_eq!(reader.depth_max(), Some(3));
         });
     }
 }

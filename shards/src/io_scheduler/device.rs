@@ -8,7 +8,8 @@
 //!
 //! An operation counts as *queued* if it took much longer than the fastest operation of its kind. A
 //! window counts as *saturated* if the device was busy for most of it and nearly all operations
-//! were queued.
+//! were queued. On a network volume, a short [streak](super::standing_queue) of queued operations
+//! can end a window early.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -20,6 +21,7 @@ use super::cold_reads::ColdReadLimit;
 use super::cost::{Cost, IoLimits, IoResource, OPERATION_BYTES_MAX, Operation, PerResource};
 use super::estimator::{Estimator, Window};
 use super::rate_budget::RateBudget;
+use super::standing_queue::QueueDetector;
 use crate::ShardId;
 use crate::time::Instant;
 
@@ -43,6 +45,10 @@ const TRANSFER_NANOS_PER_BYTE: u64 = 1;
 
 /// An operation counts as queued if it takes this much longer than the two allowances above.
 const QUEUED_NANOS_MIN: u64 = 400_000;
+
+/// A device counts as a network volume if no operation has been faster than this. On a local SSD, a
+/// streak of slow operations more likely means that a shard was busy.
+const NETWORK_LATENCY_NANOS_MIN: u64 = 250_000;
 
 /// The fraction of its limit from which a resource counts as used up.
 const EXHAUSTED_FROM: f64 = 0.85;
@@ -132,6 +138,7 @@ pub struct IoDevice {
     reads: Baseline,
     writes: Baseline,
     durable_writes: Baseline,
+    queue_detector: QueueDetector,
     window_began_nanos: AtomicU64,
     bandwidth_scarce_until_nanos: AtomicU64,
     estimation: Mutex<Estimation>,
@@ -147,6 +154,7 @@ impl IoDevice {
             reads: Baseline::default(),
             writes: Baseline::default(),
             durable_writes: Baseline::default(),
+            queue_detector: QueueDetector::default(),
             window_began_nanos: AtomicU64::new(0),
             bandwidth_scarce_until_nanos: AtomicU64::new(0),
             estimation: Mutex::default(),
@@ -237,6 +245,7 @@ impl IoDevice {
         for resource in IoResource::ALL {
             completions.cost[resource].fetch_add(cost[resource], Relaxed);
         }
+        self.queue_detector.record_cost(cost);
 
         let (baseline, len) = match operation {
             Operation::Read(len) => (&self.reads, len),
@@ -251,15 +260,48 @@ impl IoDevice {
         let nanos = now.saturating_sub(began.as_nanos());
         let unqueued_nanos = baseline.record(nanos) * UNQUEUED_LATENCY_PERCENT_MAX / 100
             + len as u64 * TRANSFER_NANOS_PER_BYTE;
-        if nanos > unqueued_nanos + QUEUED_NANOS_MIN {
-            completions.queued.fetch_add(1, Relaxed);
-        }
         completions.samples.fetch_add(1, Relaxed);
         completions.latency_nanos.fetch_add(nanos, Relaxed);
+        if nanos > unqueued_nanos + QUEUED_NANOS_MIN {
+            completions.queued.fetch_add(1, Relaxed);
+            self.record_queued(now, nanos);
+        } else {
+            self.queue_detector.record_unqueued();
+        }
 
         if now >= self.window_began_nanos.load(Relaxed) + WINDOW_NANOS {
             self.end_window(now);
         }
+    }
+
+    /// Records a queued operation that ended at `now` (in nanoseconds). If it shows a standing
+    /// queue in a network volume, lets the estimator react without waiting for the window's end.
+    #[cold]
+    fn record_queued(&self, now: u64, latency_nanos: u64) {
+        let baselines = [&self.reads, &self.writes, &self.durable_writes];
+        let is_local = |baseline: &Baseline| baseline.0.load(Relaxed) < NETWORK_LATENCY_NANOS_MIN;
+        if baselines.into_iter().any(is_local) {
+            return;
+        }
+        let Some(rates) = self.queue_detector.record_queued(now) else {
+            return;
+        };
+        let Ok(mut estimation) = self.estimation.try_lock() else {
+            return;
+        };
+
+        let latency = Duration::from_nanos(latency_nanos);
+        if !estimation.estimator.observe_standing_queue(rates, latency) {
+            return;
+        }
+        tracing::trace!(?rates, ?latency, "found a standing queue in the disk");
+        self.set_budgets(&estimation.estimator);
+
+        // Start a new window, so that the drain gets a whole one.
+        let began = self.window_began_nanos.swap(now, Relaxed);
+        let length_nanos = now.saturating_sub(began).max(1);
+        let window = self.take_window(length_nanos);
+        self.record_exhaustion(&mut estimation, &window, length_nanos, now);
     }
 
     /// Returns the sum of a count over all shards, and resets it.
@@ -284,7 +326,19 @@ impl IoDevice {
         }
         self.window_began_nanos.store(now, Relaxed);
 
-        // Sum up and reset the counts of all shards.
+        let window = self.take_window(length_nanos);
+        estimation.estimator.observe(&window);
+        tracing::trace!(
+            ?window,
+            limits = ?IoLimits::from_fn(|resource| estimation.estimator.rate(resource)),
+            "measured the disk"
+        );
+        self.set_budgets(&estimation.estimator);
+        self.record_exhaustion(&mut estimation, &window, length_nanos, now);
+    }
+
+    /// Sums up and resets the counts of all shards, for a window of this length.
+    fn take_window(&self, length_nanos: u64) -> Window {
         let samples = self.take(|shard| &shard.samples);
         let queued = self.take(|shard| &shard.queued);
         let latency_nanos = self.take(|shard| &shard.latency_nanos);
@@ -297,23 +351,12 @@ impl IoDevice {
         // operations in flight.
         let is_busy =
             samples >= SAMPLES_MIN && 10 * latency_nanos >= BUSY_DEPTH_TENTHS_MIN * length_nanos;
-        let window = Window {
+        Window {
             rates,
             is_throttled,
             mean_latency: Duration::from_nanos(latency_nanos / samples.max(1)),
             is_saturated: is_busy && 100 * queued >= SATURATED_QUEUED_PERCENT_MIN * samples,
-        };
-
-        estimation.estimator.observe(&window);
-        tracing::trace!(
-            ?window,
-            samples,
-            queued,
-            limits = ?IoLimits::from_fn(|resource| estimation.estimator.rate(resource)),
-            "measured the disk"
-        );
-        self.set_budgets(&estimation.estimator);
-        self.record_exhaustion(&mut estimation, &window, length_nanos, now);
+        }
     }
 
     /// Returns whether any shard has waited for the resource's budget, and resets their flags.

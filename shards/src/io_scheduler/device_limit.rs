@@ -2,9 +2,9 @@
 //! shards that are using the class. The I/O scheduler calls [`DeviceLimit::acquire`] before each
 //! operation.
 //!
-//! Each shard has a semaphore with as many permits as the whole device allows operations. The more
-//! shards are busy, the more permits an operation takes. For example, with a limit of 16 and four
-//! busy shards, an operation takes four permits, so each shard has four operations in flight.
+//! Each shard has a semaphore whose permits stand for the whole device. The more shards are busy,
+//! the more permits an operation takes. For example, with a limit of 16 and four busy shards, an
+//! operation takes a quarter of the permits, so each shard has four operations in flight.
 //!
 //! Idle shards take no part of the limit, so a shard that is busy alone is as fast as in a process
 //! with one shard. Shards never wait for each other. The limit is therefore exceeded while more
@@ -23,9 +23,13 @@ pub(crate) struct BusyShards(Arc<AtomicU64>);
 
 /// One shard's view of a class's limit.
 pub(super) struct DeviceLimit {
-    /// One permit per operation that the device allows. An operation takes several permits while
-    /// this shard has only a part of the limit.
+    in_flight_max: u64,
+    /// The square of `in_flight_max` permits, which is enough to divide them into any lower number
+    /// of operations.
     permits: Semaphore,
+    /// Held by the first waiting operation. The later ones compute their permits only when they
+    /// get here, so that a new limit applies to them too.
+    first_in_line: Semaphore,
     /// The number of this shard's operations that are in flight or waiting.
     operations: Cell<u32>,
     busy_shards: BusyShards,
@@ -40,7 +44,9 @@ pub(super) struct DeviceSlot<'a> {
 impl DeviceLimit {
     pub(super) fn new(in_flight_max: u64, busy_shards: BusyShards) -> DeviceLimit {
         DeviceLimit {
-            permits: Semaphore::new(in_flight_max),
+            in_flight_max,
+            permits: Semaphore::new(in_flight_max * in_flight_max),
+            first_in_line: Semaphore::new(1),
             operations: Cell::new(0),
             busy_shards,
         }
@@ -53,7 +59,7 @@ impl DeviceLimit {
 
     /// Waits in FIFO order until this shard has fewer operations in flight than its part of the
     /// limit, which `depth_max` can lower. One operation is always allowed.
-    pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {
+    pub(super) async fn acquire(&self, depth_max: impl FnOnce() -> Option<u64>) -> DeviceSlot<'_> {
         // The shard counts as busy from its first operation on.
         self.operations.update(|operations| operations + 1);
         if self.operations.get() == 1 {
@@ -67,8 +73,9 @@ impl DeviceLimit {
         };
 
         // Take so many permits that only `depth` operations fit on this shard.
+        let _first_in_line = self.first_in_line.acquire(1).await;
         let total = self.permits.total();
-        let limit = total.min(depth_max.unwrap_or(total));
+        let limit = self.in_flight_max.min(depth_max().unwrap_or(u64::MAX));
         let depth = (limit / self.busy_shards.0.load(Ordering::Relaxed)).max(1);
         slot.permit = Some(self.permits.acquire(total / depth).await);
         slot
@@ -94,7 +101,7 @@ mod tests {
 
     /// Starts operations until one would have to wait.
     fn fill(limit: &DeviceLimit, depth_max: Option<u64>) -> Vec<DeviceSlot<'_>> {
-        std::iter::from_fn(|| limit.acquire(depth_max).now_or_never()).collect()
+        std::iter::from_fn(|| limit.acquire(|| depth_max).now_or_never()).collect()
     }
 
     #[test]
@@ -107,6 +114,9 @@ mod tests {
             let _held: Vec<_> = busy.map(|shard| fill(shard, None)).collect();
             assert_eq!(fill(&shards[0], None).len(), depth, "{others} others");
             assert_eq!(fill(&shards[0], Some(8)).len(), (depth / 2).max(1));
+        }
+        for depth in 1..=16 {
+            assert_eq!(fill(&shards[0], Some(depth)).len() as u64, depth);
         }
     }
 }

@@ -63,7 +63,7 @@ impl DiscardPacer {
 
         // Wait for this shard's previous step and pause. The slot also counts this shard as one
         // that is freeing blocks.
-        let _slot = self.limit.acquire(None).await;
+        let _slot = self.limit.acquire(|| None).await;
         let bytes = bytes_max.min(self.step_bytes.get());
         let began = now();
         free(bytes).await?;

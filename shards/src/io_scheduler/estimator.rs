@@ -8,11 +8,11 @@
 //! - A *window* is one period of measurement.
 //! - A window is *saturated* if the device had a standing queue.
 //! - A window is *throttled* if operations waited for the scheduler's limit.
-//! - A *run* is a sequence of consecutive saturated windows.
+//! - The *samples* are the rates of the latest consecutive saturated windows.
 //! - A *resource* is one of the two things that a device limits: operations and bytes per second.
 //! - A saturated window does not say which resource is the bottleneck, so the estimator assumes
 //!   the one that is closest to its known or typical limit.
-//! - That assumption is *refuted* if limiting the resource does not empty the queue.
+//! - That resource is *ruled out* if limiting it does not empty the queue.
 //!
 //! Like a TCP sender, the estimator keeps testing its estimate:
 //!
@@ -20,18 +20,22 @@
 //!              saturated at a steady rate            the queue is gone
 //!   no limit ------------------------------> drain ---------------------> hold, then probe
 //!      ^                                     |   ^                            |    |
-//!      +--------- the queue stays -----------+   +------ saturated again -----+    |
+//!      +--------- the queue remains ---------+   +------ saturated again -----+    |
 //!      +----------------------- the limit has doubled -----------------------------+
 //! ```
 //!
-//! - *Drain*: the device is used at a lower rate until its queue is gone. If the queue stays, the
-//!   device is merely slow, and the estimate is dropped.
+//! - *Drain*: the device is used at a lower rate until its queue is gone. If the queue remains, the
+//!   device is slow rather than limited, and the estimate is dropped.
 //! - *Hold, then probe*: while operations wait for the limit, the limit is raised until the queue
 //!   returns. The first probe follows the drain at once, because a slow episode that ends looks
 //!   like a queue that has drained. Each confirmation of the limit makes probes rarer, because they
 //!   cost tail latency.
 //! - A device that completes all that the limits allow is not at a limit of its own, however slow
 //!   it is.
+//!
+//! WAL writes are slow for as long as the device has a queue. On a network volume,
+//! [`Estimator::observe_standing_queue`] therefore finds the bandwidth limit, and ends a probe,
+//! after 20 ms of queueing instead of several windows.
 //!
 //! # Example
 //!
@@ -56,15 +60,15 @@ const KNOWN_LIMIT_WEIGHT: f64 = 3.0;
 
 /// A resource that was used at this fraction of its allowed rate was throttled by the scheduler,
 /// and not by the device.
-const PACED_FROM: f64 = 0.98;
+const RATE_LIMITED_FRACTION_MIN: f64 = 0.98;
 
-/// How much the rates in a run may differ and still give a new limit, relative to their mean. The
+/// How much the samples may differ and still give a new limit, relative to their mean. The
 /// allowance grows by this much with each window after the first. A shard that is short of CPU time
 /// also sees slow operations, but not at so constant a rate.
 const SPREAD_PER_WINDOW: f64 = 0.015;
 
 /// The maximum number of consecutive saturated windows that are compared.
-const RUN_WINDOWS_MAX: usize = 10;
+const SAMPLES_MAX: usize = 10;
 
 /// The minimum number of windows that give a first limit, or raise a known limit.
 const STEADY_WINDOWS_MIN: usize = 2;
@@ -76,18 +80,18 @@ const LOWERING_WINDOWS_MIN: usize = 5;
 const UNEVEN_WINDOWS_MIN: usize = 8;
 
 /// The [utilization](Estimator::utilization) from which a resource may be the bottleneck.
-const SUSPECT_FROM: f64 = 0.8;
+const BOTTLENECK_UTILIZATION_MIN: f64 = 0.8;
 
-/// After a resource has been refuted, the other is the bottleneck if its utilization exceeds this
-/// fraction of the refuted resource's utilization.
-const AFTER_REFUTATION_FRACTION: f64 = 0.5;
+/// After a resource has been ruled out, the other is the bottleneck if its utilization exceeds this
+/// fraction of the first resource's utilization.
+const ALTERNATIVE_UTILIZATION_MIN: f64 = 0.5;
 
-/// A limit is *doubtful*, and is probed at once, if the other resource may have been the
+/// A limit is *ambiguous*, and is probed at once, if the other resource may have been the
 /// bottleneck. That requires two things. At saturation, the other resource's rate was above this
 /// fraction of its [`TYPICAL`] limit. Since then, it has fallen below
-/// [`DOUBT_REMAINING_FRACTION_MAX`] of its rate at saturation.
-const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
-const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
+/// [`AMBIGUOUS_REMAINING_FRACTION_MAX`] of its rate at saturation.
+const AMBIGUOUS_TYPICAL_FRACTION_MIN: f64 = 0.5;
+const AMBIGUOUS_REMAINING_FRACTION_MAX: f64 = 0.25;
 
 /// A small cloud volume's limits. Until more is known, their ratio decides which resource is the
 /// bottleneck.
@@ -110,6 +114,24 @@ const PROBE_ACCELERATION: f64 = 1.4;
 
 /// An estimate is dropped once a probe has raised the limit to this multiple of the measured rate.
 const PROBE_FACTOR_MAX: f64 = 2.0;
+
+/// A confirmed limit is probed only while at least this fraction of the allowed rate is used. A
+/// lower load cannot test the raised limit, whose only effect would be to let bursts queue in the
+/// device.
+const PROBE_UTILIZATION_MIN: f64 = 0.97;
+
+/// The latest window contributes 1/`RATE_SMOOTHING` to the moving average of the rates.
+const RATE_SMOOTHING: f64 = 3.0;
+
+/// The relative error of the rate that is measured during a short standing queue.
+const STANDING_QUEUE_TOLERANCE: f64 = 0.1;
+
+/// A standing queue shows the device's limit only if its rate is at least this fraction of the peak
+/// rate, which can include burst credit. A lower rate more likely means a slow episode.
+const STANDING_QUEUE_PEAK_FRACTION_MIN: f64 = 0.85;
+
+/// A standing queue gives a first limit only above this fraction of the [`TYPICAL`] bandwidth.
+const STANDING_QUEUE_TYPICAL_FRACTION_MIN: f64 = 0.5;
 
 /// The fraction of a new limit that is used until the device's queue is gone.
 const DRAIN_UTILIZATION: f64 = 0.7;
@@ -144,6 +166,8 @@ struct Estimate {
     hold_windows: u32,
     /// How many of the `hold_windows` are left.
     hold_windows_left: u32,
+    /// Whether the previous window has raised `limit`.
+    is_probing: bool,
 }
 
 /// The phase after a limit has been measured, in which the resource is used less until the device's
@@ -168,11 +192,13 @@ pub(super) struct Estimator {
     peaks: PerResource<f64>,
     /// The rates of the previous window.
     last_rates: PerResource<f64>,
+    /// The moving average of the windows' rates.
+    mean_rates: PerResource<f64>,
     /// The rates of the latest consecutive saturated windows, newest first.
-    run: Vec<PerResource<f64>>,
+    samples: Vec<PerResource<f64>>,
     drain: Option<Drain>,
     /// The resource whose limit did not drain the queue last time.
-    refuted: Option<IoResource>,
+    ruled_out: Option<IoResource>,
     /// The number of windows that were last ignored because a limit did not drain the queue.
     backoff_windows: u32,
     /// How many of the `backoff_windows` are left.
@@ -218,16 +244,18 @@ impl Estimator {
 
     /// Updates the estimates with the measurements of one window.
     pub(super) fn observe(&mut self, window: &Window) {
-        // Track the highest rates that the device has sustained for two windows.
+        // Track the mean rates, and the highest that the device has sustained for two windows.
         let last_rates = std::mem::replace(&mut self.last_rates, window.rates);
         for resource in IoResource::ALL {
             let sustained = window.rates[resource].min(last_rates[resource]);
             self.peaks[resource] = self.peaks[resource].max(sustained);
+            self.mean_rates[resource] +=
+                (window.rates[resource] - self.mean_rates[resource]) / RATE_SMOOTHING;
         }
         self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
 
-        // The run of saturated windows ends here, unless `measure` continues it.
-        let run = std::mem::take(&mut self.run);
+        // Discard the samples, unless `measure` puts them back with this window.
+        let samples = std::mem::take(&mut self.samples);
 
         // During a drain, only check whether the queue is gone.
         if let Some(drain) = self.drain.take() {
@@ -235,16 +263,16 @@ impl Estimator {
                 self.continue_drain(drain, window);
             } else {
                 // The queue is gone, so the limit was right.
-                self.refuted = None;
+                self.ruled_out = None;
                 self.backoff_windows = 0;
             }
             return;
         }
 
         // Measure the bottleneck. If there is none, try to raise the limits.
-        let is_evidence = window.is_saturated && self.ignored_windows_left == 0;
-        if is_evidence && let Some(resource) = self.suspect(window) {
-            self.measure(resource, window, run);
+        let should_measure = window.is_saturated && self.ignored_windows_left == 0;
+        if should_measure && let Some(resource) = self.bottleneck(window) {
+            self.measure(resource, window, samples);
         } else {
             for resource in IoResource::ALL {
                 self.probe(resource, window);
@@ -252,18 +280,77 @@ impl Estimator {
         }
     }
 
+    /// Handles a standing queue that the device has served at `rates` for a fraction of a window.
+    /// `latency` is that of the latest operation. Returns whether a drain has started.
+    ///
+    /// So short a measurement could also come from a slow episode. It is therefore ignored unless
+    /// the device was about as fast as it has ever been, and it lowers a known limit only slightly.
+    pub(super) fn observe_standing_queue(
+        &mut self,
+        mut rates: PerResource<f64>,
+        latency: Duration,
+    ) -> bool {
+        let resource = self.most_utilized(rates);
+        let rate = rates[resource];
+        let is_near_peak = rate >= STANDING_QUEUE_PEAK_FRACTION_MIN * self.peaks[resource];
+        if self.drain.is_some() || self.ignored_windows_left > 0 || !is_near_peak {
+            return false;
+        }
+
+        // The device must have been slower than the scheduler allowed.
+        if let Some(allowed) = self.rate(resource)
+            && rate * (1.0 + TOLERANCE) >= allowed as f64
+        {
+            return false;
+        }
+
+        // A queue forms when the load rises. If the rate is the usual one, the device has slowed
+        // down instead, unless a limit is being probed or has been confirmed.
+        let is_expected = |known: Estimate| known.is_probing || known.hold_windows > 0;
+        let has_load_risen = rate > (1.0 + TOLERANCE) * self.mean_rates[resource];
+        if !has_load_risen && !self.estimates[resource].is_some_and(is_expected) {
+            return false;
+        }
+
+        // A first limit on IOPS needs whole windows, because it is stored for the next startup.
+        let Some(known) = self.estimates[resource] else {
+            let is_plausible = resource == IoResource::Bytes
+                && rate >= STANDING_QUEUE_TYPICAL_FRACTION_MIN * TYPICAL.bytes;
+            if is_plausible {
+                self.start_drain(resource, rates, 0, latency);
+            }
+            return is_plausible;
+        };
+
+        let known_limit = known.saturated_at[resource];
+        if rate < (1.0 - STANDING_QUEUE_TOLERANCE) * known_limit {
+            return false;
+        }
+
+        // Only a probe confirms the limit. Any other result is probed at once.
+        let mut hold_windows = 0;
+        if rate <= (1.0 + STANDING_QUEUE_TOLERANCE) * known_limit {
+            rates[resource] = known_limit.midpoint(rate);
+            if known.is_probing {
+                hold_windows = back_off(known.hold_windows);
+            }
+        }
+        self.start_drain(resource, rates, hold_windows, latency);
+        true
+    }
+
     /// Returns the resource whose exhaustion explains a saturated window, if there is one.
-    fn suspect(&self, window: &Window) -> Option<IoResource> {
-        let scarcest = self.scarcest(window.rates);
-        if !self.is_paced(scarcest, window) {
-            return Some(scarcest);
+    fn bottleneck(&self, window: &Window) -> Option<IoResource> {
+        let most_utilized = self.most_utilized(window.rates);
+        if !self.is_rate_limited(most_utilized, window) {
+            return Some(most_utilized);
         }
 
         // The scheduler itself throttled the most utilized resource, so that resource cannot
         // explain the queue. Try the other resource.
-        let other = scarcest.other();
-        let is_nearly_used_up = self.utilization(window.rates)[other] >= SUSPECT_FROM;
-        if is_nearly_used_up && !self.is_paced(other, window) {
+        let other = most_utilized.other();
+        let is_near_limit = self.utilization(window.rates)[other] >= BOTTLENECK_UTILIZATION_MIN;
+        if is_near_limit && !self.is_rate_limited(other, window) {
             return Some(other);
         }
         None
@@ -271,21 +358,27 @@ impl Estimator {
 
     /// Returns whether the scheduler, and not the device, determined the resource's rate in this
     /// window. Such a rate is constant, but says nothing about the device's limit.
-    fn is_paced(&self, resource: IoResource, window: &Window) -> bool {
+    fn is_rate_limited(&self, resource: IoResource, window: &Window) -> bool {
         let Some(allowed) = self.rate(resource) else {
             return false;
         };
-        window.is_throttled[resource] && window.rates[resource] >= PACED_FROM * allowed as f64
+        window.is_throttled[resource]
+            && window.rates[resource] >= RATE_LIMITED_FRACTION_MIN * allowed as f64
     }
 
     /// Sets a limit and starts a drain if a saturated window agrees with the known limit, or with
-    /// the `run` of saturated windows before it. Otherwise the window only extends the run.
-    fn measure(&mut self, resource: IoResource, window: &Window, mut run: Vec<PerResource<f64>>) {
-        run.truncate(RUN_WINDOWS_MAX - 1);
-        run.insert(0, window.rates);
+    /// the `samples` before it. Otherwise the window only becomes another sample.
+    fn measure(
+        &mut self,
+        resource: IoResource,
+        window: &Window,
+        mut samples: Vec<PerResource<f64>>,
+    ) {
+        samples.truncate(SAMPLES_MAX - 1);
+        samples.insert(0, window.rates);
 
         // One window confirms a known limit, and the next probe then comes later. A different limit
-        // needs a steady run, and is probed at once.
+        // needs steady samples, and is probed at once.
         let rate = window.rates[resource];
         let mut hold_windows = 0;
         let measured = match self.estimates[resource] {
@@ -295,33 +388,44 @@ impl Estimator {
                     hold_windows = back_off(known.hold_windows);
                     Some((KNOWN_LIMIT_WEIGHT * known_limit + rate) / (KNOWN_LIMIT_WEIGHT + 1.0))
                 } else if rate < known_limit {
-                    steady_rate(&run, resource, LOWERING_WINDOWS_MIN)
+                    steady_rate(&samples, resource, LOWERING_WINDOWS_MIN)
                 } else {
-                    steady_rate(&run, resource, STEADY_WINDOWS_MIN)
+                    steady_rate(&samples, resource, STEADY_WINDOWS_MIN)
                 }
             }
-            None => steady_rate(&run, resource, STEADY_WINDOWS_MIN),
+            None => steady_rate(&samples, resource, STEADY_WINDOWS_MIN),
         };
 
-        // Without a plausible limit, keep the run and wait for the next window.
+        // Without a plausible limit, keep the samples and wait for the next window.
         let Some(limit) = measured.filter(|limit| *limit >= resource.limit_min() as f64) else {
-            self.run = run;
+            self.samples = samples;
             return;
         };
 
-        // Adopt the limit, and start to drain the queue.
         let mut saturated_at = window.rates;
         saturated_at[resource] = limit;
+        self.start_drain(resource, saturated_at, hold_windows, window.mean_latency);
+    }
+
+    /// Adopts the resource's rate in `saturated_at` as its limit, and starts to drain the queue.
+    fn start_drain(
+        &mut self,
+        resource: IoResource,
+        saturated_at: PerResource<f64>,
+        hold_windows: u32,
+        mean_latency: Duration,
+    ) {
         self.estimates[resource] = Some(Estimate {
             saturated_at,
-            limit,
+            limit: saturated_at[resource],
             probe_step: PROBE_STEP,
             hold_windows,
             hold_windows_left: hold_windows,
+            is_probing: false,
         });
         self.drain = Some(Drain {
             resource,
-            mean_latency: window.mean_latency,
+            mean_latency,
             attempts_left: DRAIN_ATTEMPTS,
         });
     }
@@ -335,14 +439,14 @@ impl Estimator {
     }
 
     /// Returns the resource that is most likely the bottleneck at these rates.
-    fn scarcest(&self, rates: PerResource<f64>) -> IoResource {
+    fn most_utilized(&self, rates: PerResource<f64>) -> IoResource {
         let used = self.utilization(rates);
 
         // If limiting one resource did not help, prefer the other unless it is used much less.
-        if let Some(refuted) = self.refuted
-            && used[refuted.other()] > used[refuted] * AFTER_REFUTATION_FRACTION
+        if let Some(ruled_out) = self.ruled_out
+            && used[ruled_out.other()] > used[ruled_out] * ALTERNATIVE_UTILIZATION_MIN
         {
-            return refuted.other();
+            return ruled_out.other();
         }
 
         if used.operations >= used.bytes {
@@ -356,12 +460,12 @@ impl Estimator {
     /// `self`, so the drain ends unless this function puts it back.
     fn continue_drain(&mut self, mut drain: Drain, window: &Window) {
         let used = self.utilization(window.rates);
-        if self.refuted.is_none()
-            && used[drain.resource.other()] >= SUSPECT_FROM
-            && used[drain.resource] < SUSPECT_FROM
+        if self.ruled_out.is_none()
+            && used[drain.resource.other()] >= BOTTLENECK_UTILIZATION_MIN
+            && used[drain.resource] < BOTTLENECK_UTILIZATION_MIN
         {
             // Both resources are exhausted, so keep this limit and measure the other.
-            self.refuted = Some(drain.resource);
+            self.ruled_out = Some(drain.resource);
             return;
         }
 
@@ -375,10 +479,10 @@ impl Estimator {
             return;
         }
 
-        // The queue stays, so the device is merely slow. Drop the estimate, and ignore saturation
+        // The queue remains, so the device is slow rather than limited. Drop the estimate, and ignore saturation
         // for a while.
         self.estimates[drain.resource] = None;
-        self.refuted = Some(drain.resource);
+        self.ruled_out = Some(drain.resource);
         self.backoff_windows = back_off(self.backoff_windows);
         self.ignored_windows_left = self.backoff_windows;
     }
@@ -386,25 +490,34 @@ impl Estimator {
     /// Raises a limit that has throttled operations for long enough, and drops it once it is far
     /// exceeded.
     fn probe(&mut self, resource: IoResource, window: &Window) {
-        if !window.is_throttled[resource] {
-            return;
-        }
         let Some(estimate) = &mut self.estimates[resource] else {
             return;
         };
+        estimate.is_probing = false;
+        if !window.is_throttled[resource] {
+            return;
+        }
 
-        // Hold the limit for a while, unless it is doubtful: the other resource may have been the
+        // Hold the limit for a while, unless it is ambiguous: the other resource may have been the
         // bottleneck, and is now used much less.
         let other = resource.other();
         let other_at_saturation = estimate.saturated_at[other];
-        let is_doubtful = other_at_saturation > TYPICAL[other] * DOUBT_TYPICAL_FRACTION_MIN
-            && window.rates[other] < other_at_saturation * DOUBT_REMAINING_FRACTION_MAX;
-        if estimate.hold_windows_left > 0 && !is_doubtful {
+        let is_ambiguous = other_at_saturation > TYPICAL[other] * AMBIGUOUS_TYPICAL_FRACTION_MIN
+            && window.rates[other] < other_at_saturation * AMBIGUOUS_REMAINING_FRACTION_MAX;
+        if estimate.hold_windows_left > 0 && !is_ambiguous {
             estimate.hold_windows_left -= 1;
             return;
         }
 
+        // Leave a confirmed limit alone unless the load needs more.
+        let is_confirmed = estimate.hold_windows > 0 && !is_ambiguous;
+        let allowed = UTILIZATION * estimate.limit;
+        if is_confirmed && window.rates[resource] < PROBE_UTILIZATION_MIN * allowed {
+            return;
+        }
+
         // Raise the limit, by more in each window.
+        estimate.is_probing = true;
         estimate.hold_windows_left = 0;
         estimate.limit *= 1.0 + estimate.probe_step;
         estimate.probe_step *= PROBE_ACCELERATION;
@@ -414,11 +527,15 @@ impl Estimator {
     }
 }
 
-/// Returns the mean rate of the longest steady sequence of the newest windows in `run`, or `None`
-/// if there is no such sequence of at least `windows_min` windows.
-fn steady_rate(run: &[PerResource<f64>], resource: IoResource, windows_min: usize) -> Option<f64> {
-    for count in (windows_min..=run.len()).rev() {
-        let windows = &run[..count];
+/// Returns the mean rate of the longest steady sequence of the newest windows in `samples`, or
+/// `None` if there is no such sequence of at least `windows_min` windows.
+fn steady_rate(
+    samples: &[PerResource<f64>],
+    resource: IoResource,
+    windows_min: usize,
+) -> Option<f64> {
+    for count in (windows_min..=samples.len()).rev() {
+        let windows = &samples[..count];
         if is_steady(windows, resource) {
             return Some(mean_rate(windows, resource));
         }
@@ -436,7 +553,7 @@ fn is_steady(windows: &[PerResource<f64>], resource: IoResource) -> bool {
         return true;
     }
 
-    // Large operations make single windows uneven, so the two halves of a long run may agree
+    // Large operations make single windows uneven, so the two halves of many samples may agree
     // instead.
     if windows.len() < UNEVEN_WINDOWS_MIN {
         return false;
@@ -490,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_despite_paced_bandwidth_gives_the_iops_limit() {
+    fn queue_despite_throttled_bandwidth_gives_the_iops_limit() {
         let mut estimator = Estimator::default();
         estimator.configured.bytes = Some(125 << 20);
         // The first window includes the volume's burst credit.
@@ -506,6 +623,9 @@ mod tests {
             true,
         );
         let limits = IoResource::ALL.map(|resource| estimator.limit(resource));
-        assert_eq!(limits.map(|it| it.unwrap() / 100), [29, (125 << 20) / 100]);
+        assert_eq!(
+            limits.map(|limit| limit.unwrap() / 100),
+            [29, (125 << 20) / 100]
+        );
     }
 }

@@ -30,14 +30,14 @@
 //! # Example
 //!
 //! Two shards read old data while no WAL is active, on a volume whose budget is 1,000 operations
-//! per second. The class allows 16 reads in flight, so each shard admits 8 (stage 1). Each read
+//! per second. The class allows 32 reads in flight, so each shard admits 16 (stage 1). Each read
 //! then reserves 1 ms of the budget that both shards share, so one read starts every millisecond
 //! (stage 3).
 //!
 //! Now a producer begins to write. Each WAL write goes ahead of the waiting reads, and postpones
 //! them by 1 ms. New reads are limited to one per shard until measurements show that more of them
-//! do not delay the WAL, and each read tries to start between two WAL writes of its shard (stage
-//! 4).
+//! do not delay the WAL. Until then, each read also tries to start between two WAL writes of its
+//! shard (stage 4).
 
 mod background_writes;
 mod class;
@@ -50,6 +50,7 @@ mod discard;
 mod duty_cycle;
 mod estimator;
 mod rate_budget;
+mod standing_queue;
 #[cfg(test)]
 mod tests;
 
@@ -87,6 +88,12 @@ pub fn set_background_share(thousandths: u32, is_freeing_wal: bool) {
         context.io.share.set(thousandths.clamp(1, FULL_SHARE));
         context.io.is_freeing_wal.set(is_freeing_wal);
     });
+}
+
+/// Sets whether acknowledgements wait for the current shard's WAL writes, as they do by default.
+/// Cold reads yield only to such writes. Panics outside a shard.
+pub fn set_wal_awaited(is_awaited: bool) {
+    context::with(|context| context.io.is_wal_awaited.set(is_awaited));
 }
 
 /// Returns the current shard's I/O counters.
@@ -238,6 +245,8 @@ pub(crate) struct IoScheduler {
     /// Whether the I/O classes that are needed to free WAL space are exempt from throttling. See
     /// [`set_background_share`].
     is_freeing_wal: Cell<bool>,
+    /// See [`set_wal_awaited`].
+    is_wal_awaited: Cell<bool>,
     stats: RefCell<IoStats>,
 }
 
@@ -257,6 +266,7 @@ impl IoScheduler {
             discards: DiscardPacer::new(devices.discarding_shards.clone()),
             share: Cell::new(FULL_SHARE),
             is_freeing_wal: Cell::new(false),
+            is_wal_awaited: Cell::new(true),
             stats: RefCell::default(),
         }
     }
@@ -308,7 +318,7 @@ impl IoScheduler {
 
         // Stage 1: wait for a slot within the class's limit. An active WAL lowers the limit for
         // cold reads.
-        let depth_max = match class {
+        let depth_max = || match class {
             IoClass::ColdRead => queue.cold_reads.depth_max(),
             _ => None,
         };
@@ -328,6 +338,7 @@ impl IoScheduler {
 
         // Stage 4: a cold read waits for a gap between the writes that acknowledgements depend on.
         let in_flight = match class {
+            IoClass::Wal if !self.is_wal_awaited.get() => None,
             IoClass::Wal | IoClass::Bypass => Some(queue.cold_reads.begin_wal_write()),
             IoClass::ColdRead => Some(queue.cold_reads.read().await),
             _ => None,

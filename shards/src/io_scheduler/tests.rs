@@ -274,6 +274,51 @@ fn episodes_of_high_latency_do_not_lower_the_limit() {
 }
 
 #[test]
+fn brief_episodes_of_high_latency_do_not_throttle_a_fast_volume() {
+    let volume = VolumeLimits {
+        iops: 16_000,
+        bytes_per_s: 1_000 * MIB,
+        ..GP3
+    };
+    Fixture::test(volume, async |fixture| {
+        // The load is 100 MiB/s, which looks like a limit whenever all its writes are slow.
+        let began = now();
+        let late_writes = Cell::new(0);
+        let client = async |client| {
+            for write in (client..24_000).step_by(BULK.clients) {
+                let due = began + write as u32 * Duration::from_micros(2_500);
+                sleep_until(due).await;
+                let in_device = fixture.write(client, BULK).await;
+                late_writes.update(|count| count + u32::from(due.elapsed() > in_device + 5 * MS));
+            }
+        };
+        let noise = async {
+            for _ in 0..30 {
+                sleep(1_950 * MS).await;
+                fixture.extra_latency.set(3 * MS);
+                sleep(40 * MS).await;
+                fixture.extra_latency.take();
+            }
+        };
+        join(join_all((0..BULK.clients).map(client)), noise).await;
+        assert!(late_writes.get() < 480, "{late_writes:?} of 24,000");
+    });
+}
+
+#[test]
+fn cold_reads_do_not_yield_to_wal_writes_that_nothing_awaits() {
+    Simulation::new(1).run(async {
+        let scheduler = IoScheduler::new(&IoDevices::new(1), ShardId(0));
+        let admit = |class| scheduler.admit(Volume::Data, class, Operation::Sync);
+        scheduler.is_wal_awaited.set(false);
+        let _write = admit(IoClass::Wal).await;
+        let reads: Vec<_> =
+            std::iter::from_fn(|| admit(IoClass::ColdRead).now_or_never()).collect();
+        assert_eq!(reads.len(), 32);
+    });
+}
+
+#[test]
 fn limit_from_one_load_does_not_throttle_another() {
     for loads in [[BULK, PRODUCERS], [PRODUCERS, BULK]] {
         Fixture::test(GP3, async move |fixture| {

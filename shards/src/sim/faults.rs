@@ -13,6 +13,7 @@ use rustix::io::Errno;
 
 use super::disk::{FileImage, IoKind};
 use super::machine::MachineId;
+use super::volume::ChannelModel;
 use super::world::Shared;
 use super::{VolumeLimits, VolumeModel};
 
@@ -186,6 +187,14 @@ impl Faults {
     pub fn volume_limits(&self, limits: Option<VolumeLimits>) {
         self.shared
             .world(|world| world.machine(self.machine).ios.volume = limits.map(VolumeModel::new));
+    }
+
+    /// Makes the disk serve only `channels` reads and writes in parallel, each at `bytes_per_s`.
+    /// Both must be positive.
+    pub fn channels(&self, channels: usize, bytes_per_s: u64) {
+        let model = ChannelModel::new(channels, bytes_per_s);
+        self.shared
+            .world(|world| world.machine(self.machine).ios.channels = Some(model));
     }
 
     /// Sets the disk's capacity. Allocations beyond it fail with ENOSPC.

@@ -21,11 +21,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::VolumeModel;
 use super::disk::{BLOCK_BYTES, IoKind, Op, Output, SyncScope, error};
 use super::machine::MachineId;
 use super::rng::Rng;
 use super::trace::TraceKind;
+use super::volume::{ChannelModel, VolumeModel};
 use super::world::{CLIENTS, Event, EventKey, ProcessId, Shared, World};
 use rustix::io::Errno;
 
@@ -111,6 +111,8 @@ pub(crate) struct IoState {
     pub(crate) plan: Option<CutPlan>,
     /// The limits on IOPS and bandwidth, if the disk has any.
     pub(crate) volume: Option<VolumeModel>,
+    /// The limit on parallel reads and writes, if the disk has one.
+    pub(crate) channels: Option<ChannelModel>,
     /// Whether the disk is stalled, so that no operation takes effect.
     is_stalled: bool,
     /// The key of the event that ends the stall.
@@ -206,10 +208,14 @@ impl World {
         let path = self.machine(machine).disk.path_of(&op);
         let effect = self.machine(machine).faults.effect(op.kind(), &path);
         let mut delay = latency(&op, &mut self.rng.disk) + effect.delay;
-        if matches!(op.kind(), IoKind::Read | IoKind::Write)
-            && let Some(volume) = &mut self.machine(machine).ios.volume
-        {
-            delay += volume.transfer(now, op.bytes());
+        if matches!(op.kind(), IoKind::Read | IoKind::Write) {
+            let ios = &mut self.machine(machine).ios;
+            if let Some(volume) = &mut ios.volume {
+                delay += volume.transfer(now, op.bytes());
+            }
+            if let Some(channels) = &mut ios.channels {
+                delay += channels.transfer(now, op.bytes());
+            }
         }
 
         let event = self.after(delay, Event::Io(machine, id));

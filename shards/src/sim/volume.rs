@@ -1,6 +1,7 @@
 //! A model of a cloud volume, which serves reads and writes in arrival order within limits on IOPS
 //! and bandwidth. If a test has set such limits, the simulated disk adds the delay from
-//! [`VolumeModel::transfer`] to each read and write.
+//! [`VolumeModel::transfer`] to each read and write. [`ChannelModel`] does the same for the
+//! internal parallelism of an SSD.
 
 use std::time::Duration;
 
@@ -65,6 +66,33 @@ impl VolumeModel {
             self.limits.bytes_per_s,
         );
         for_iops.max(for_bandwidth) + self.limits.latency
+    }
+}
+
+/// An SSD's channels, each of which serves one read or write at a time. Operations take the next
+/// free channel in arrival order.
+#[derive(Debug)]
+pub(crate) struct ChannelModel {
+    /// The time until which each channel is busy.
+    busy_until_nanos: Vec<u64>,
+    /// The transfer rate of one channel.
+    bytes_per_s: u64,
+}
+
+impl ChannelModel {
+    pub(crate) fn new(channels: usize, bytes_per_s: u64) -> Self {
+        Self {
+            busy_until_nanos: vec![0; channels],
+            bytes_per_s,
+        }
+    }
+
+    /// Queues a read or write, and returns its latency.
+    pub(crate) fn transfer(&mut self, now_nanos: u64, bytes: usize) -> Duration {
+        let channels = self.busy_until_nanos.iter_mut();
+        let busy_until = channels.min().expect("a device has a channel");
+        *busy_until = now_nanos.max(*busy_until) + bytes as u64 * 1_000_000_000 / self.bytes_per_s;
+        Duration::from_nanos(*busy_until - now_nanos)
     }
 }
 

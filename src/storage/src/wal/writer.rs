@@ -68,7 +68,7 @@ pub(super) struct WriterState {
     /// Whether an item that is not write-cached was queued after `last_uncached_at`. Appends only
     /// set this flag, which spares them a clock read.
     pub(super) has_queued_uncached: Cell<bool>,
-    /// When [`Wal::sample_write_cached_only`] last found `has_queued_uncached` set.
+    /// When [`Wal::sample_no_disk_waits`] last found `has_queued_uncached` set.
     last_uncached_at: Cell<Option<Instant>>,
 }
 
@@ -219,6 +219,8 @@ impl Wal {
             with_fsync,
         } = outgoing;
 
+        tailwater_shards::set_wal_awaited(!self.sample_no_disk_waits());
+
         let file = placement.file.handle();
         let record_write_time = |at| {
             for id in ids.clone() {
@@ -286,21 +288,25 @@ impl Wal {
     }
 
     /// Returns whether the shard is appending, but only write-cached records that are acknowledged
-    /// from the staging buffer. None of its acknowledgements then waits for the disk.
+    /// from the staging buffer.
+    pub(crate) fn sample_write_cached_only(&self) -> bool {
+        // A running fsync timer is taken as the sign that write-cached records are arriving.
+        self.sample_no_disk_waits() && self.writes.fsync_due.get().is_some()
+    }
+
+    /// Returns whether no recent acknowledgement has waited for the disk, because all appends were
+    /// write-cached and acknowledged from the staging buffer.
     ///
     /// Other appends only set a flag, to avoid a clock read. This call clears the flag, and records
     /// the current time as theirs.
-    pub(crate) fn sample_write_cached_only(&self) -> bool {
+    fn sample_no_disk_waits(&self) -> bool {
         let writes = &self.writes;
         if writes.has_queued_uncached.take() {
-            writes.last_uncached_at.set(Some(now()));
+            writes.last_uncached_at.set(Some(poll_began()));
         }
 
-        // A running fsync timer is taken as the sign that write-cached records are arriving.
-        let is_old = |seen: Instant| now() - seen >= WRITE_CACHED_ONLY_AFTER;
-        self.has_staging_buffer()
-            && writes.fsync_due.get().is_some()
-            && writes.last_uncached_at.get().is_none_or(is_old)
+        let is_old = |seen: Instant| poll_began() - seen >= WRITE_CACHED_ONLY_AFTER;
+        self.has_staging_buffer() && writes.last_uncached_at.get().is_none_or(is_old)
     }
 
     /// Copies built batches to the staging buffer, if a caller only needs them to survive a process

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use tailwater_shards::sim::{Simulation, VolumeLimits};
-use tailwater_shards::{IoClass, dir, io_stats, now, sleep};
-use tailwater_storage::{LogConfig, StorageConfig};
+use tailwater_shards::{IoClass, dir, io_stats, now, sleep, sleep_until};
+use tailwater_storage::{Durability, Log, LogConfig, StorageConfig};
 
 use crate::checks::read_all;
 use crate::cluster_node::assert_verifies;
 use crate::harness::DATA;
-use crate::single_shard::{Started, fill, solo};
+use crate::single_shard::{Started, append, fill, one, solo};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -59,6 +59,69 @@ async fn produce(
     let mut latencies = join_all((0..clients).map(client)).await.concat();
     latencies.sort();
     latencies
+}
+
+/// Appends `per_second` batches of `bytes` to `logs` in turn, whether or not the earlier ones are
+/// durable. Returns the 99th percentile of their latencies.
+async fn produce_at_rate(
+    started: &Started,
+    logs: &[Log],
+    per_second: u32,
+    bytes: usize,
+    seconds: u32,
+) -> Duration {
+    const CLIENTS: u32 = 32;
+    let batch = one(bytes, 0);
+    let began = now();
+    let client = async |first: u32| {
+        let log = &logs[first as usize % logs.len()];
+        let mut latencies = Vec::new();
+        for count in (first..per_second * seconds).step_by(CLIENTS as usize) {
+            let due = began + SECOND * count / per_second;
+            sleep_until(due).await;
+            started.storage.wait_for_capacity().await;
+            let appended = append(log, batch.clone(), Durability::Durable).unwrap();
+            log.wait_durable(appended.end_offset()).await.unwrap();
+            latencies.push(due.elapsed());
+        }
+        latencies
+    };
+
+    let mut latencies = join_all((0..CLIENTS).map(client)).await.concat();
+    latencies.sort();
+    latencies[latencies.len() * 99 / 100]
+}
+
+/// Returns the 99th percentile of a steady producer beside 100 MiB/s of large batches on a gp3
+/// volume, divided by that without them. The broker has yet to find the volume's limits.
+fn slowdown_beside_bulk_producer(seed: u64) -> f64 {
+    let mut sim = Simulation::new(seed);
+    sim.faults().volume_limits(Some(VolumeLimits::GP3));
+    let config = StorageConfig {
+        disk_reserve_bytes: 0,
+        ..StorageConfig::new(DATA)
+    };
+    solo(&mut sim, &config, |started| async move {
+        let steady = [started.log(0)];
+        let bulk: Vec<_> = (1..=8).map(|partition| started.log(partition)).collect();
+        sleep(2 * SECOND).await;
+
+        let alone = produce_at_rate(&started, &steady, 2_000, 1_024, 2).await;
+        let (beside, bulk_p99) = join(
+            produce_at_rate(&started, &steady, 2_000, 1_024, 5),
+            produce_at_rate(&started, &bulk, 400, 256 << 10, 5),
+        )
+        .await;
+        println!("p99: {alone:?} alone, {beside:?} beside a bulk producer with {bulk_p99:?}");
+        assert!(bulk_p99 < SECOND / 2, "the bulk producer must get its rate");
+        beside.div_duration_f64(alone)
+    })
+}
+
+#[test]
+fn finding_the_limits_hardly_delays_a_steady_producer() {
+    let slowdown = slowdown_beside_bulk_producer(1);
+    assert!(slowdown <= 3.0, "{slowdown}");
 }
 
 #[test]
