@@ -120,8 +120,9 @@ pub(crate) const WORKING_BYTES_PER_PARTITION: usize = 1280;
 /// A request that needs more working memory than this, in bytes, is decoded on a worker thread.
 pub(crate) const INLINE_DECODE_BYTES_MAX: usize = 1 << 20;
 
-/// A response of more bytes than this is encoded and dropped on a worker thread.
-pub(crate) const INLINE_ENCODE_BYTES_MAX: usize = 128 * 1024;
+/// A response of more bytes than this is encoded and dropped on a worker thread. Encoding this
+/// much of a Metadata response takes about 0.3 ms.
+pub(crate) const INLINE_ENCODE_BYTES_MAX: usize = 64 * 1024;
 
 /// The lower bound of the budget for broker state that is copied to build one response, in bytes.
 pub(crate) const RESPONSE_BUILD_BYTES_MIN: usize = 4 << 20;

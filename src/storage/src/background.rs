@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use tailwater_shards::{timeout, wall_clock_ms, yield_now};
+use tailwater_shards::{YieldBudget, timeout, wall_clock_ms, yield_now};
 
 use crate::deletion;
 use crate::log::Log;
@@ -42,7 +42,10 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
     let interval = Duration::from_millis(shared.config.retention_interval_ms.max(1));
     while pause(&shared, interval).await {
         let logs: Vec<_> = shared.logs.borrow().values().cloned().collect();
+        let mut work = YieldBudget::default();
         for log in logs {
+            work.spend(1).await;
+
             let now_ms = wall_clock_ms();
             if let Some(newest_ms) = log.take_future_timestamp_warning(now_ms) {
                 let partition = log.topic_partition();

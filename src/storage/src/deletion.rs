@@ -22,6 +22,10 @@ const SMALL_FILE_BYTES: u64 = 256 << 10;
 /// their caller waits, so deletion keeps up with any rate of appends.
 const UNLINKED_FILES_MAX: usize = 16;
 
+/// The most directories that a shard lists or removes at a time. Each such call goes to a thread
+/// that may share the shard's CPU, so hundreds at once would stall the shard for milliseconds.
+const DIRECTORY_CALLS_MAX: u64 = 2;
+
 /// A shard's deletions in progress.
 struct Deletions {
     /// The number of unlinked files whose blocks are being freed in the background.
@@ -31,6 +35,8 @@ struct Deletions {
     /// Held while a file of a deleted directory is open, so that thousands of partitions need only
     /// one descriptor.
     turn: Semaphore,
+    /// One permit for each of the [`DIRECTORY_CALLS_MAX`].
+    directory_calls: Semaphore,
 }
 
 impl Default for Deletions {
@@ -39,6 +45,7 @@ impl Default for Deletions {
             unlinked_files: Cell::new(0),
             needs_space: Cell::new(false),
             turn: Semaphore::new(1),
+            directory_calls: Semaphore::new(DIRECTORY_CALLS_MAX),
         }
     }
 }
@@ -116,11 +123,16 @@ pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
 
 /// Removes directories recursively, truncating large files incrementally first.
 pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
+    let deletions = shard_local::<Deletions>();
     for path in paths {
         // Empty the large files of the whole tree.
         let mut pending = vec![path.clone()];
         while let Some(next) = pending.pop() {
-            for entry in dir::list(&next).await.unwrap_or_default() {
+            let permit = deletions.directory_calls.acquire(1).await;
+            let entries = dir::list(&next).await.unwrap_or_default();
+            drop(permit);
+
+            for entry in entries {
                 let child = next.join(&entry.name);
                 if entry.is_dir {
                     pending.push(child);
@@ -130,6 +142,7 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
             }
         }
 
+        let _permit = deletions.directory_calls.acquire(1).await;
         match dir::remove_dir_all(&path).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(%error, path = %path.display(), "failed to remove directory");

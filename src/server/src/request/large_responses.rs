@@ -23,7 +23,7 @@ use std::cell::Cell;
 
 use tailwater_broker::ResponseBudget;
 use tailwater_broker::response_memory::ResponseMemory;
-use tailwater_shards::{Counter, Instant, count, now, spawn_blocking};
+use tailwater_shards::{Counter, Instant, count, now, spawn_blocking, yield_if_due};
 use tailwater_wire::{MeasuredResponse, Response};
 
 use crate::constants::{
@@ -209,6 +209,9 @@ impl LargeResponses {
             let principal = context.session.control.usage.principal();
             let memory = self.memory.clone().for_principal(principal);
             reservation = Some(memory.reserve(bytes as u64, lags()).await);
+
+            // Building and measuring a large response may have used up the task's time.
+            yield_if_due().await;
         }
 
         let result = if bytes > INLINE_ENCODE_BYTES_MAX {

@@ -514,6 +514,7 @@ impl<S: Service> Connection<'_, S> {
 
     /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        let has_producers = self.socket_waits.shard_has_producers();
         while !self.in_flight.is_empty() {
             // Wait for the oldest response, and try to send it with all later responses that are
             // ready.
@@ -523,12 +524,19 @@ impl<S: Service> Connection<'_, S> {
                 let poll =
                     |pending: &mut _| self.service.poll_reply(pending, cx, pipelined_responses);
                 let first = ready!(self.in_flight.poll_ready(poll));
-                self.unsent = send::send(cx, self.transport, usage, first, pipelined_responses);
+                self.unsent = send::send(
+                    cx,
+                    self.transport,
+                    usage,
+                    first,
+                    pipelined_responses,
+                    has_producers,
+                );
             }
 
             // Finish sending whatever the socket did not accept.
             if let Some(unsent) = &mut self.unsent {
-                ready!(unsent.poll(cx, self.transport))?;
+                ready!(unsent.poll(cx, self.transport, has_producers))?;
                 self.unsent = None;
             }
 

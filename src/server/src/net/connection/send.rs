@@ -5,6 +5,10 @@
 //! [`Unsent`], which the connection polls until it is written. The client must read a *step* of
 //! [`SEND_STEP_BYTES`] within each timeout.
 //!
+//! A durable produce needs several iterations of the event loop, and each of them waits for the
+//! sends of other connections. While the shard has producers, a connection therefore writes at most
+//! [`BESIDE_PRODUCERS_BYTES_MAX`] of a response in each iteration.
+//!
 //! A response is a list of *pieces*, which reference shared buffers such as WAL batches. A small
 //! piece can thus keep a large buffer alive. When other connections wait for memory, the slow
 //! client evictor sets `usage.copies`, and the pieces are then copied. Produce responses are
@@ -18,6 +22,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use tailwater_shards::{Counter, Sleep, count, is_yield_due, now, sleep_until, wake_after_io};
 
+use super::transport::prefix;
 use super::{Reply, Transport};
 use crate::constants::{SEND_STEP_BYTES, SEND_STEP_MAX};
 use crate::memory::admission::Admission;
@@ -25,6 +30,9 @@ use crate::memory::connection_usage::ConnectionUsage;
 
 /// The maximum number of slices per write.
 const SLICES_MAX: usize = 256;
+
+/// The maximum bytes per write while the shard has producers. Writing them takes about 50 µs.
+const BESIDE_PRODUCERS_BYTES_MAX: usize = 128 << 10;
 
 /// The response buffer capacity that a connection retains: enough for five single-partition produce
 /// responses.
@@ -52,11 +60,12 @@ pub(super) fn send(
     usage: &Rc<ConnectionUsage>,
     first: &mut Reply,
     pipelined_responses: &mut BytesMut,
+    has_producers: bool,
 ) -> Option<Box<Unsent>> {
     let polled = match (&first.response.pieces[..], &pipelined_responses[..]) {
         ([], []) => return None,
         ([], bytes) => transport.poll_write(cx, &[bytes]),
-        (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
+        (pieces, []) if pieces.len() <= SLICES_MAX => write(cx, transport, pieces, has_producers),
         // Both kinds of response, or too many pieces: leave the writing to `Unsent`.
         _ => Poll::Pending,
     };
@@ -91,6 +100,20 @@ pub(super) fn send(
     });
     unsent.advance(sent);
     Some(unsent)
+}
+
+/// Writes at least one byte of `pieces`, and only a limited amount if the shard `has_producers`.
+#[inline]
+fn write(
+    cx: &mut Context<'_>,
+    transport: &Transport,
+    pieces: &[Bytes],
+    has_producers: bool,
+) -> Poll<io::Result<usize>> {
+    if has_producers && pieces.iter().map(Bytes::len).sum::<usize>() > BESIDE_PRODUCERS_BYTES_MAX {
+        return transport.poll_write(cx, &prefix(pieces, BESIDE_PRODUCERS_BYTES_MAX));
+    }
+    transport.poll_write(cx, pieces)
 }
 
 /// Response bytes not yet written to the socket. Stalls are recorded in the connection's
@@ -130,6 +153,7 @@ impl Unsent {
         &mut self,
         cx: &mut Context<'_>,
         transport: &Transport,
+        has_producers: bool,
     ) -> Poll<Result<(), SendError>> {
         while let Some(next) = self.pieces[self.pieces_sent..].chunks(SLICES_MAX).next() {
             // Restart the send timeout after each step of progress.
@@ -138,15 +162,16 @@ impl Unsent {
                 self.step_due = None;
             }
 
-            // Yield when the task has run for long enough, but only after at least one write.
-            if self.has_written && is_yield_due() {
+            // Yield to producers, or when the task has run for long enough, but only after at least
+            // one write.
+            if self.has_written && (has_producers || is_yield_due()) {
                 self.has_written = false;
                 wake_after_io(cx);
                 return Poll::Pending;
             }
             self.has_written = true;
 
-            let Poll::Ready(sent) = transport.poll_write(cx, next)? else {
+            let Poll::Ready(sent) = write(cx, transport, next, has_producers)? else {
                 // The socket is full. Wait for it, but fail if the send timeout expires first.
                 self.stall(transport);
                 let timer = || sleep_until(now() + SEND_STEP_MAX);
@@ -220,5 +245,62 @@ impl Unsent {
         let mut bytes = [0; 2];
         bytes[usize::from(held.lags())] = held.bytes();
         self.usage.replies.set(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    use tailwater_shards::sim::Simulation;
+    use tailwater_shards::{Listener, Stream, spawn};
+    use tailwater_wire::Encoded;
+
+    use super::*;
+
+    /// Sends a response of 1 MiB, and returns the most bytes that one poll has written.
+    fn largest_poll(has_producers: bool) -> usize {
+        Simulation::new(1).run(async move {
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9092));
+            let listener = Listener::bind(address).unwrap();
+            let _peer = spawn("peer", async move {
+                let stream = Stream::connect(address).await.unwrap();
+                let mut buffer = vec![0; 1 << 20];
+                while stream.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
+            });
+            let stream = listener.accept().await.unwrap().into_stream().unwrap();
+            let transport = Transport::new(stream, None);
+
+            let mut reply = Reply::default();
+            reply.response = Encoded {
+                total_bytes: 1 << 20,
+                pieces: [Bytes::from(vec![0; 1 << 20])].into_iter().collect(),
+            };
+            let usage = Rc::default();
+            let mut unsent = None;
+            let mut largest = 0;
+            poll_fn(|cx| {
+                let before = transport.given();
+                let unsent = unsent.get_or_insert_with(|| {
+                    let pipelined = &mut BytesMut::new();
+                    send(cx, &transport, &usage, &mut reply, pipelined, has_producers).unwrap()
+                });
+                let polled = unsent.poll(cx, &transport, has_producers);
+                largest = largest.max(transport.given() - before);
+                polled
+            })
+            .await
+            .unwrap();
+
+            assert_eq!(transport.given(), 1 << 20);
+            largest
+        })
+    }
+
+    #[test]
+    fn large_response_yields_to_producers_after_each_short_write() {
+        assert!(largest_poll(true) <= BESIDE_PRODUCERS_BYTES_MAX);
+        assert!(largest_poll(false) > BESIDE_PRODUCERS_BYTES_MAX);
     }
 }

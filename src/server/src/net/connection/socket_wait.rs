@@ -1,5 +1,5 @@
 //! Estimates how long requests waited in their sockets because their *shard* (server thread) did
-//! not run. The result goes only into the latency metrics.
+//! not run. The estimates go only into the latency metrics.
 //!
 //! A *pause* is a period in which the shard did not run, which [`PauseDetector`] notices from a
 //! late timer. A connection is *sending* if it has recently received a produce request. For each
@@ -108,6 +108,12 @@ impl SocketWaits {
             last_produce: None,
             backlog: None,
         }
+    }
+
+    /// Returns whether any connection of the shard is sending produce requests.
+    #[inline]
+    pub(super) fn shard_has_producers(&self) -> bool {
+        self.pauses.due.get().is_some()
     }
 
     /// Records a produce request that was read at `at`.

@@ -22,7 +22,7 @@ use crate::net::tls::{DetachedTls, Tls, TlsShared};
 const WRITE_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the first `bytes` of `pieces`.
-fn prefix(pieces: &[impl Deref<Target = [u8]>], mut bytes: usize) -> Vec<&[u8]> {
+pub(super) fn prefix(pieces: &[impl Deref<Target = [u8]>], mut bytes: usize) -> Vec<&[u8]> {
     let mut prefix = Vec::new();
     for piece in pieces {
         let (taken, _) = piece.split_at(piece.len().min(bytes));
