@@ -479,8 +479,8 @@ impl Estimator {
             return;
         }
 
-        // The queue remains, so the device is slow rather than limited. Drop the estimate, and ignore saturation
-        // for a while.
+        // The queue remains, so the device is slow rather than limited. Drop the estimate, and
+        // ignore saturation for a while.
         self.estimates[drain.resource] = None;
         self.ruled_out = Some(drain.resource);
         self.backoff_windows = back_off(self.backoff_windows);

@@ -1,4 +1,4 @@
-"""Counts what librdkafka's fetches cost when their topic is spread over many shards (docs/scaling.md).
+"""Counts what fetches cost when their topic has many partitions or shards (docs/scaling.md).
 
 librdkafka has no fetch sessions, so each of its fetches lists every partition. The consumers have default settings.
 """
@@ -6,6 +6,7 @@ librdkafka has no fetch sessions, so each of its fetches lists every partition. 
 import contextlib
 import json
 import re
+import subprocess
 import time
 
 import pytest
@@ -13,6 +14,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from system.counts.test_shards import Counted
+from system.harness.installation import CLASSPATH, JAVA
 from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -114,3 +116,29 @@ def test_backlog_of_500_partitions_is_read_once_and_not_copied(work, engine):
     print(f"\n{engine}: {read:.3f} bytes read and {copied:.3f} copied per byte delivered")
     assert 0.8 <= read <= 1.1
     assert copied <= 0.1
+
+
+def test_java_consumer_reads_a_backlog_of_96_partitions_once(work):
+    partitions, records, value = 96, 400, b"x" * 10_000
+
+    with Counted(work, 1, engine="glommio", memory="256MiB") as broker:
+        broker.wait_until_started()
+        create_on_all_shards(broker, 1, partitions)
+        producer = Producer({"bootstrap.servers": broker.bootstrap, "batch.size": 100_000})
+        for partition in range(partitions):
+            for _ in range(records):
+                producer.produce("t", value, partition=partition)
+        assert producer.flush(120) == 0
+        del producer
+
+    with Counted(work, 1, engine="glommio", memory="256MiB") as broker:
+        broker.wait_until_started()
+        before = disk_bytes_read(broker)
+        tool = [*JAVA, "-cp", CLASSPATH, "org.apache.kafka.tools.ConsumerPerformance"]
+        words = ["--bootstrap-server", broker.bootstrap, "--topic", "t", "--messages", str(partitions * records)]
+        subprocess.run([*tool, *words, "--timeout", "60000"], check=True, timeout=300)
+        read = (disk_bytes_read(broker) - before) / (partitions * records * len(value))
+        broker.kill()
+
+    print(f"\n{read:.3f} bytes read per byte delivered")
+    assert 0.9 <= read <= 1.1

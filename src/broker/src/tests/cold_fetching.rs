@@ -1,7 +1,7 @@
 //! Fetches that read segment files.
 
-use tailwater_shards::io_stats;
 use tailwater_shards::sim::{IoKind, Matching};
+use tailwater_shards::{IoClass, io_stats};
 
 use super::harness::*;
 use crate::fetch::{FetchOutcome, FetchRequest};
@@ -61,6 +61,108 @@ fn fetch_across_shards_returns_every_partition_of_history() {
         ..fetch_request(&partitions)
     };
     assert_eq!(batch_count(&machine.fetch(0, request)), 8 * (BATCHES - 2));
+}
+
+fn cold_bytes_read(machine: &mut SimMachine) -> u64 {
+    let stats = machine.on(0, |_| async { io_stats().class(IoClass::ColdRead) });
+    stats.bytes_read
+}
+
+/// What draining a backlog has cost.
+#[derive(Debug)]
+struct Drained {
+    /// The bytes read from segment files for each byte delivered.
+    read_amplification: f64,
+    fetches: usize,
+    /// The fetches that had to wait for more than 1 MiB from the disk.
+    delayed_fetches: usize,
+}
+
+/// Drains a backlog on one shard as the Java consumer does by default: in a fetch session, with
+/// limits of 1 MiB per partition and 50 MiB per fetch. The budgets are those of `--memory 256MiB`.
+fn drain_like_java(partitions: i32, batches: usize, batch_bytes: usize) -> Drained {
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", partitions, &[]);
+    let batch = batch(&[&"x".repeat(batch_bytes)]);
+    for partition in 0..partitions {
+        for _ in 0..batches {
+            machine
+                .produce(0, "t", partition, -1, batch.clone())
+                .unwrap();
+        }
+    }
+    machine.storage.memory_bytes = 84 << 20;
+    machine.restart_cleanly(1);
+    machine.on(0, |broker| async move {
+        broker.set_response_memory_limit(64 << 20)
+    });
+
+    let all: Vec<_> = (0..partitions)
+        .map(|partition| ("t", partition, 0))
+        .collect();
+    let mut request = FetchRequest {
+        max_bytes: 50 << 20,
+        session_epoch: 0,
+        ..fetch_request(&all)
+    };
+    let mut offsets = vec![0; all.len()];
+    let mut bytes_left = all.len() * batches * batch.len();
+    let total_bytes = bytes_left;
+    let mut fetches = 0;
+    let mut delayed_fetches = 0;
+    while bytes_left > 0 {
+        let before = cold_bytes_read(&mut machine);
+        let outcome = machine.fetch(0, request);
+        fetches += 1;
+        delayed_fetches += usize::from(cold_bytes_read(&mut machine) - before > 1 << 20);
+
+        // The next request lists only the partitions whose offset has changed.
+        let mut changed = Vec::new();
+        for served in outcome
+            .partitions
+            .iter()
+            .filter(|served| served.bytes() > 0)
+        {
+            let offset = &mut offsets[served.partition as usize];
+            *offset += (served.bytes() / batch.len()) as i64;
+            bytes_left -= served.bytes();
+            changed.push(("t", served.partition, *offset));
+        }
+        assert!(!changed.is_empty(), "{bytes_left} bytes are missing");
+        request = FetchRequest {
+            max_bytes: 50 << 20,
+            session_id: outcome.session_id,
+            session_epoch: fetches as i32,
+            ..fetch_request(&changed)
+        };
+
+        // The consumer processes the records.
+        machine.sim.run_for(SECOND / 20);
+    }
+
+    Drained {
+        read_amplification: cold_bytes_read(&mut machine) as f64 / total_bytes as f64,
+        fetches,
+        delayed_fetches,
+    }
+}
+
+fn assert_read_once_and_ahead(drained: &Drained) {
+    println!("{drained:?}");
+    assert!((0.99..=1.1).contains(&drained.read_amplification));
+    assert!(drained.delayed_fetches <= drained.fetches / 4);
+}
+
+#[test]
+fn java_consumer_reads_96_partitions_once_and_ahead() {
+    assert_read_once_and_ahead(&drain_like_java(96, 4, 300_000));
+}
+
+#[test]
+#[ignore = "long without optimization; .ci/full runs it"]
+fn java_consumer_reads_small_batches_and_500_partitions_once_and_ahead() {
+    assert_read_once_and_ahead(&drain_like_java(96, 150, 16_000));
+    assert_read_once_and_ahead(&drain_like_java(500, 12, 100_000));
 }
 
 #[test]

@@ -48,6 +48,8 @@ pub(super) struct SimMachine {
     shards: u16,
     settings: Arc<BrokerSettings>,
     config: BrokerConfig,
+    /// The storage configuration of the next process.
+    pub(super) storage: StorageConfig,
     process: Process,
     shared: Rc<Shared>,
 }
@@ -102,12 +104,14 @@ impl SimMachine {
     fn configured(seed: u64, shards: u16, settings: BrokerSettings, config: BrokerConfig) -> Self {
         let settings = Arc::new(settings);
         let mut sim = Simulation::new(seed);
-        let (process, shared) = boot(&mut sim, shards, &settings, &config);
+        let storage = storage_config();
+        let (process, shared) = boot(&mut sim, shards, &settings, &config, &storage);
         let mut machine = Self {
             sim,
             shards,
             settings,
             config,
+            storage,
             process,
             shared,
         };
@@ -143,7 +147,13 @@ impl SimMachine {
     /// Starts a new process after the previous one has ended.
     pub(super) fn start(&mut self, shards: u16) {
         self.shards = shards;
-        (self.process, self.shared) = boot(&mut self.sim, shards, &self.settings, &self.config);
+        (self.process, self.shared) = boot(
+            &mut self.sim,
+            shards,
+            &self.settings,
+            &self.config,
+            &self.storage,
+        );
         self.wait_for_start();
     }
 
@@ -520,6 +530,7 @@ fn boot(
     shards: u16,
     settings: &Arc<BrokerSettings>,
     config: &BrokerConfig,
+    storage: &StorageConfig,
 ) -> (Process, Rc<Shared>) {
     let shared = Rc::new(Shared::default());
     let ends = broker_mesh(shards).into_iter();
@@ -527,8 +538,16 @@ fn boot(
     let state = shared.clone();
     let settings = settings.clone();
     let config = config.clone();
+    let storage = storage.clone();
     let process = sim.boot(shards, move |me| {
-        run(me, shards, state.clone(), settings.clone(), config.clone())
+        run(
+            me,
+            shards,
+            state.clone(),
+            settings.clone(),
+            config.clone(),
+            storage.clone(),
+        )
     });
     (process, shared)
 }
@@ -539,8 +558,8 @@ async fn run(
     shared: Rc<Shared>,
     settings: Arc<BrokerSettings>,
     broker_config: BrokerConfig,
+    config: StorageConfig,
 ) {
-    let config = storage_config();
     if me == ShardId(0) {
         let mut metadata = MetadataState::new(settings.clone());
         let recovered = if broker_config.is_cluster_node {

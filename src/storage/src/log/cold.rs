@@ -1,10 +1,10 @@
-//! Cold reads: reads from segment files, in chunks, through the read cache and with read-ahead.
+//! Cold reads: reads from segment files, in pieces, through the read cache and with read-ahead.
 //!
 //! [`read_segment`] finds its first batch from the reader's saved [`Cursor`], or else from the
-//! nearest entry of the sparse index. It then walks from header to header. A *chunk* is an aligned
-//! piece of the file, and the unit of reading and caching. Batches can span chunks, so a
-//! [`SegmentWindow`] holds the chunks under the current batches, and the result consists of slices
-//! of them.
+//! nearest entry of the sparse index. It then walks from header to header. A *piece* is the unit of
+//! reading and caching: the blocks that a read needs of one *chunk* (an aligned 256 KiB of the
+//! file). Batches can span pieces, so a [`SegmentWindow`] holds the pieces under the current
+//! batches, and the result consists of slices of them.
 //!
 //! A batch is returned only after its offset, leader epoch and checksum have been validated.
 //!
@@ -21,7 +21,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c, crc32c_append};
-use tailwater_shards::{IoClass, yield_now};
+use tailwater_shards::{BLOCK_BYTES, IoClass, YieldBudget, yield_now};
 
 use super::read::{ReadLimits, SegmentSource};
 use super::read_ahead::SegmentRead;
@@ -37,11 +37,18 @@ use crate::storage::StorageShard;
 /// Position in a record batch at which its CRC coverage starts.
 const CRC_FROM: u64 = 21;
 
-/// The most chunks of one large batch that are requested at a time.
-const CONCURRENT_CHUNKS_MAX: u64 = 8;
+/// The most pieces of one large batch that are requested at a time.
+const CONCURRENT_PIECES_MAX: usize = 8;
 
 /// The chunks of one large batch that are validated without yielding.
 const CRC_STEP_CHUNKS: u32 = 8;
+
+/// The bytes whose validation counts as one unit of a [`YieldBudget`].
+const BYTES_PER_WORK_UNIT: usize = 8 << 10;
+
+/// A read is expected to end within 1/`MARGIN_DIVISOR` of its byte limit after the position at
+/// which batches of equal size would end.
+const MARGIN_DIVISOR: usize = 64;
 
 /// A batch boundary in a segment file.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +71,14 @@ impl Cursor {
         }
     }
 
+    /// Returns how far a read of at most `bytes_max` bytes is expected to look from here: as many
+    /// batches of the next one's size as fit, and the header that follows them.
+    pub(super) fn bytes_expected(&self, bytes_max: usize) -> usize {
+        let unused_bytes = bytes_max.checked_rem(self.batch_bytes).unwrap_or(0);
+        let skipped_bytes = unused_bytes.saturating_sub(bytes_max / MARGIN_DIVISOR);
+        (bytes_max - skipped_bytes).saturating_add(HEADER_BYTES)
+    }
+
     /// Moves the cursor past the batch with this header.
     fn skip(&mut self, header: &BatchHeader) {
         self.position += header.total_bytes() as u64;
@@ -73,9 +88,22 @@ impl Cursor {
 }
 
 impl SegmentSource {
-    /// Returns the length of chunk `n`, cut off at the read limit.
-    pub(super) fn chunk_len(&self, n: u64) -> usize {
-        self.limit.saturating_sub(n * CHUNK_BYTES).min(CHUNK_BYTES) as usize
+    /// Returns the piece to load for the bytes from `position` up to `end`. It stops at the end of
+    /// the chunk and at the read limit. `position` must be below `end` and the limit.
+    pub(super) fn piece(&self, position: u64, end: u64) -> Range<u64> {
+        // A compacted segment has a checksum for each chunk, so it is read in whole chunks.
+        let alignment = if self.is_compacted() {
+            CHUNK_BYTES
+        } else {
+            BLOCK_BYTES as u64
+        };
+        let chunk_end = (position + 1).next_multiple_of(CHUNK_BYTES);
+        let aligned_end = end.min(chunk_end).next_multiple_of(alignment);
+        position - position % alignment..aligned_end.min(self.limit)
+    }
+
+    fn is_compacted(&self) -> bool {
+        self.name.version > 0
     }
 
     /// Returns whether the segment is complete and the read limit is its end.
@@ -84,7 +112,20 @@ impl SegmentSource {
     }
 }
 
-/// A read handle for one segment file, which holds a sliding window of its chunks.
+/// The part of a piece that a [`SegmentWindow`] holds.
+struct HeldBytes {
+    /// The file position of the first byte.
+    start: u64,
+    bytes: Bytes,
+}
+
+impl HeldBytes {
+    fn end(&self) -> u64 {
+        self.start + self.bytes.len() as u64
+    }
+}
+
+/// A read handle for one segment file, which holds a sliding window of its pieces.
 struct SegmentWindow<'a> {
     log: &'a Log,
     shared: Rc<StorageShard>,
@@ -93,15 +134,18 @@ struct SegmentWindow<'a> {
     timeline: Timeline,
     /// The segment's index, once loaded. For a compacted segment it provides the chunk checksums.
     index: Option<Rc<MemIndex>>,
-    /// Consecutive chunks, from chunk `first_held` on. They are held so that the bytes that are
+    /// Adjacent parts of the file, up to `held_end`. They are held so that the bytes that are
     /// returned are the ones that were validated, whatever the cache evicts meanwhile.
-    held: VecDeque<Bytes>,
-    first_held: u64,
-    /// Whether a chunk was not in the cache.
+    held: VecDeque<HeldBytes>,
+    held_end: u64,
+    /// The position at which the read is expected to end. Later bytes are loaded only on demand,
+    /// because the cache may evict them before the reader returns.
+    expected_end: u64,
+    /// Whether a piece was not in the cache.
     has_waited: bool,
     /// Whether no read needs the data yet, in which case corruption does not take the log offline.
     is_speculative: bool,
-    /// Whether the chunks that are read stay out of the cache.
+    /// Whether the pieces that are read stay out of the cache.
     is_uncached: bool,
 }
 
@@ -114,7 +158,8 @@ impl<'a> SegmentWindow<'a> {
             timeline: log.timeline(),
             index: None,
             held: VecDeque::new(),
-            first_held: 0,
+            held_end: 0,
+            expected_end: source.limit,
             has_waited: false,
             is_speculative: false,
             is_uncached: false,
@@ -133,8 +178,8 @@ impl<'a> SegmentWindow<'a> {
         log_path(&self.shared.config.data_dir, tp, self.source.name)
     }
 
-    fn key(&self, n: u64) -> Key {
-        Key::Chunk(self.log.topic_partition(), self.source.name, n)
+    fn key(&self, piece: &Range<u64>) -> Key {
+        Key::Piece(self.log.topic_partition(), self.source.name, piece.start)
     }
 
     fn io_error(&self, error: &std::io::Error) -> ReadError {
@@ -168,13 +213,13 @@ impl<'a> SegmentWindow<'a> {
         ReadError::Corrupt(corruption)
     }
 
-    /// Returns chunk `n`, cut off at the read limit.
-    async fn chunk(&self, n: u64) -> Result<Bytes, ReadError> {
-        let begin = n * CHUNK_BYTES;
-        let key = self.key(n);
-        let len = self.source.chunk_len(n);
+    /// Returns the bytes of a piece.
+    async fn load(&self, piece: &Range<u64>) -> Result<Bytes, ReadError> {
+        let begin = piece.start;
+        let key = self.key(piece);
+        let len = (piece.end - begin) as usize;
 
-        // Use the cached chunk, or wait for another task's read of it. Otherwise this task reads
+        // Use the cached piece, or wait for another task's read of it. Otherwise this task reads
         // it, and others wait until the guard is dropped.
         let _loading_guard = match self.shared.cache.bytes_or_load(key, len).await {
             Lookup::Cached(bytes) => return Ok(bytes.slice(..len)),
@@ -190,7 +235,7 @@ impl<'a> SegmentWindow<'a> {
             self.shared.cache.forget(tp, Some(self.source.name));
         }
 
-        let aligned_len = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
+        let aligned_len = len.next_multiple_of(BLOCK_BYTES);
         let bytes = file.read(IoClass::ColdRead, begin, aligned_len).await;
         let bytes = bytes.map_err(|error| self.io_error(&error))?;
         if bytes.len() < len {
@@ -203,7 +248,9 @@ impl<'a> SegmentWindow<'a> {
         // Cut off the bytes beyond the read limit before caching, because that part of the file may
         // still be being written.
         let bytes = bytes.slice(..len);
-        let index = self.index.as_ref();
+
+        // The copy that a truncation makes also has checksums, but is not read in whole chunks.
+        let index = self.index.as_ref().filter(|_| self.source.is_compacted());
         if let Some(at) = index.and_then(|index| index.first_corrupt_chunk(begin, &bytes)) {
             return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
         }
@@ -214,45 +261,64 @@ impl<'a> SegmentWindow<'a> {
         Ok(self.shared.cache.keep_bytes(key, bytes))
     }
 
-    /// Releases the held chunks that end at or before `position`.
+    /// Releases the held bytes that end at or before `position`.
     fn release_before(&mut self, position: u64) {
-        let first = position / CHUNK_BYTES;
-        let count = (first - self.first_held).min(self.held.len() as u64);
-        self.held.drain(..count as usize);
-        self.first_held = first;
-    }
-
-    /// Extends the held chunks up to position `end`, which must be within the read limit.
-    async fn hold_until(&mut self, end: u64) -> Result<(), ReadError> {
-        let chunks_end = end.div_ceil(CHUNK_BYTES);
-        loop {
-            let next = self.first_held + self.held.len() as u64;
-            if next >= chunks_end {
-                return Ok(());
-            }
-
-            let len = self.source.chunk_len(next);
-            if let Some(bytes) = self.shared.cache.bytes(self.key(next), len) {
-                self.held.push_back(bytes.slice(..len));
-                continue;
-            }
-
-            self.has_waited = true;
-            let chunks = next..chunks_end.min(next + CONCURRENT_CHUNKS_MAX);
-            let loaded = join_all(chunks.map(|n| self.chunk(n))).await;
-            for chunk in loaded {
-                self.held.push_back(chunk?);
-            }
+        let count = self.held.partition_point(|held| held.end() <= position);
+        self.held.drain(..count);
+        if self.held.is_empty() {
+            self.held_end = position;
         }
     }
 
-    /// Returns the held chunks that contain the file positions `range`, each with its part of the
+    /// Extends the held bytes up to position `end`, which must be within the read limit.
+    async fn hold_until(&mut self, end: u64) -> Result<(), ReadError> {
+        let tp = self.log.topic_partition();
+        let name = self.source.name;
+        while self.held_end < end {
+            let cache = &self.shared.cache;
+            if let Some(piece) = cache.piece_at(tp, name, self.held_end)
+                && let Some(bytes) = cache.bytes(self.key(&piece), 0)
+            {
+                self.hold(&piece, &bytes);
+                continue;
+            }
+
+            // Load several pieces at once. The last one includes at least the next batch's header.
+            let wanted_end = self.expected_end.max(end + HEADER_BYTES as u64);
+            let mut pieces = Vec::new();
+            let mut position = self.held_end;
+            while position < end && pieces.len() < CONCURRENT_PIECES_MAX {
+                let cached = cache.piece_at(tp, name, position);
+                let piece = cached.unwrap_or_else(|| self.source.piece(position, wanted_end));
+                position = piece.end;
+                pieces.push(piece);
+            }
+
+            self.has_waited = true;
+            let loaded = join_all(pieces.iter().map(|piece| self.load(piece))).await;
+            for (piece, bytes) in pieces.iter().zip(loaded) {
+                self.hold(piece, &bytes?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Extends the held bytes with the rest of a piece that contains `held_end`.
+    fn hold(&mut self, piece: &Range<u64>, bytes: &Bytes) {
+        let start = self.held_end;
+        let bytes = bytes.slice((start - piece.start) as usize..);
+        self.held.push_back(HeldBytes { start, bytes });
+        self.held_end = piece.end;
+    }
+
+    /// Returns the held bytes that contain the file positions `range`, each with its part of the
     /// range.
     fn parts(&self, range: Range<u64>) -> impl Iterator<Item = (&Bytes, Range<usize>)> {
-        (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(move |n| {
-            let chunk = &self.held[(n - self.first_held) as usize];
-            let within = |at: u64| at.saturating_sub(n * CHUNK_BYTES).min(CHUNK_BYTES) as usize;
-            (chunk, within(range.start)..within(range.end))
+        let first = self.held.partition_point(|held| held.end() <= range.start);
+        let last = self.held.partition_point(|held| held.start < range.end);
+        self.held.range(first..last).map(move |held| {
+            let within = |at: u64| (at.clamp(held.start, held.end()) - held.start) as usize;
+            (&held.bytes, within(range.start)..within(range.end))
         })
     }
 
@@ -408,8 +474,8 @@ impl<'a> SegmentWindow<'a> {
     /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede
     /// reading a chunk.
     async fn load_checksums(&mut self) -> Result<(), ReadError> {
-        // Only a compacted segment (version above 0) has checksums. They are part of its index.
-        if self.source.name.version > 0 {
+        // Only a compacted segment needs checksums. They are part of its index.
+        if self.source.is_compacted() {
             self.load_index().await?;
         }
         Ok(())
@@ -430,14 +496,21 @@ impl<'a> SegmentWindow<'a> {
 
         // The caller continues at an earlier position, so start the window afresh.
         self.held.clear();
-        self.first_held = 0;
+        self.held_end = 0;
         Ok(index)
     }
 
     /// Finds the first batch that ends after `offset`, or else the read limit.
     async fn seek(&mut self, offset: i64) -> Result<Cursor, ReadError> {
+        // The first batch needs no index, which might have to be rebuilt from the whole segment.
         let relative = offset - self.source.name.base;
-        let mut cursor = self.find(|index| index.at_offset(relative)).await?;
+        let mut cursor = if relative > 0 {
+            self.find(|index| index.at_offset(relative)).await?
+        } else {
+            self.load_checksums().await?;
+            Cursor::start_of(self.source.name)
+        };
+
         while cursor.position < self.source.limit {
             self.release_before(cursor.position);
             let header = self.header(cursor).await?;
@@ -508,21 +581,17 @@ pub(super) async fn locate(log: &Log, source: &SegmentSource, offset: i64) -> Op
     window.seek(offset).await.ok()
 }
 
-/// Loads chunks into the read cache concurrently. Ignores errors: the read that needs a chunk will
+/// Loads pieces into the read cache concurrently. Ignores errors: the read that needs a piece will
 /// hit them again.
-pub(super) async fn load_chunks(
-    log: &Log,
-    source: &SegmentSource,
-    chunks: impl IntoIterator<Item = u64>,
-) {
+pub(super) async fn load_pieces(log: &Log, source: &SegmentSource, pieces: &[Range<u64>]) {
     let Some(mut window) = SegmentWindow::speculative(log, source) else {
         return;
     };
     if window.load_checksums().await.is_ok() {
         let window = &window;
-        // Drop each chunk at once, so that only the cache holds it.
-        let load = |n| async move { drop(window.chunk(n).await) };
-        join_all(chunks.into_iter().map(load)).await;
+        // Drop each piece at once, so that only the cache holds it.
+        let load = |piece| async move { drop(window.load(piece).await) };
+        join_all(pieces.iter().map(load)).await;
     }
 }
 
@@ -550,14 +619,17 @@ pub(super) async fn read_segment(
         None => window.seek(start_offset).await?,
     };
     window.release_before(start_cursor.position);
+
+    let expected_bytes = start_cursor.bytes_expected(limits.max_bytes.saturating_sub(read.bytes));
+    let expected_end = start_cursor.position.saturating_add(expected_bytes as u64);
+    window.expected_end = expected_end.min(source.limit);
     if limits.is_uncached {
-        // There is no read-ahead without the cache, so request the chunks together.
-        let wanted_bytes = limits.max_bytes.saturating_sub(read.bytes) as u64;
-        let end_position = start_cursor.position.saturating_add(wanted_bytes);
-        window.hold_until(end_position.min(source.limit)).await?;
+        // There is no read-ahead without the cache, so request the pieces together.
+        window.hold_until(window.expected_end).await?;
     }
 
     // Validate batches until a limit or the end of the readable data is reached.
+    let mut work = YieldBudget::default();
     let mut taken_bytes = 0;
     let mut cursor = start_cursor;
     let mut end_offset = start_offset;
@@ -575,12 +647,14 @@ pub(super) async fn read_segment(
             break;
         }
         window.verify_crc(cursor.position, &header).await?;
+        work.spend(1 + cursor.batch_bytes / BYTES_PER_WORK_UNIT)
+            .await;
         taken_bytes += cursor.batch_bytes;
         cursor.skip(&header);
         end_offset = cursor.offset;
     }
 
-    // Return the validated range as slices of its chunks.
+    // Return the validated range as slices of its pieces.
     if cursor.position > start_cursor.position {
         for (chunk, part) in window.parts(start_cursor.position..cursor.position) {
             read.push(chunk.slice(part));

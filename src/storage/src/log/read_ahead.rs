@@ -1,11 +1,15 @@
 //! Read-ahead for *cold reads*, which read segment files through the shard's read cache. See
 //! docs/decisions/read-ahead.md.
 //!
-//! Files are read and cached in *chunks* of 256 KiB. A *reader* is a sequence of reads of one log,
-//! each of which starts where the previous one ended. Its *window* is the chunks from its position
-//! on, across segment boundaries. They are loaded in the background and pinned in the read cache,
-//! so that other readers cannot evict them before they are used. The window doubles whenever the
-//! reader has to wait for the disk, up to an equal share of the cache's limit on pins.
+//! Files are divided into *chunks* of 256 KiB, and are read and cached in *pieces* of up to one
+//! chunk. A *reader* is a sequence of reads of one log, each of which starts where the previous one
+//! ended. Its *window* is the chunks from its position on, across segment boundaries. They are
+//! loaded in the background and pinned in the read cache, so that other readers cannot evict them
+//! before they are used. The window doubles whenever the reader has to wait for the disk, up to an
+//! equal share of the cache's limit on pins.
+//!
+//! A reader has no window if its share is too small, or if it returns too seldom. Its reads then
+//! load only what they return, so that no byte is read twice however many readers there are.
 //!
 //! Every cold read ends with [`ReadAhead::advance`], which moves its reader's window. A fetch can
 //! also start its disk reads early, with [`Log::prefetch`].
@@ -26,14 +30,20 @@ use super::Log;
 use super::cold::{self, Cursor};
 use super::read::{ReadSource, SegmentSource};
 use crate::ids::{Timeline, TopicPartition};
+use crate::segment::SegmentName;
 use crate::segment::cache::{CHUNK_BYTES, Key, Pinned, ReadCache};
 
 /// The largest window, in chunks.
 const WINDOW_MAX: usize = 32;
+/// The smallest share that is used for a window although it holds less than one read, in chunks.
+/// Smaller windows would take the pins that prefetches need, and their readers would still wait.
+const PARTIAL_WINDOW_MIN: usize = 6;
 /// The most readers that a shard tracks. Further ones get no read-ahead.
-const READERS_MAX: usize = 1024;
-/// The time without a read after which a reader is forgotten, and its chunks become evictable.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+const READERS_MAX: usize = 4096;
+/// The time without a read after which a reader is idle, and its pieces become evictable.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// The time without a read after which a reader's position is forgotten too.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
 /// The minimum time between two searches for idle readers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,12 +67,21 @@ struct Reader {
     previous: Option<(i64, Cursor)>,
     /// The wanted window, in chunks.
     window: usize,
-    /// Whether a prefetch for the next read found chunks missing.
+    /// Whether a prefetch for the next read found pieces missing.
     has_waited: bool,
-    /// The chunks of the window.
-    pinned: Vec<Pinned>,
+    /// The pieces of the window, or of a prefetch.
+    pinned: Vec<PinnedPiece>,
     /// When the reader was last used.
     used: Instant,
+    /// Whether the reader has become idle since its last read.
+    is_idle: bool,
+}
+
+/// A piece that is cached or being loaded, with the guard that keeps it in the cache.
+struct PinnedPiece {
+    segment: SegmentName,
+    positions: Range<u64>,
+    _guard: Pinned,
 }
 
 /// The sequential readers of one shard.
@@ -70,6 +89,8 @@ struct Reader {
 pub(crate) struct ReadAhead {
     readers: RefCell<BTreeMap<ReaderKey, Reader>>,
     next_expiry: Cell<Option<Instant>>,
+    /// The number of idle readers at the last expiry. They need no share of the cache.
+    idle_readers: Cell<usize>,
 }
 
 /// A read of one segment that has just completed.
@@ -86,17 +107,23 @@ pub(super) struct SegmentRead {
     pub(super) has_waited: bool,
 }
 
-/// Consecutive chunks of one segment.
-#[derive(Debug, Clone)]
-struct ChunkRun {
+/// A range of one segment's file.
+struct SegmentRange {
     source: SegmentSource,
-    chunks: Range<u64>,
+    positions: Range<u64>,
+}
+
+/// Consecutive pieces of one segment.
+#[derive(Debug)]
+struct SegmentPieces {
+    source: SegmentSource,
+    pieces: Vec<Range<u64>>,
 }
 
 /// The disk reads that [`Log::prefetch`] has started.
 #[derive(Debug, Default)]
 pub struct Prefetch {
-    runs: Vec<ChunkRun>,
+    segments: Vec<SegmentPieces>,
     bytes: usize,
 }
 
@@ -144,6 +171,7 @@ impl Reader {
             has_waited: false,
             pinned: Vec::new(),
             used: now(),
+            is_idle: false,
         }
     }
 
@@ -160,57 +188,92 @@ impl Reader {
             return;
         }
 
-        // The window doubles after a wait. It covers at least one read, which may start and end
-        // with a partial chunk.
+        // The window doubles after a wait, and covers at least one read.
         let grown = if has_waited {
             self.window * 2
         } else {
             self.window
         };
-        let chunks_per_read = read.next.bytes_needed(read.bytes_max) / CHUNK_BYTES as usize + 2;
-        self.window = grown.max(chunks_per_read).min(WINDOW_MAX);
+        self.window = grown.max(read.chunks_needed()).min(WINDOW_MAX);
     }
 
-    /// Pins the chunks of `runs` in order, as far as the cache allows, and starts to load those
-    /// that are new. Shortens `runs` to the pinned chunks.
-    fn pin(&mut self, log: &Log, cache: &ReadCache, runs: &mut Vec<ChunkRun>) {
+    /// Pins the pieces of `ranges` in order, as far as the cache allows, and starts to load those
+    /// that are new. Returns the pinned pieces.
+    fn pin(
+        &mut self,
+        log: &Log,
+        cache: &ReadCache,
+        ranges: Vec<SegmentRange>,
+    ) -> Vec<SegmentPieces> {
         let tp = log.topic_partition();
-        for run in runs.iter_mut() {
+        let mut segments = Vec::new();
+        for SegmentRange { source, positions } in ranges {
+            let mut pieces = Vec::new();
             let mut missing = Vec::new();
-            for n in run.chunks.clone() {
-                let key = Key::Chunk(tp, run.source.name, n);
-                if self.pinned.iter().any(|pinned| pinned.key() == key) {
+            let mut position = positions.start;
+            while position < positions.end {
+                if let Some(piece) = self.pinned_at(source.name, position) {
+                    position = piece.end;
+                    pieces.push(piece);
                     continue;
                 }
-                let Some(pinned) = cache.pin(key) else {
-                    run.chunks.end = n;
+
+                let cached = cache.piece_at(tp, source.name, position);
+                let is_cached = cached.is_some();
+                let piece = cached.unwrap_or_else(|| source.piece(position, positions.end));
+                let Some(guard) = cache.pin(Key::Piece(tp, source.name, piece.start)) else {
                     break;
                 };
-                self.pinned.push(pinned);
-                if !cache.has_bytes(key, run.source.chunk_len(n)) {
-                    missing.push(n);
+                self.pinned.push(PinnedPiece {
+                    segment: source.name,
+                    positions: piece.clone(),
+                    _guard: guard,
+                });
+                if !is_cached {
+                    missing.push(piece.clone());
                 }
+                position = piece.end;
+                pieces.push(piece);
             }
 
             if !missing.is_empty() {
                 let log = log.clone();
-                let source = run.source.clone();
-                let load = async move { cold::load_chunks(&log, &source, missing).await };
+                let source = source.clone();
+                let load = async move { cold::load_pieces(&log, &source, &missing).await };
                 spawn("read-ahead", load).detach();
             }
+            if !pieces.is_empty() {
+                segments.push(SegmentPieces { source, pieces });
+            }
         }
-        runs.retain(|run| !run.chunks.is_empty());
+        segments
     }
 
-    /// Unpins the chunks that are not in `runs`.
-    fn unpin_others(&mut self, runs: &[ChunkRun]) {
-        self.pinned.retain(|pinned| {
-            let Key::Chunk(_, name, chunk) = pinned.key() else {
-                return false;
-            };
-            runs.iter()
-                .any(|run| run.source.name == name && run.chunks.contains(&chunk))
+    /// Returns the pinned piece that contains a file position.
+    fn pinned_at(&self, segment: SegmentName, position: u64) -> Option<Range<u64>> {
+        let mut pinned = self.pinned.iter();
+        let piece =
+            pinned.find(|piece| piece.segment == segment && piece.positions.contains(&position))?;
+        Some(piece.positions.clone())
+    }
+
+    /// Unpins the pieces that are outside `ranges`.
+    fn unpin_others(&mut self, ranges: &[SegmentRange]) {
+        self.pinned.retain(|piece| {
+            ranges.iter().any(|range| {
+                range.source.name == piece.segment
+                    && range.positions.start < piece.positions.end
+                    && piece.positions.start < range.positions.end
+            })
         });
+    }
+}
+
+impl SegmentRead {
+    /// Returns the chunks that a next read of this size may touch. It may start and end with a
+    /// partial chunk.
+    fn chunks_needed(&self) -> usize {
+        self.bytes_max.max(self.next.batch_bytes) / CHUNK_BYTES as usize + 2
     }
 }
 
@@ -259,31 +322,49 @@ impl ReadAhead {
             return;
         };
 
-        // Move the window, within the reader's share of the cache. If the read has finished its
-        // segment, the window begins at the start of the next one.
-        let position = if source.name == read.next.segment {
-            read.next.position
-        } else {
+        // After a read that returned nothing, the reader still needs the pieces that it has pinned.
+        if read.offsets.is_empty() {
+            readers.insert(key, reader);
+            return;
+        }
+
+        // Limit the window to the reader's share of the cache. A reader that was idle would
+        // probably lose its window again before using it.
+        let other_readers = readers.len().saturating_sub(self.idle_readers.get());
+        let share = cache.pins_max() / (other_readers + 1);
+        let window = if reader.is_idle || share < read.chunks_needed().min(PARTIAL_WINDOW_MIN) {
             0
+        } else {
+            reader.window.min(share)
         };
 
-        let window = reader.window.min(cache.pins_max() / (readers.len() + 1));
-        let mut runs = chunks_from(log, source, position, usize::MAX, window).runs;
-        reader.unpin_others(&runs);
-        reader.pin(log, cache, &mut runs);
+        // Move the window. If the read has finished its segment, the window begins at the start of
+        // the next one.
+        let has_finished_segment = source.name != read.next.segment;
+        let position = if has_finished_segment {
+            0
+        } else {
+            read.next.position
+        };
+        let ranges = ranges_from(log, source, position, usize::MAX, window);
+        reader.unpin_others(&ranges);
+        reader.pin(log, cache, ranges);
+
+        // A read that continues in the next segment does not show that the reader is active again.
+        reader.is_idle &= has_finished_segment;
         readers.insert(key, reader);
     }
 
-    /// Pins and starts to load `runs` for the read from `offset`, which is at `cursor`. Returns the
-    /// part of `runs` for which the cache has room.
+    /// Pins and starts to load `ranges` for the read from `offset`, which is at `cursor`. Returns
+    /// the pieces for which the cache has room.
     fn prefetch(
         &self,
         log: &Log,
         cache: &ReadCache,
         offset: i64,
         cursor: Cursor,
-        mut runs: Vec<ChunkRun>,
-    ) -> Vec<ChunkRun> {
+        ranges: Vec<SegmentRange>,
+    ) -> Vec<SegmentPieces> {
         let mut readers = self.readers.borrow_mut();
         let key = key_of(log, offset);
         let key = match find(&readers, key) {
@@ -294,55 +375,72 @@ impl ReadAhead {
 
         let reader = readers.entry(key).or_insert_with(|| Reader::new(cursor));
         reader.used = now();
-        reader.has_waited |= !are_cached(log, cache, &runs);
-        reader.pin(log, cache, &mut runs);
-        runs
+        reader.has_waited |= !are_cached(log, cache, &ranges);
+        reader.pin(log, cache, ranges)
     }
 
-    /// Forgets idle readers.
+    /// Unpins the pieces of idle readers, and forgets the readers that stay idle.
     fn expire(&self) {
         let now = now();
-        if self.next_expiry.get().is_none_or(|due| now >= due) {
-            self.next_expiry.set(Some(now + EXPIRY_INTERVAL));
-            let mut readers = self.readers.borrow_mut();
-            readers.retain(|_, reader| now - reader.used < IDLE_MAX);
+        if self.next_expiry.get().is_some_and(|due| now < due) {
+            return;
         }
+        self.next_expiry.set(Some(now + EXPIRY_INTERVAL));
+
+        // At the limit, idle readers make room for new ones.
+        let mut readers = self.readers.borrow_mut();
+        let forget_after = if readers.len() < READERS_MAX {
+            FORGET_AFTER
+        } else {
+            IDLE_AFTER
+        };
+        readers.retain(|_, reader| now - reader.used < forget_after);
+
+        let mut idle_readers = 0;
+        for reader in readers.values_mut() {
+            if now - reader.used >= IDLE_AFTER {
+                reader.is_idle = true;
+                reader.pinned = Vec::new();
+                idle_readers += 1;
+            }
+        }
+        self.idle_readers.set(idle_readers);
     }
 }
 
-/// Returns up to `chunks_max` chunks that hold the `bytes` bytes from `position` in `source` on,
-/// continuing in later segments. Also returns how many of the bytes these segments have.
-fn chunks_from(
+/// Returns the ranges that hold the `bytes` bytes from `position` in `source` on, continuing in
+/// later segments. They touch at most `chunks_max` chunks.
+fn ranges_from(
     log: &Log,
     mut source: SegmentSource,
     mut position: u64,
     bytes: usize,
     chunks_max: usize,
-) -> Prefetch {
-    let mut runs = Vec::new();
+) -> Vec<SegmentRange> {
+    let mut ranges = Vec::new();
     let mut bytes_left = bytes as u64;
     let mut chunks_left = chunks_max as u64;
 
     while bytes_left > 0 && chunks_left > 0 {
-        let len = source.limit.saturating_sub(position).min(bytes_left);
+        let first_chunk = position / CHUNK_BYTES;
+        let chunks_end = (first_chunk + chunks_left) * CHUNK_BYTES;
+        let end = position
+            .saturating_add(bytes_left)
+            .min(source.limit)
+            .min(chunks_end);
         let next = next_source(log, &source);
-        if len > 0 {
-            let first = position / CHUNK_BYTES;
-            let count = ((position + len).div_ceil(CHUNK_BYTES) - first).min(chunks_left);
-            let chunks = first..first + count;
-            runs.push(ChunkRun { source, chunks });
-            bytes_left -= len;
-            chunks_left -= count;
+        if end > position {
+            bytes_left -= end - position;
+            chunks_left -= end.div_ceil(CHUNK_BYTES) - first_chunk;
+            let positions = position..end;
+            ranges.push(SegmentRange { source, positions });
         }
 
         let Some(next) = next else { break };
         source = next;
         position = 0;
     }
-    Prefetch {
-        runs,
-        bytes: bytes - bytes_left as usize,
-    }
+    ranges
 }
 
 /// Returns the segment in which a read continues after the end of `source`, if it does.
@@ -362,20 +460,25 @@ fn next_source(log: &Log, source: &SegmentSource) -> Option<SegmentSource> {
     }
 }
 
-/// Returns whether all chunks of `runs` are in the read cache.
-fn are_cached(log: &Log, cache: &ReadCache, runs: &[ChunkRun]) -> bool {
-    runs.iter().all(|ChunkRun { source, chunks }| {
-        let key = |n| Key::Chunk(log.topic_partition(), source.name, n);
-        let mut chunks = chunks.clone();
-        chunks.all(|n| cache.has_bytes(key(n), source.chunk_len(n)))
-    })
+/// Returns whether all bytes of `ranges` are in the read cache.
+fn are_cached(log: &Log, cache: &ReadCache, ranges: &[SegmentRange]) -> bool {
+    for SegmentRange { source, positions } in ranges {
+        let mut position = positions.start;
+        while position < positions.end {
+            let Some(piece) = cache.piece_at(log.topic_partition(), source.name, position) else {
+                return false;
+            };
+            position = piece.end;
+        }
+    }
+    true
 }
 
 impl Cursor {
-    /// Returns how far a read of `bytes_max` bytes looks from here: at least one batch, and the
-    /// header that follows.
+    /// Returns how far a read of `bytes_max` bytes is expected to look from here, if its first
+    /// batch may exceed that limit.
     fn bytes_needed(&self, bytes_max: usize) -> usize {
-        bytes_max.max(self.batch_bytes).saturating_add(HEADER_BYTES)
+        self.bytes_expected(bytes_max.max(self.batch_bytes))
     }
 }
 
@@ -395,8 +498,8 @@ impl Log {
 
         let bytes = cursor.bytes_needed(max_bytes);
         let chunks_max = shared.cache.pins_max();
-        let runs = chunks_from(self, source, cursor.position, bytes, chunks_max).runs;
-        !are_cached(self, &shared.cache, &runs)
+        let ranges = ranges_from(self, source, cursor.position, bytes, chunks_max);
+        !are_cached(self, &shared.cache, &ranges)
     }
 
     /// Starts to load what a read of `max_bytes` from `from` needs from segment files into the read
@@ -430,16 +533,21 @@ impl Log {
 
         self.check_timeline(timeline).ok()?;
         let bytes = cursor.bytes_needed(max_bytes);
-        let wanted = chunks_from(self, source, cursor.position, bytes, cache.pins_max());
+        let ranges = ranges_from(self, source, cursor.position, bytes, cache.pins_max());
+        let lengths = ranges
+            .iter()
+            .map(|range| range.positions.end - range.positions.start);
+        let found_bytes = lengths.sum::<u64>() as usize;
         Some(Prefetch {
-            runs: read_ahead.prefetch(self, cache, from, cursor, wanted.runs),
-            bytes: wanted.bytes.saturating_sub(HEADER_BYTES),
+            segments: read_ahead.prefetch(self, cache, from, cursor, ranges),
+            bytes: found_bytes.saturating_sub(HEADER_BYTES),
         })
     }
 
     /// Waits until the reads of a [prefetch](Self::prefetch) of this log have completed.
     pub async fn wait_prefetched(&self, prefetch: Prefetch) {
-        let runs = prefetch.runs.iter();
-        join_all(runs.map(|run| cold::load_chunks(self, &run.source, run.chunks.clone()))).await;
+        let segments = prefetch.segments.iter();
+        join_all(segments.map(|segment| cold::load_pieces(self, &segment.source, &segment.pieces)))
+            .await;
     }
 }

@@ -1,15 +1,17 @@
 //! Per-shard LRU cache for *cold reads*, which need records that are no longer in memory from their
 //! append.
 //!
-//! It holds *chunks* (aligned pieces of segment files), *extents* (runs of record batches read back
-//! from the write-ahead log), indexes and open files. Data is limited by size and files by count.
-//! Read-ahead pins entries, which are then evicted last.
+//! It holds *pieces* of segment files, *extents* (runs of record batches read back from the
+//! write-ahead log), indexes and open files. A piece is the result of one disk read: a *chunk* (an
+//! aligned 256 KiB of the file), or some consecutive blocks of one. Data is limited by size and
+//! files by count. Read-ahead pins entries, which are then evicted last.
 //!
 //! On a miss, [`ReadCache::bytes_or_load`] gives one task a [`Loading`] guard. Other
 //! tasks that want the same key wait until the guard is dropped, so they share one disk read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -21,7 +23,7 @@ use super::SegmentName;
 use super::index::MemIndex;
 use crate::ids::{Timeline, TopicPartition};
 
-/// Size and alignment of cold reads.
+/// The size and alignment of a chunk. No cold read crosses the end of one.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
 /// The most segment files that stay open for reading.
 const FILES_MAX: usize = 128;
@@ -34,8 +36,8 @@ const COPIED_BYTES: usize = 64 << 10;
 /// The identity of a cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
-    /// The `n`-th chunk of a segment.
-    Chunk(TopicPartition, SegmentName, u64),
+    /// The piece of a segment that starts at this file position.
+    Piece(TopicPartition, SegmentName, u64),
     /// The extent with this base offset. The timeline (truncation count) keeps a reused offset from
     /// finding the old records.
     WalExtent(TopicPartition, Timeline, i64),
@@ -104,12 +106,6 @@ impl Entries {
 pub(crate) struct Pinned {
     state: Rc<RefCell<Entries>>,
     key: Key,
-}
-
-impl Pinned {
-    pub(crate) fn key(&self) -> Key {
-        self.key
-    }
 }
 
 impl Drop for Pinned {
@@ -304,10 +300,26 @@ impl ReadCache {
         })
     }
 
-    /// Returns whether at least `len` bytes are cached for `key`. Does not count as a use.
-    pub(crate) fn has_bytes(&self, key: Key, len: usize) -> bool {
+    /// Returns the file positions of the cached piece that contains `position` and reaches
+    /// furthest. Does not count as a use.
+    pub(crate) fn piece_at(
+        &self,
+        tp: TopicPartition,
+        name: SegmentName,
+        position: u64,
+    ) -> Option<Range<u64>> {
+        let chunk_start = position - position % CHUNK_BYTES;
+        let keys = Key::Piece(tp, name, chunk_start)..=Key::Piece(tp, name, position);
+
         let state = self.state.borrow();
-        matches!(state.values.get(&key), Some((_, Value::Bytes(bytes))) if bytes.len() >= len)
+        let pieces = state.values.range(keys).filter_map(|entry| match entry {
+            (Key::Piece(_, _, start), (_, Value::Bytes(bytes))) => {
+                Some(*start..start + bytes.len() as u64)
+            }
+            _ => None,
+        });
+        let furthest = pieces.max_by_key(|piece| piece.end)?;
+        furthest.contains(&position).then_some(furthest)
     }
 
     /// Returns a read-only handle to the segment's file, opening it if necessary.
@@ -394,7 +406,10 @@ mod tests {
             let chunk = || DmaBuf::zeroed(CHUNK_BYTES as usize).freeze().bytes();
             let cache = ReadCache::new(2 << 20);
             let cached = |bases: std::ops::Range<i64>| {
-                bases.filter(|base| cache.has_bytes(run(*base), 1)).count()
+                let state = cache.state.borrow();
+                bases
+                    .filter(|base| state.values.contains_key(&run(*base)))
+                    .count()
             };
             let fill = |bases: std::ops::Range<i64>| {
                 bases.for_each(|base| drop(cache.keep_bytes(run(base), chunk())));

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use tailwater_shards::sim::Simulation;
-use tailwater_shards::{IoClass, io_stats, now, sleep, timeout};
+use tailwater_shards::{IoClass, io_stats, now, sleep, sleep_until, timeout};
 use tailwater_storage::{Log, LogConfig, ReadError, StorageConfig};
 
 use crate::harness::{DATA, small};
@@ -129,6 +130,110 @@ fn fast_reader_does_not_evict_the_windows_of_slow_readers() {
 }
 
 #[test]
+fn readers_that_return_seldom_read_each_byte_once() {
+    let mut sim = with_history(400, BATCH_BYTES);
+    solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
+        let log = open(&started);
+        let mut next = [0, 50, 100, 150, 200, 250, 300, 350];
+        let mut served = 0;
+        let mut first_round_bytes = 0;
+        for round in 0..3 {
+            for next in &mut next {
+                let read = log.read(*next, 400, 3 * READ_BYTES, usize::MAX);
+                let read = read.await.unwrap();
+                *next = read.next;
+                served += read.bytes as u64;
+                sleep(Duration::from_secs(6)).await;
+            }
+
+            // The first round cannot know that the readers are slow.
+            if round == 0 {
+                first_round_bytes = disk_bytes();
+                served = 0;
+            }
+        }
+
+        let loaded = disk_bytes() - first_round_bytes;
+        assert!(loaded <= served * 11 / 10, "{loaded} for {served}");
+    });
+}
+
+/// What readers and a producer got from a device that they shared.
+#[derive(Debug)]
+struct SharedDevice {
+    read_bytes_per_s: u64,
+    /// The producer's 90th percentile without and with the readers.
+    p90_alone: Duration,
+    p90: Duration,
+}
+
+/// Runs three readers of a backlog beside a producer of 1,000 records per second, on a device with
+/// `channels` channels of `bytes_per_s` each.
+fn share_device(channels: usize, bytes_per_s: u64) -> SharedDevice {
+    const BATCHES: i64 = 480;
+    const SECOND: Duration = Duration::from_secs(1);
+
+    let mut sim = with_history(BATCHES as usize, 250_000);
+    sim.faults().channels(channels, bytes_per_s);
+    solo(&mut sim, &with_read_cache(32 << 20), |started| async move {
+        let backlog = open(&started);
+        let live = started.log(1);
+        let produce = async |duration| {
+            let end = now() + duration;
+            let mut latencies = Vec::new();
+            while now() < end {
+                let began = now();
+                fill(&started, &live, 1, 1_000).await;
+                latencies.push(began.elapsed());
+                sleep_until(began + SECOND / 1_000).await;
+            }
+            latencies.sort();
+            latencies[latencies.len() * 9 / 10]
+        };
+        sleep(2 * SECOND).await;
+        let p90_alone = produce(SECOND / 2).await;
+
+        // Give the depth time to rise, and measure the last second.
+        let end = now() + 5 * SECOND / 2;
+        let read = async |mut next| {
+            while now() < end {
+                let read = backlog.read(next, BATCHES, 1 << 20, usize::MAX);
+                next = read.await.unwrap().next % BATCHES;
+            }
+        };
+        let measure = async {
+            produce(3 * SECOND / 2).await;
+            let before = disk_bytes();
+            let p90 = produce(SECOND).await;
+            SharedDevice {
+                read_bytes_per_s: disk_bytes() - before,
+                p90_alone,
+                p90,
+            }
+        };
+        join(measure, join_all([0, 160, 320].map(read))).await.0
+    })
+}
+
+#[test]
+fn backlog_beside_a_producer_gets_most_of_32_channels() {
+    let channel_bytes_per_s = 10_000_000;
+    let got = share_device(32, channel_bytes_per_s);
+    println!("{got:?}");
+    assert!(got.read_bytes_per_s >= 32 * channel_bytes_per_s * 7 / 10);
+    assert!(got.p90 <= 2 * got.p90_alone);
+}
+
+#[test]
+fn backlog_leaves_a_channel_to_the_producer() {
+    let channel_bytes_per_s = 40_000_000;
+    let got = share_device(4, channel_bytes_per_s);
+    println!("{got:?}");
+    assert!(got.read_bytes_per_s >= 4 * channel_bytes_per_s * 6 / 10);
+    assert!(got.p90 <= 2 * got.p90_alone);
+}
+
+#[test]
 fn batch_larger_than_the_read_cache_is_read_once() {
     let mut sim = with_history(3, 1_500_000);
     solo(
@@ -151,7 +256,7 @@ fn prefetched_batches_are_validated_by_the_read() {
     solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
         let log = open(&started);
         let prefetch = log.prefetch(0, 1 << 20).await;
-        assert_eq!(prefetch.bytes(), 1 << 20);
+        assert!((20 * BATCH_BYTES..1 << 20).contains(&prefetch.bytes()));
         log.wait_prefetched(prefetch).await;
         assert!(!log.needs_prefetch(0, 1 << 20));
         log.health().unwrap();

@@ -15,6 +15,9 @@
 //! A fetch should not hold response memory while it waits for the disk. In
 //! [`ReadMode::Prefetched`], a read that would wait therefore gives up. The fetch then sends a
 //! *prefetch*, which only loads the data into the read cache, and reads again.
+//!
+//! A fetch session serves next the partitions for which a response had no room. Their prefetch
+//! starts at once, so that the disk works while the response is sent.
 
 use super::ReadMode;
 use super::reader::Reader;
@@ -31,8 +34,8 @@ use tailwater_partition::{
     EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
     PartitionTable, ReadRange, Records, TailRead, TailSnapshotCell,
 };
-use tailwater_shards::{ReadyMarker, YieldBudget};
-use tailwater_storage::{AbortedTransaction, TopicPartition};
+use tailwater_shards::{ReadyMarker, YieldBudget, spawn};
+use tailwater_storage::{AbortedTransaction, Prefetch, TopicPartition};
 
 /// The bytes whose validation counts as one unit of a [`YieldBudget`].
 const BYTES_PER_WORK_UNIT: usize = 8 << 10;
@@ -350,6 +353,18 @@ impl ReadProgress {
         }
     }
 
+    /// Returns whether a partition that needs the disk should wait for a later fetch, because the
+    /// response is half full and its limit would cut the read short. The rest of what such a read
+    /// loads may be evicted before the partition is served again.
+    fn should_postpone(&self, part: &Readable, fetch_bytes_max: usize) -> bool {
+        let bytes_left = self.retained.bytes_left();
+        let has_records = self.retained.retained_bytes() > 0;
+        has_records
+            && bytes_left <= fetch_bytes_max / 2
+            && bytes_left < part.bytes_max
+            && bytes_left < part.partition.estimate_bytes(&part.range)
+    }
+
     /// Reads `first`, which is not in the tail cache, and then the other partitions. With
     /// [`ReadMode::Prefetched`], the disk reads end at the first partition that needs a prefetch.
     async fn read_uncached(
@@ -358,8 +373,11 @@ impl ReadProgress {
         first: Readable,
         rest: impl Iterator<Item = Validated>,
         mode: ReadMode,
+        fetch_bytes_max: usize,
+        in_session: bool,
     ) -> Parts<ReadOutcome> {
         let mut work = YieldBudget::default();
+        let mut postponed = Vec::new();
         let mut needs_prefetch = false;
         self.retained.expect_large_read();
 
@@ -367,6 +385,19 @@ impl ReadProgress {
             let Some(part) = self.read_cached(&broker, part) else {
                 continue;
             };
+
+            // Keep the serving order: no later partition uses the disk either.
+            if !postponed.is_empty() || self.should_postpone(&part, fetch_bytes_max) {
+                self.outcomes.push(ReadOutcome {
+                    has_more: true,
+                    starved: true,
+                    hit_fetch_limit: true,
+                    ..ReadOutcome::empty(part.partition.offsets())
+                });
+                postponed.push(part);
+                work.spend(1).await;
+                continue;
+            }
 
             // Once one partition needs a prefetch, the whole pass is repeated, so skip the
             // remaining disk reads too.
@@ -395,6 +426,11 @@ impl ReadProgress {
             let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
             self.push(&part, result);
             work.spend(bytes / BYTES_PER_WORK_UNIT).await;
+        }
+
+        if in_session && !needs_prefetch && !postponed.is_empty() {
+            let start = async move { drop(start_prefetches(postponed, fetch_bytes_max).await) };
+            spawn("prefetch", start).detach();
         }
         self.outcomes
     }
@@ -486,37 +522,54 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
         }
 
         // This partition and all later ones are read asynchronously.
-        let rest = progress.read_uncached(Rc::clone(broker), uncached, parts, request.mode);
+        let rest = progress.read_uncached(
+            Rc::clone(broker),
+            uncached,
+            parts,
+            request.mode,
+            request.bytes_max,
+            request.in_session,
+        );
         return Either::Right(rest.boxed_local());
     }
     Either::Left(ready(progress.outcomes))
 }
 
-/// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions
+/// Loads what a read of `bytes_max` bytes needs from segment files, for all partitions
 /// concurrently. Returns no outcomes.
-async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadOutcome> {
-    // Start the prefetches, until they cover the byte limit.
+async fn prefetch(parts: Parts<Validated>, bytes_max: usize) -> Parts<ReadOutcome> {
+    let readable = parts.into_iter().filter_map(|part| match part {
+        Validated::Readable(part) => Some(part),
+        Validated::Done(_) => None,
+    });
+    for (partition, prefetch) in start_prefetches(readable, bytes_max).await {
+        partition.wait_prefetched(prefetch).await;
+    }
+    Parts::new()
+}
+
+/// Starts the prefetches of the first partitions, until they cover `bytes_max` bytes. The last one
+/// is not cut short, because its read is not either (see [`ReadProgress::should_postpone`]).
+async fn start_prefetches(
+    parts: impl IntoIterator<Item = Readable>,
+    bytes_max: usize,
+) -> Vec<(Rc<Partition>, Prefetch)> {
     let mut started = Vec::new();
+    let mut bytes_left = bytes_max;
     for part in parts {
-        let Validated::Readable(part) = part else {
-            continue;
-        };
         if part.is_tiered() {
             continue;
         }
-        let bytes_max = part.bytes_max.min(bytes_left);
-        let prefetch = part.partition.prefetch(&part.range, bytes_max).await;
-        bytes_left -= prefetch.bytes().min(bytes_max);
+
+        let part_bytes_max = part.bytes_max.min(bytes_max);
+        let prefetch = part.partition.prefetch(&part.range, part_bytes_max).await;
+        bytes_left = bytes_left.saturating_sub(prefetch.bytes());
         started.push((part.partition, prefetch));
         if bytes_left == 0 {
             break;
         }
     }
-
-    for (partition, prefetch) in started {
-        partition.wait_prefetched(prefetch).await;
-    }
-    Parts::new()
+    started
 }
 
 /// Registers the partition's watch, if the read has one, and then checks the fetch position.
