@@ -304,6 +304,12 @@ BypassReleaseNotCheckpointed,
     /// Injected bug (replication): a follower's fetch offset is its log end offset instead of its
     /// durable end.
     FollowerAcksBeforeSync,
+    /// Injected bug (replication): a leader commits what its followers have stored, before its own
+    /// fsync.
+    LeaderCommitsBeforeOwnSync,
+    /// Injected bug (replication): a follower's high watermark is its own durable end, even above
+    /// the leader's high watermark.
+    FollowerPassesLeaderHighWatermark,
     /// Injected bug (replication): a follower of a `write.caching` topic acknowledges transactional
     /// batches unsynced.
     FollowerCachesTransactions,

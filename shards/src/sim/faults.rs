@@ -183,6 +183,13 @@ impl Faults {
             .world(|world| world.machine(self.machine).faults = FaultRules::default());
     }
 
+    /// Removes the long tail of the disk's latency, in which one operation in 20 takes up to 8 ms
+    /// longer.
+    pub fn disable_latency_tail(&self) {
+        self.shared
+            .world(|world| world.machine(self.machine).ios.is_tail_disabled = true);
+    }
+
     /// Limits the disk's IOPS and bandwidth like a cloud volume's, or removes the limits.
     pub fn volume_limits(&self, limits: Option<VolumeLimits>) {
         self.shared

@@ -115,6 +115,8 @@ pub(crate) struct IoState {
     pub(crate) channels: Option<ChannelModel>,
     /// Whether the disk is stalled, so that no operation takes effect.
     is_stalled: bool,
+    /// Whether no operation takes much longer than usual.
+    pub(crate) is_tail_disabled: bool,
     /// The key of the event that ends the stall.
     stall_end: Option<EventKey>,
 }
@@ -144,7 +146,7 @@ fn is_aligned(op: &Op) -> bool {
 }
 
 /// Returns a random latency, modelled on an SSD with a long tail.
-fn latency(op: &Op, rng: &mut Rng) -> Duration {
+fn latency(op: &Op, rng: &mut Rng, is_tail_disabled: bool) -> Duration {
     let base_us = match op.kind() {
         IoKind::Write => rng.range(15..60),
         IoKind::Sync | IoKind::SyncDir => rng.range(40..160),
@@ -157,6 +159,7 @@ fn latency(op: &Op, rng: &mut Rng) -> Duration {
     // One operation in 200 takes milliseconds longer, and nine in 200 take up to a millisecond
     // longer.
     let tail_us = match rng.range(0..200) {
+        _ if is_tail_disabled => 0,
         0 => rng.range(1_000..8_000),
         1..10 => rng.range(100..1_000),
         _ => 0,
@@ -203,11 +206,13 @@ impl World {
         self.trace.step(TraceKind::IoStart, now, id);
         self.trace.word(op.kind() as u64);
 
+        let is_tail_disabled = self.machine(machine).ios.is_tail_disabled;
+
         // The latency is the disk's own, plus injected delays, plus any wait for the volume's
         // limits.
         let path = self.machine(machine).disk.path_of(&op);
         let effect = self.machine(machine).faults.effect(op.kind(), &path);
-        let mut delay = latency(&op, &mut self.rng.disk) + effect.delay;
+        let mut delay = latency(&op, &mut self.rng.disk, is_tail_disabled) + effect.delay;
         if matches!(op.kind(), IoKind::Read | IoKind::Write) {
             let ios = &mut self.machine(machine).ios;
             if let Some(volume) = &mut ios.volume {
@@ -439,7 +444,8 @@ impl World {
         }
 
         for (id, operation) in in_flight.iter_mut().filter(|(_, io)| io.held) {
-            let delay = latency(&operation.op, &mut self.rng.disk);
+            let is_tail_disabled = self.machine(machine).ios.is_tail_disabled;
+            let delay = latency(&operation.op, &mut self.rng.disk, is_tail_disabled);
             operation.event = self.after(delay, Event::Io(machine, *id));
             operation.held = false;
         }

@@ -246,7 +246,8 @@ impl<S: Stream> Connection<S> {
         Ok(())
     }
 
-    pub(crate) fn is_reauthentication_due(&self, now: Duration) -> bool {
+    /// Returns whether the SASL session is about to expire.
+    pub fn is_reauthentication_due(&self, now: Duration) -> bool {
         let due = self
             .sasl
             .as_ref()
@@ -350,8 +351,9 @@ impl<S: Stream> Connection<S> {
         Ok(())
     }
 
-    /// Marks the last request sent as having no response, as with `acks=0`.
-    pub(crate) fn expect_no_response(&mut self) {
+    /// Marks the last request sent as having no response for [`Connection::receive`], as with
+    /// `acks=0`, or with a request whose responses [`Connection::receive_streamed`] reads.
+    pub fn expect_no_response(&mut self) {
         self.in_flight.pop_back();
     }
 
@@ -416,6 +418,38 @@ impl<S: Stream> Connection<S> {
             Ok(decoded) if decoded.correlation_id == sent.correlation => Ok(decoded.body),
             Ok(_) => Err(malformed("correlation ID mismatch".to_owned())),
             Err(error) => Err(malformed(error.to_string())),
+        }
+    }
+
+    /// Waits for the next response of a *stream*: a series of requests of type `Q` and `version`
+    /// that each get any number of responses, as a Tailwater follower's streaming fetches do. An
+    /// ordinary request ends the stream. Its response is discarded, and `None` is returned.
+    ///
+    /// # Errors
+    /// After an error the connection must not be used again.
+    pub async fn receive_streamed<Q: Request>(
+        &mut self,
+        version: i16,
+    ) -> Result<Option<Q::Response>, Error> {
+        self.is_mid_frame = true;
+        let frame = self
+            .receive_frame(self.response_bytes_max, self.request_timeout)
+            .await?;
+        self.is_mid_frame = false;
+
+        // A response begins with its correlation ID.
+        let is_response_to =
+            |sent: &mut InFlightRequest| frame.starts_with(&sent.correlation.to_be_bytes());
+        if self.in_flight.pop_front_if(is_response_to).is_some() {
+            return Ok(None);
+        }
+
+        match response::decode::<Q>(version, &frame) {
+            Ok(decoded) => Ok(Some(decoded.body)),
+            Err(error) => Err(Error::Malformed {
+                addr: self.addr.clone(),
+                reason: error.to_string(),
+            }),
         }
     }
 

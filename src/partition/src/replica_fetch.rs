@@ -29,7 +29,7 @@ impl Partition {
     /// `acknowledgement` is the progress that the follower reports, or `None` if there is no new
     /// report. It is recorded only if the follower's log is a prefix of this one.
     ///
-    /// `sent_end` is set for a *pipelined* fetch, which the follower sends before it has stored the
+    /// `sent_end` is set for a *streaming* fetch, which the follower sends before it has stored the
     /// previous response. It is the offset at which the previous responses ended. For example, with
     /// fetch offset 100 and `sent_end` 150, the follower acknowledges the records below 100, is
     /// still storing 100 to 149, and is sent the records from 150 on.

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState, Topic};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, poll_began};
 
 use crate::commit_waiters::CommitWaiters;
@@ -128,11 +129,18 @@ impl Replica {
 
         // A follower adopts its leader's high watermark, as far as it has stored the records.
         let Some(isr) = &mut self.isr else {
-            let high_watermark = local_end.min(self.leader_high_watermark);
+            let high_watermark = mutant::mutate(
+                Mutant::FollowerPassesLeaderHighWatermark,
+                local_end.min(self.leader_high_watermark),
+                |_| local_end,
+            );
             self.waiters.wake_upto(high_watermark);
             return high_watermark;
         };
 
+        let local_end = mutant::mutate(Mutant::LeaderCommitsBeforeOwnSync, local_end, |_| {
+            partition.log_end()
+        });
         let context = &*self.context;
         let now = context.clock();
         let timeouts = isr_timeouts(context, self.followers_move_until);

@@ -97,6 +97,11 @@ def test_replicated_keyed_request_costs_the_same_on_12_shards(deploy, engine):
         assert 0 < many <= RATIO_MAX * few
 
 
+def test_write_to_three_leaders_takes_one_fsync_for_each_replica(deploy, engine):
+    fsyncs, _ = keyed_request_costs(deploy, engine, 1, 1, 1)
+    assert 8 <= fsyncs <= 10
+
+
 def test_as_many_busy_topics_as_shards_leave_none_idle(deploy, engine):
     shards, rounds = 64, 5
     # Glommio locks 256 KiB for each shard, so the usual limit of 8 MiB allows only 32.

@@ -50,7 +50,7 @@ use tailwater_tiered::RemoteReader;
 use throttle::Throttles;
 
 pub(crate) use read::{ReadOutcome, ReadRequest, read, read_as_leader};
-pub use replica::{ReplicaId, ReplicaSession};
+pub use replica::{ReplicaId, ReplicaResponse, ReplicaSession, window_bytes_of};
 pub use session::ImplicitSession;
 pub(crate) use session::SessionCache;
 pub use throttle::ThrottleSide;

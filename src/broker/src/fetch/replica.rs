@@ -9,11 +9,15 @@
 //! offsets that a request lists are acknowledgements, and each is recorded in the leader epoch that
 //! it names, before the fetch waits for anything.
 //!
-//! A *pipelined* fetch is sent while the follower is still syncing the previous response. Its fetch
+//! A *streaming* fetch gets a response whenever there are new records, until the next request
+//! arrives or its maximum wait ends. The follower may still be syncing earlier responses. Its fetch
 //! offset is therefore behind, and the read continues after the records that the session has
-//! already returned. A session is *catching up* if the follower uses it for replicas outside the
-//! ISR. A *watch* asks the shard that owns a partition to wake the fetch when the partition
-//! changes.
+//! already returned. Consecutive streaming fetches form a *stream*, whose responses have records
+//! only up to the end of the *window* that the follower grants. The leader keeps no response that
+//! it has sent, so the window does not affect its memory.
+//!
+//! A session is *catching up* if the follower uses it for replicas outside the ISR. A *watch* asks
+//! the shard that owns a partition to wake the fetch when the partition changes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,11 +26,11 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, select};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic};
-use tailwater_shards::{Counter, count_many, now};
+use tailwater_shards::{Counter, Instant, count_many, now};
 use tailwater_storage::TopicPartition;
 
 use super::delayed_fetch::{build_response, read_until_complete};
-use super::read::ReadResults;
+use super::read::{ReadOutcome, ReadResults};
 use super::session::{FINAL_EPOCH, FetchPartitions, INITIAL_EPOCH, next_epoch, unwatch};
 use super::throttle::{self, ThrottleSide};
 use super::{FetchOutcome, FetchParams, FetchRequest, FetchedPartition};
@@ -44,6 +48,35 @@ const SESSION_ID: i32 = 1;
 /// The number by which a session's partitions may exceed the partitions in this broker's metadata.
 /// The follower's metadata may be newer or older.
 const UNKNOWN_PARTITIONS_MAX: usize = 1024;
+
+/// The bytes of a window that a response uses in addition to its records. They limit the number of
+/// small responses that a follower has to track.
+const RESPONSE_WINDOW_BYTES: usize = 4 << 10;
+
+/// Returns the bytes of a stream's window that a response with `record_bytes` uses.
+pub fn window_bytes_of(record_bytes: usize) -> i64 {
+    (record_bytes + RESPONSE_WINDOW_BYTES) as i64
+}
+
+/// A response to a follower's fetch.
+pub struct ReplicaResponse {
+    /// The partitions, or the error of the whole fetch.
+    pub outcome: FetchOutcome,
+    /// The memory reserved for the records.
+    pub reservation: Option<ResponseReservation>,
+    /// Whether the fetch gets further responses from [`Broker::continue_replica_fetch`].
+    pub continues: bool,
+}
+
+impl From<BrokerError> for ReplicaResponse {
+    fn from(error: BrokerError) -> Self {
+        Self {
+            outcome: error.into(),
+            reservation: None,
+            continues: false,
+        }
+    }
+}
 
 /// The follower that sends a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +101,19 @@ struct SessionState {
     is_catching_up: bool,
     /// Whether the replication throttle was exceeded when it was last checked.
     exceeds_throttle: bool,
+    /// The bytes of the window that the current stream has used.
+    streamed_bytes: i64,
+    fetch: CurrentFetch,
+}
+
+/// The latest request of a session.
+struct CurrentFetch {
+    /// The request, without its partitions.
+    request: FetchRequest,
+    /// When its maximum wait ends.
+    deadline: Instant,
+    /// The end of the window, if it is a streaming fetch.
+    window_end: Option<i64>,
 }
 
 /// The parameters that only a follower's fetch has.
@@ -82,7 +128,9 @@ pub(super) struct ReplicaParams {
     /// followers.
     pub(super) wakes_on_high_watermark: bool,
     /// Whether reads continue after the records that the session has returned.
-    pub(super) is_pipelined: bool,
+    pub(super) is_streaming: bool,
+    /// Whether the stream has used up its window, so that no partition returns records.
+    pub(super) is_window_full: bool,
 }
 
 impl ReplicaParams {
@@ -198,87 +246,56 @@ impl Broker {
         self.inner.fetches.replica_memory.bytes_max.set(bytes_max);
     }
 
-    /// Handles the fetch of a follower that the caller has authenticated, and returns the response
-    /// with the memory reserved for its records. The fetch stops waiting when `interrupt`
-    /// completes. Dropping the future ends the session. A pipelined fetch does not repeat the
-    /// records that its session has returned.
+    /// Handles the fetch of a follower that the caller has authenticated, and returns its first
+    /// response. The fetch stops waiting when `interrupt` completes. Dropping the future ends the
+    /// session.
+    ///
+    /// A streaming fetch has a `window_end`, in the bytes of [`window_bytes_of`] since the stream
+    /// began. It returns `None` if it is interrupted while it has nothing to send.
     pub async fn fetch_as_replica(
         &self,
         session: &ReplicaSession,
         replica: ReplicaId,
-        mut request: FetchRequest,
-        is_pipelined: bool,
+        request: FetchRequest,
+        window_end: Option<i64>,
         interrupt: impl Future<Output = ()>,
-    ) -> (FetchOutcome, Option<ResponseReservation>) {
+    ) -> Option<ReplicaResponse> {
         let broker = &self.inner;
-        let image = self.image();
+        let fetch = CurrentFetch {
+            deadline: now() + request.max_wait,
+            request,
+            window_end,
+        };
 
         // Check the follower's registration, and take the session from the connection. The session
         // is put back at the end, so an error or a cancellation ends it.
         let opened = async {
+            let image = self.image();
             let memory = memory_of(broker, &image, replica)?;
             broker.note_peer_contact(replica.broker_id);
-            let state = open_session(
-                broker,
-                &image,
-                session.0.take(),
-                replica,
-                &mut request,
-                is_pipelined,
-            )
-            .await?;
+            let state = open_session(broker, &image, session.0.take(), replica, fetch).await?;
             Ok::<_, BrokerError>((memory, state))
         };
-        let (memory, mut state) = match opened.await {
-            Ok(opened) => opened,
-            Err(error) => return (error.into(), None),
-        };
-        let params = replica_fetch_params(broker, &image, &state, &request, is_pipelined).await;
-        drop(image);
-
-        // Read, waiting for records if there are none. Response memory has two halves. A follower
-        // that is catching up uses the half for slow clients, which leaves the other half to its
-        // in-sync replicas.
-        let is_catching_up = || state.is_catching_up;
-        let (results, reservation) = {
-            let read =
-                read_until_complete(broker, &state.partitions, &params, &memory, &is_catching_up);
-            match select(pin!(read), pin!(interrupt)).await {
-                Either::Left((read, _)) => read,
-                Either::Right(((), read)) => {
-                    // End the wait: expire the deadline, wake the read and let it finish. An urgent
-                    // signal on any slot wakes the read, so slot 0 will do.
-                    params.deadline.set(now());
-                    state.partitions.borrow_mut().set().marker(0).mark_urgent();
-                    read.await
-                }
-            }
-        };
-
-        let changes_only = request.session_epoch > INITIAL_EPOCH;
-        let partitions = build_response(broker, &state.partitions, &params, results, changes_only);
-        if let Some(replica) = &params.replica {
-            state.exceeds_throttle =
-                account_response(broker, replica, &partitions, state.is_catching_up).await;
+        match opened.await {
+            Ok((memory, state)) => respond(broker, session, state, &memory, interrupt).await,
+            Err(error) => Some(error.into()),
         }
+    }
 
-        // Keep the session for the next request, unless the follower closes it or it has grown too
-        // large.
-        let continues =
-            request.session_epoch != FINAL_EPOCH && is_small_enough(&broker.image(), &state);
-        if continues {
-            session.0.set(Some(state));
-        } else {
-            session.0.set(None);
+    /// Like [`Self::fetch_as_replica`], for the next response of a fetch that
+    /// [continues](ReplicaResponse::continues).
+    pub async fn continue_replica_fetch(
+        &self,
+        session: &ReplicaSession,
+        interrupt: impl Future<Output = ()>,
+    ) -> Option<ReplicaResponse> {
+        let broker = &self.inner;
+        let state = session.0.take()?;
+        let memory = memory_of(broker, &self.image(), state.replica);
+        match memory {
+            Ok(memory) => respond(broker, session, state, &memory, interrupt).await,
+            Err(error) => Some(error.into()),
         }
-
-        let outcome = FetchOutcome {
-            error: None,
-            session_id: if continues { SESSION_ID } else { 0 },
-            partitions,
-            cross_shard_time: params.cross_shard_time.get(),
-        };
-        (outcome, reservation)
     }
 
     /// Waits until the WAL accepts a follower's append. Followers do not queue behind produce
@@ -300,6 +317,91 @@ impl Broker {
     pub fn local_broker_id(&self) -> i32 {
         self.inner.broker_id()
     }
+}
+
+/// Waits for the next response of a session's current fetch, and puts the session back into its
+/// connection.
+async fn respond(
+    broker: &Rc<BrokerShard>,
+    session: &ReplicaSession,
+    mut state: Box<SessionState>,
+    memory: &ResponseMemory,
+    interrupt: impl Future<Output = ()>,
+) -> Option<ReplicaResponse> {
+    let params = replica_fetch_params(broker, &state).await;
+    let replica = params.replica.as_ref().expect("a follower fetches");
+
+    // Read, waiting for records if there are none. Response memory has two halves. A follower that
+    // is catching up uses the half for slow clients, which leaves the other half to its in-sync
+    // replicas.
+    let is_catching_up = || state.is_catching_up;
+    let mut is_interrupted = false;
+    let (results, reservation) = {
+        let read = read_until_complete(broker, &state.partitions, &params, memory, &is_catching_up);
+        match select(pin!(read), pin!(interrupt)).await {
+            Either::Left((read, _)) => read,
+            Either::Right(((), read)) => {
+                // End the wait: expire the deadline, wake the read and let it finish. An urgent
+                // signal on any slot wakes the read, so slot 0 will do.
+                is_interrupted = true;
+                params.deadline.set(now());
+                state.partitions.borrow_mut().set().marker(0).mark_urgent();
+                read.await
+            }
+        }
+    };
+
+    // In a stream, the next request takes over the wait. Have it read these partitions again, so
+    // that its response reports their high watermarks.
+    let has_rejection = results.values().any(ReadOutcome::is_rejected);
+    let is_superseded = replica.is_streaming
+        && is_interrupted
+        && results.bytes() == 0
+        && !has_rejection
+        && !replica.has_new_offsets(&state.partitions.borrow(), &results);
+    if is_superseded {
+        for (slot_index, _) in results.iter() {
+            state.partitions.get_mut().make_ready(*slot_index);
+        }
+        keep_session(broker, session, state);
+        return None;
+    }
+
+    if replica.is_streaming {
+        state.streamed_bytes += window_bytes_of(results.bytes());
+    }
+    let changes_only = state.fetch.request.session_epoch > INITIAL_EPOCH;
+    let partitions = build_response(broker, &state.partitions, &params, results, changes_only);
+    state.exceeds_throttle =
+        account_response(broker, replica, &partitions, state.is_catching_up).await;
+
+    // A fetch that has returned an error or nothing would do so again at once.
+    let may_continue = replica.is_streaming
+        && changes_only
+        && !partitions.is_empty()
+        && !has_rejection
+        && now() < params.deadline.get();
+    let is_kept = keep_session(broker, session, state);
+    Some(ReplicaResponse {
+        outcome: FetchOutcome {
+            error: None,
+            session_id: if is_kept { SESSION_ID } else { 0 },
+            partitions,
+            cross_shard_time: params.cross_shard_time.get(),
+        },
+        reservation,
+        continues: may_continue && is_kept,
+    })
+}
+
+/// Keeps a session for the next request, unless the follower closes it or it has grown too large.
+/// The follower then sends full requests. Returns whether the session was kept.
+fn keep_session(broker: &BrokerShard, session: &ReplicaSession, state: Box<SessionState>) -> bool {
+    let partitions_max = broker.image().partition_count() + UNKNOWN_PARTITIONS_MAX;
+    let is_kept = state.fetch.request.session_epoch != FINAL_EPOCH
+        && state.partitions.borrow().len() <= partitions_max;
+    session.0.set(is_kept.then_some(state));
+    is_kept
 }
 
 /// Returns the response memory of a follower.
@@ -334,13 +436,16 @@ async fn open_session(
     image: &MetadataImage,
     previous: Option<Box<SessionState>>,
     replica: ReplicaId,
-    request: &mut FetchRequest,
-    is_pipelined: bool,
+    mut fetch: CurrentFetch,
 ) -> Result<Box<SessionState>, BrokerError> {
+    let listed = std::mem::take(&mut fetch.request.partitions);
+    let forgotten = std::mem::take(&mut fetch.request.forgotten);
+    let is_streaming = fetch.window_end.is_some();
+
     // A full request starts a new session, which inherits only the throttle state. An incremental
     // request must match the previous session.
-    let id = request.session_id;
-    let got = request.session_epoch;
+    let id = fetch.request.session_id;
+    let got = fetch.request.session_epoch;
     let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
         let partitions = FetchPartitions::new(broker.fetches.next_watch_set(), Parts::new());
         Box::new(SessionState {
@@ -349,20 +454,26 @@ async fn open_session(
             partitions: RefCell::new(partitions),
             is_catching_up: false,
             exceeds_throttle: previous.is_some_and(|previous| previous.exceeds_throttle),
+            streamed_bytes: 0,
+            fetch,
         })
     } else {
         let state = previous.filter(|state| id == SESSION_ID && state.replica == replica);
-        let state = state.ok_or(BrokerError::FetchSessionIdNotFound { id })?;
+        let mut state = state.ok_or(BrokerError::FetchSessionIdNotFound { id })?;
         let expected = state.epoch;
         if got != expected {
             return Err(BrokerError::InvalidFetchSessionEpoch { got, expected });
         }
+        state.fetch = fetch;
         state
     };
     state.epoch = next_epoch(state.epoch);
+    if !is_streaming {
+        state.streamed_bytes = 0;
+    }
 
     // The request's first partition decides whether the session counts as catching up.
-    if let Some(first) = request.partitions.first() {
+    if let Some(first) = listed.first() {
         let topic = image.topic_by_key(&first.topic);
         let first_state = topic.and_then(|topic| topic.state(first.partition));
         state.is_catching_up =
@@ -371,10 +482,10 @@ async fn open_session(
 
     // Add or update the listed partitions, and remove the forgotten ones with their watches.
     let partitions = state.partitions.get_mut();
-    for requested in std::mem::take(&mut request.partitions) {
-        partitions.put_acknowledgement(requested, is_pipelined);
+    for requested in listed {
+        partitions.put_acknowledgement(requested, is_streaming);
     }
-    let forgotten = request.forgotten.iter();
+    let forgotten = forgotten.iter();
     let watched = forgotten.filter_map(|(topic, partition)| partitions.forget(topic, *partition));
     let watched: Vec<_> = watched.collect();
     if !watched.is_empty() {
@@ -384,20 +495,9 @@ async fn open_session(
     Ok(state)
 }
 
-/// Returns whether a session is small enough to be kept. Otherwise its follower sends full
-/// requests.
-fn is_small_enough(image: &MetadataImage, state: &SessionState) -> bool {
-    state.partitions.borrow().len() <= image.partition_count() + UNKNOWN_PARTITIONS_MAX
-}
-
-/// Builds the parameters of a follower's fetch, with the replication throttle applied.
-async fn replica_fetch_params(
-    broker: &Rc<BrokerShard>,
-    image: &MetadataImage,
-    state: &SessionState,
-    request: &FetchRequest,
-    is_pipelined: bool,
-) -> FetchParams {
+/// Builds the parameters of a follower's fetch, with its window and the replication throttle
+/// applied.
+async fn replica_fetch_params(broker: &Rc<BrokerShard>, state: &SessionState) -> FetchParams {
     // If the throttle was exceeded last time, check it again by charging zero bytes. While it stays
     // exceeded, respond no later than the next check is due.
     let throttle_wait = if state.exceeds_throttle {
@@ -405,18 +505,27 @@ async fn replica_fetch_params(
     } else {
         None
     };
+
     // A follower's watches always stay registered after the response.
     let in_session = true;
-    let params = FetchParams::new(image.settings(), Routing::AnyShard, request, in_session);
-    if let Some(wait) = throttle_wait {
-        params
-            .deadline
-            .update(|deadline| deadline.min(now() + wait));
-    }
+    let image = &broker.image();
+    let fetch = &state.fetch;
+    let params = FetchParams::new(
+        image.settings(),
+        Routing::AnyShard,
+        &fetch.request,
+        in_session,
+    );
+    let deadline = throttle_wait.map_or(fetch.deadline, |wait| fetch.deadline.min(now() + wait));
+    params.deadline.set(deadline);
 
+    let window_bytes_left = fetch.window_end.map_or(usize::MAX, |window_end| {
+        usize::try_from(window_end.saturating_sub(state.streamed_bytes)).unwrap_or(0)
+    });
     let replica = ReplicaParams {
         id: state.replica,
-        is_pipelined,
+        is_streaming: fetch.window_end.is_some(),
+        is_window_full: window_bytes_left == 0,
         has_throttle_rate: image.settings().replica_fetch.leader_bytes_per_s.is_some(),
         exceeds_throttle: throttle_wait.is_some(),
         wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
@@ -424,7 +533,7 @@ async fn replica_fetch_params(
 
     // Throttled records are charged only after the read, so limit a response that can have some to
     // one second's worth.
-    let mut bytes_max = params.bytes_max;
+    let mut bytes_max = params.bytes_max.min(window_bytes_left);
     if let Some(bytes_per_s) = ThrottleSide::Leader.bytes_per_s(image.settings())
         && state.is_catching_up
         && replica.may_read_throttled(image, &state.partitions.borrow())

@@ -179,9 +179,10 @@ impl Node {
         let session = Rc::clone(&self.session);
         self.machine.begin(0, async move |broker| {
             broker
-                .fetch_as_replica(&session, FOLLOWER, request, false, pending())
+                .fetch_as_replica(&session, FOLLOWER, request, None, pending())
                 .await
-                .0
+                .unwrap()
+                .outcome
         })
     }
 
@@ -258,9 +259,10 @@ fn new_log_start_or_an_interruption_completes_a_parked_fetch() {
     };
     let interrupted = node.machine.begin(0, async move |broker| {
         broker
-            .fetch_as_replica(&session, FOLLOWER, request, false, sleep(SHORT / 2))
+            .fetch_as_replica(&session, FOLLOWER, request, None, sleep(SHORT / 2))
             .await
-            .0
+            .unwrap()
+            .outcome
     });
     assert!(node.completes(&interrupted));
     assert!(node.finish(interrupted).is_empty());
@@ -308,9 +310,10 @@ fn rejected_or_diverging_fetch_acknowledges_nothing() {
     };
     let outcome = node.machine.on(0, async move |broker| {
         broker
-            .fetch_as_replica(&ReplicaSession::default(), stale, request, false, pending())
+            .fetch_as_replica(&ReplicaSession::default(), stale, request, None, pending())
             .await
-            .0
+            .unwrap()
+            .outcome
     });
     assert_eq!(outcome.error.unwrap().code(), STALE_BROKER_EPOCH);
     assert_eq!(node.high_watermark(0), 0);

@@ -38,6 +38,8 @@ pub(super) struct Assignment {
     retries: RefCell<BTreeMap<(Instant, TopicPartition), Rc<Replica>>>,
     /// Whether a replica was added or resumed since the last request was built.
     has_new_replicas: Cell<bool>,
+    /// Whether a replica was removed since the changed partitions were last taken.
+    has_removals: Cell<bool>,
     /// Notified when a replica is added, resumed, paused or removed.
     updated: Notify,
     pub(super) log_limiter: LogLimiter,
@@ -51,6 +53,7 @@ impl Assignment {
             changed: RefCell::default(),
             retries: RefCell::default(),
             has_new_replicas: Cell::new(false),
+            has_removals: Cell::new(false),
             updated: Notify::new(),
             log_limiter: LogLimiter::default(),
         }
@@ -82,6 +85,7 @@ impl Assignment {
     pub(super) fn remove(&self, tp: TopicPartition) {
         if let Some(replica) = self.replicas.borrow_mut().remove(&tp) {
             replica.state.set(ReplicaState::Removed);
+            self.has_removals.set(true);
             self.mark_changed(tp);
             self.updated.notify_all();
         }
@@ -111,9 +115,15 @@ impl Assignment {
         self.changed.borrow_mut().insert(tp);
     }
 
+    /// Returns whether a partition was removed since [`Self::take_changed`].
+    pub(super) fn has_removals(&self) -> bool {
+        self.has_removals.get()
+    }
+
     /// Returns the partitions that changed since the last call.
     pub(super) fn take_changed(&self) -> BTreeSet<TopicPartition> {
         self.has_new_replicas.set(false);
+        self.has_removals.set(false);
         self.changed.take()
     }
 

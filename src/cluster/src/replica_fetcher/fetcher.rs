@@ -11,11 +11,20 @@
 //! - The *assignment* holds this fetcher's partitions.
 //! - The *session* is this fetcher's incremental fetch session (KIP-227).
 //!
-//! Under load the disk and the network would alternate, so a round continues with *pipelined*
-//! fetches, which ask for more records while earlier ones are still being stored. As soon as
-//! anything other than a plain append happens, the pipeline *drains*: no further fetch is sent, and
-//! the round ends with the last response.
+//! The disk and the network would thus alternate, so an in-sync fetcher continues its round with a
+//! *stream*. The leader sends records as they are appended, within a *window* of bytes, and the
+//! fetcher sends a *streaming* fetch whenever it has stored some:
+//!
+//! ```text
+//!   leader     -- records -- records -------- records ---------->
+//!                    \          \        /       \      /
+//!   follower   ---- append --- append - fetch - append - fetch ->
+//! ```
+//!
+//! As soon as anything other than a plain append happens, the pipeline *drains*: no further fetch
+//! is sent, and the round ends with the last response.
 
+use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,21 +32,21 @@ use tailwater_backoff::Backoff;
 use tailwater_metadata::config::BrokerSettings;
 
 use futures_util::future::{Either, FutureExt, select};
-use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
+use tailwater_broker::fetch::{ReplicaId, ThrottleSide, window_bytes_of};
+use tailwater_client::kafka_protocol::messages::FetchRequest;
 use tailwater_partition::Truncation;
-use tailwater_record::batches;
 use tailwater_shards::sync::Permit;
-use tailwater_shards::{Instant, now, sleep, spawn, timeout};
+use tailwater_shards::{Instant, now, sleep, spawn, timeout, yield_if_due};
 use tailwater_wire::fetch::RECORD_BYTES_MAX;
 
 use super::Shared;
 use super::assignment::Assignment;
-use super::connection::{CompletedFetch, LeaderConnection, ResponseLimits};
+use super::connection::{CompletedFetch, LeaderConnection, RESPONSE_DELAY_MAX, ResponseLimits};
 use super::error::{FETCH_BACKOFF, FetchError};
-use super::pipeline::{self, Pipeline, Positions};
+use super::pipeline::{Pipeline, Positions};
 use super::replica::{Replica, ReplicaState};
-use super::response::{Action, action_for, pipelined_action_for};
-use super::session::{FetchSession, Fetched, RequestParams, is_pipelined};
+use super::response::{Action, action_for, streamed_action_for};
+use super::session::{FetchSession, Fetched, RequestParams, is_streaming};
 
 /// The limit on each of connecting, sending a fetch and receiving a response that has begun to
 /// arrive.
@@ -61,9 +70,9 @@ const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
 enum RoundEvent {
     /// A response has begun to arrive.
     Response,
-    /// The records of the oldest response are stored.
+    /// The records of the oldest responses are stored.
     Stored(Result<Positions, FetchError>),
-    /// The assignment has a partition that the fetches in flight lack.
+    /// The assignment has a partition that the fetch in flight lacks.
     NewReplicas,
 }
 
@@ -219,7 +228,8 @@ impl Fetcher {
     /// that position has not changed.
     ///
     /// A leader considers an ISR expansion only when it gets a position. Also, a request that was
-    /// delayed on another connection may have replaced the latest position with an older one.
+    /// delayed on another connection may have replaced the latest position with an older one, if
+    /// the leader did not have the replica in the ISR at that time.
     fn repeat_positions(&mut self) {
         if now() < self.repeat_at {
             return;
@@ -237,7 +247,7 @@ impl Fetcher {
         }
     }
 
-    /// Sends an ordinary fetch and any pipelined ones, and applies their responses.
+    /// Sends an ordinary fetch and any streaming ones, and applies their responses.
     async fn run_round(&mut self) -> Result<(), FetchError> {
         let (params, limits) = self.request_params().ok_or(FetchError::Stale)?;
         let epoch = self.leader_broker_epoch().ok_or(FetchError::Stale)?;
@@ -261,43 +271,34 @@ impl Fetcher {
         self.run_network_step(epoch, connection.send(request, limits))
             .await?;
 
-        // Continue while a fetch is in flight, or while several responses wait for the disk. A
-        // single such response is left to the next round, which acknowledges it just as early.
-        let mut pipeline = Pipeline::default();
-        while !connection.is_idle() || (!pipeline.is_draining && pipeline.unstored() > 1) {
-            let fetches_again = match self.next_event(&mut connection, &mut pipeline).await? {
+        // The window is half of the fetcher's memory. The other half is for the last batch, which
+        // may cross the end of the window.
+        let half_share = i64::try_from(self.shared.memory.share_bytes() / 2).unwrap_or(i64::MAX);
+        let mut pipeline = Pipeline::new(half_share.min(params.response_bytes_max.into()));
+        while !(pipeline.is_draining && connection.is_idle()) {
+            match self.next_event(&mut connection, &mut pipeline).await? {
                 RoundEvent::Response => {
-                    self.handle_response(&mut connection, &mut pipeline).await?
+                    self.handle_response(&mut connection, &mut pipeline).await?;
                 }
-                // Acknowledge the stored records with another fetch.
                 RoundEvent::Stored(stored) => {
-                    let listed = stored.and_then(|positions| self.put_stored(positions));
-                    pipeline.is_draining |= listed.is_err();
-                    true
+                    if pipeline.is_empty() {
+                        self.response_memory = None;
+                    }
+
+                    pipeline.is_draining |= !self.may_stream(&connection, params);
+                    match self.acknowledgement(stored, params, &pipeline) {
+                        Some(request) => {
+                            self.run_network_step(epoch, connection.send(request, limits))
+                                .await?;
+                        }
+                        None => pipeline.is_draining = true,
+                    }
                 }
                 // Only an ordinary fetch can add a partition, so end the round.
-                RoundEvent::NewReplicas => {
-                    pipeline.is_draining = true;
-                    false
-                }
-            };
-
-            if fetches_again && !pipeline.is_draining {
-                // The responses of a full pipeline share the memory of one ordinary response.
-                let pipelined = RequestParams {
-                    response_bytes_max: params.response_bytes_max / pipeline::DEPTH_MAX as i32,
-                    ..params
-                };
-                match self.session.pipelined_request(pipelined) {
-                    Some(request) => {
-                        self.run_network_step(epoch, connection.send(request, limits))
-                            .await?
-                    }
-                    None => pipeline.is_draining = true,
-                }
+                RoundEvent::NewReplicas => pipeline.is_draining = true,
             }
 
-            // End the fetches in flight early, so that the next round can begin.
+            // End the fetch in flight early, so that the next round can begin.
             if pipeline.is_draining {
                 self.run_network_step(epoch, connection.interrupt()).await?;
             }
@@ -307,103 +308,123 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Waits for the round's next event. A draining pipeline waits only for responses.
+    /// Waits for the round's next event.
     async fn next_event(
         &self,
         connection: &mut LeaderConnection,
         pipeline: &mut Pipeline,
     ) -> Result<RoundEvent, FetchError> {
         let epoch = connection.broker_epoch;
-        let response = pin!(
-            connection
-                .wait_for_response()
-                .map(|arrived| arrived.map(|()| RoundEvent::Response))
-        );
-        if pipeline.is_draining {
-            return self.unless_obsolete(epoch, response).await;
-        }
+        let is_draining = pipeline.is_draining;
 
-        let local = pin!(async {
-            let stored = pin!(pipeline.next_stored());
-            let new_replicas = pin!(self.assignment.new_replicas());
-            match select(stored, new_replicas).await {
-                Either::Left((stored, _)) => Ok(RoundEvent::Stored(stored)),
-                Either::Right(_) => Ok(RoundEvent::NewReplicas),
+        // Leave responses in the socket while the window is full, whatever the leader sends. Do the
+        // same while holding a permit, or this fetcher could wait for memory that it holds itself.
+        let has_room = !pipeline.is_full() && self.response_memory.is_none();
+
+        // The leader falls silent if it gets no acknowledgement, so allow for a slow disk.
+        let delay_max = if pipeline.is_empty() {
+            RESPONSE_DELAY_MAX
+        } else {
+            EXCHANGE_TIMEOUT
+        };
+        let response = pin!(async {
+            if !has_room {
+                pending::<()>().await;
             }
+            connection.wait_for_response(delay_max).await?;
+            Ok(RoundEvent::Response)
         });
+
+        let new_replicas = pin!(async {
+            if is_draining {
+                pending::<()>().await;
+            }
+            self.assignment.new_replicas().await;
+        });
+        let stored = pin!(pipeline.next_stored());
+        let local = select(stored, new_replicas).map(|first| match first {
+            Either::Left((stored, _)) => Ok(RoundEvent::Stored(stored)),
+            Either::Right(_) => Ok(RoundEvent::NewReplicas),
+        });
+
         let first = select(local, response).map(|first| first.factor_first().0);
         self.unless_obsolete(epoch, first).await
     }
 
-    /// Receives and applies a response. Returns whether to fetch again without waiting for the
-    /// disk.
+    /// Receives and applies a response, and begins to wait until it is stored.
     async fn handle_response(
         &mut self,
         connection: &mut LeaderConnection,
         pipeline: &mut Pipeline,
-    ) -> Result<bool, FetchError> {
-        // Release the last response's memory first, which requires its records to be stored.
-        // Otherwise this fetcher could wait for memory that it holds itself.
-        while self.response_memory.is_some() && pipeline.unstored() > 0 {
-            _ = pipeline.next_stored().await;
-        }
-        self.response_memory = None;
-
+    ) -> Result<(), FetchError> {
+        let epoch = connection.broker_epoch;
+        let receiving = connection.receive(&self.shared.memory, pipeline.unstored_bytes());
+        let Some(completed) = self.run_network_step(epoch, receiving).await? else {
+            return Ok(());
+        };
         let CompletedFetch {
             request,
             response,
             permit,
-        } = self
-            .run_network_step(
-                connection.broker_epoch,
-                connection.receive(&self.shared.memory),
-            )
-            .await?;
-        let fetched = self.session.accept(&request, response)?;
-        self.backoff.reset();
+        } = completed;
         self.response_memory = permit;
 
-        let records = || {
-            fetched
-                .iter()
-                .filter_map(|partition| partition.data.records.as_deref())
+        // The window begins after the round's ordinary response.
+        let is_streamed = is_streaming(&request);
+        let topics = response.responses.iter();
+        let all_data = topics.flat_map(|topic| &topic.partitions);
+        let all_records = all_data.filter_map(|data| data.records.as_deref());
+        let window_bytes = if is_streamed {
+            window_bytes_of(all_records.map(<[u8]>::len).sum())
+        } else {
+            0
         };
-        // Pipeline only under load, which several batches indicate. A single batch suggests a
-        // producer that waits for its acknowledgement, which another fetch would only delay.
-        let has_several_batches = records().flat_map(batches).nth(1).is_some();
-        pipeline.is_draining |= !self.may_pipeline(records().map(<[u8]>::len).sum());
 
-        // A replica that leaves the session during the append needs an ordinary fetch.
+        let fetched = self.session.accept(&request, response)?;
+        self.backoff.reset();
+
+        // A replica that leaves the session during the append needs an ordinary fetch. So do
+        // replicas outside the ISR, which are throttled and gain nothing from a lower latency.
         let partitions = self.session.len();
-        let changed = self.apply(fetched, is_pipelined(&request)).await;
-        pipeline.is_draining |= self.session.len() < partitions;
+        let changed = self.apply(fetched, is_streamed).await;
+        pipeline.is_draining |= self.session.len() < partitions || !self.assignment.id.is_in_sync;
 
-        // Track the wait for the disk. After a single batch in an ordinary response, the next round
-        // does that instead.
-        if has_several_batches || is_pipelined(&request) {
-            pipeline.push(changed);
+        // After the round's last response, the next round waits for the disk instead.
+        if !(pipeline.is_draining && connection.is_idle()) {
+            pipeline.push(changed, window_bytes);
         }
-        Ok(
-            has_several_batches
-                && connection.is_idle()
-                && pipeline.unstored() < pipeline::DEPTH_MAX,
-        )
+        yield_if_due().await;
+        Ok(())
     }
 
-    /// Returns whether pipelined fetches may follow a response with `record_bytes`. Only in-sync
-    /// replicas pipeline, and only with small responses. A round must also end when it is time to
-    /// repeat positions.
-    fn may_pipeline(&self, record_bytes: usize) -> bool {
-        let broker = &self.shared.broker;
-        let share = self.shared.memory.share_bytes();
-        self.assignment.id.is_in_sync
-            && record_bytes as u64
-                <= pipeline::RESPONSE_BYTES_MAX.min(share / pipeline::DEPTH_MAX as u64)
-            && now() < self.repeat_at
-            && !broker.is_disk_full()
+    /// Returns whether a round that began with `params` may send another streaming fetch.
+    fn may_stream(&self, connection: &LeaderConnection, params: RequestParams) -> bool {
+        let current = self.request_params();
+        current.is_some_and(|(current, _)| current == params)
+            && !self.shared.broker.is_disk_full()
+            && !self.assignment.has_removals()
+            && !connection.is_reauthentication_due()
     }
 
-    /// Puts the positions that a stored response has reached into the next request. Fails if a
+    /// Builds the streaming fetch that acknowledges `stored`. Returns `None` if the round must end
+    /// instead.
+    fn acknowledgement(
+        &mut self,
+        stored: Result<Positions, FetchError>,
+        params: RequestParams,
+        pipeline: &Pipeline,
+    ) -> Option<FetchRequest> {
+        if pipeline.is_draining {
+            return None;
+        }
+
+        self.put_stored(stored.ok()?).ok()?;
+        self.repeat_positions();
+        self.session
+            .streaming_request(params, pipeline.window_end())
+    }
+
+    /// Puts the positions that stored responses have reached into the next request. Fails if a
     /// replica needs a new round, because it has changed or its log start offset has moved.
     fn put_stored(&mut self, positions: Positions) -> Result<(), FetchError> {
         for (replica, position) in positions {
@@ -531,7 +552,7 @@ impl Fetcher {
     async fn apply(
         &mut self,
         fetched: Vec<Fetched<Rc<Replica>>>,
-        is_pipelined: bool,
+        is_streamed: bool,
     ) -> Vec<Rc<Replica>> {
         let mut changed = Vec::new();
         let at = now();
@@ -549,8 +570,8 @@ impl Fetcher {
 
             let before = replica.end_position();
             let action = replica.check_current().and_then(|()| {
-                if is_pipelined {
-                    pipelined_action_for(before, data)
+                if is_streamed {
+                    streamed_action_for(before, data)
                 } else {
                     action_for(position, replica.may_have_gaps(), data)
                 }

@@ -43,7 +43,7 @@ impl FetcherMemory {
         self.divided_bytes / self.fetcher_count.get().max(1)
     }
 
-    /// Waits until a response with `record_bytes` may be received. Returns `None` if it fits in the
+    /// Waits until a fetcher may hold `record_bytes`. Returns `None` if they fit in the
     /// fetcher's share. Otherwise the permit must be held until the records are stored.
     pub(super) async fn reserve(&self, record_bytes: usize, is_in_sync: bool) -> Option<Permit> {
         let pool = if is_in_sync {

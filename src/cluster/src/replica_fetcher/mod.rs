@@ -12,7 +12,7 @@
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
-//! - `pipeline` lets further fetches overlap with the wait for the disk.
+//! - `pipeline` lets further responses overlap with the wait for the disk, within a window.
 //! - `session` builds incremental requests, and matches responses to them.
 //! - `connection` sends a fetch, and interrupts it when the partitions change.
 //! - `memory` limits the responses that the fetchers hold.

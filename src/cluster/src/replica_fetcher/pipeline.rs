@@ -1,14 +1,17 @@
-//! Tracks the Fetch responses that a follower has appended but not yet synced, so that it can fetch
-//! again meanwhile. See `docs/decisions/replication.md`.
+//! Tracks the Fetch responses that a follower has appended but not yet synced, so that it can
+//! receive further ones meanwhile. See `docs/decisions/replication.md`.
 //!
-//! An ordinary fetch is sent only when all earlier records are *stored* (durable), so the disk and
-//! the network would alternate. A *pipelined* fetch asks for the records after those already
-//! returned, while its fetch offsets still acknowledge only stored ones. The fetcher calls
-//! [`Pipeline::push`] after it has appended a response, and [`Pipeline::next_stored`] returns the
-//! positions that it may then acknowledge.
+//! The fetcher calls [`Pipeline::push`] after it has appended a response.
+//! [`Pipeline::next_stored`] returns the positions that it may acknowledge, because the records are
+//! *stored* (durable). Each acknowledgement also moves the end of the *window*, up to which the
+//! leader may send.
 //!
-//! Invariant: the fetches in flight and the responses that wait for the disk are at most
-//! [`DEPTH_MAX`] together.
+//! ```text
+//!   0                stored_bytes                                        window_end
+//!   |---- stored ----|---- unstored ----|---- in flight or not yet sent ----|
+//! ```
+//!
+//! Invariant: a response is received only while the unstored responses do not fill the window.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -20,33 +23,65 @@ use super::error::FetchError;
 use super::replica::Replica;
 use super::session::Position;
 
-/// The most responses that are in flight or wait for the disk.
-pub(super) const DEPTH_MAX: usize = 4;
-
-/// The size above which a response ends a pipeline. Larger writes use the disk better than more
-/// frequent ones.
-pub(super) const RESPONSE_BYTES_MAX: u64 = 256 << 10;
-
-/// The positions that replicas have reached by appending one response.
+/// The positions that replicas have reached by appending responses, oldest first.
 pub(super) type Positions = Vec<(Rc<Replica>, Position)>;
 
-/// The fetches that follow an ordinary one, until everything that they returned is stored.
-#[derive(Default)]
+/// A response that waits for the disk.
+struct Unstored {
+    stored: LocalBoxFuture<'static, Result<Positions, FetchError>>,
+    /// The bytes of the window that it uses.
+    window_bytes: i64,
+}
+
+/// The responses of one round.
 pub(super) struct Pipeline {
-    /// The waits for the disk, oldest first.
-    unstored: VecDeque<LocalBoxFuture<'static, Result<Positions, FetchError>>>,
+    /// The size of the window.
+    window_bytes: i64,
+    /// The window bytes of all responses that are stored.
+    stored_bytes: i64,
+    /// The window bytes of `unstored`.
+    unstored_bytes: i64,
+    /// The responses that wait for the disk, oldest first.
+    unstored: VecDeque<Unstored>,
     /// Whether no further fetch may be sent.
     pub(super) is_draining: bool,
 }
 
 impl Pipeline {
-    /// Returns the number of responses that wait for the disk.
-    pub(super) fn unstored(&self) -> usize {
-        self.unstored.len()
+    pub(super) fn new(window_bytes: i64) -> Self {
+        Self {
+            // Even the smallest window lets one batch pass at a time.
+            window_bytes: window_bytes.max(1),
+            stored_bytes: 0,
+            unstored_bytes: 0,
+            unstored: VecDeque::new(),
+            is_draining: false,
+        }
     }
 
-    /// Begins to wait until the current logs of `replicas` are stored.
-    pub(super) fn push(&mut self, replicas: Vec<Rc<Replica>>) {
+    /// Returns whether all responses are stored.
+    pub(super) fn is_empty(&self) -> bool {
+        self.unstored.is_empty()
+    }
+
+    /// Returns whether the responses that wait for the disk fill the window.
+    pub(super) fn is_full(&self) -> bool {
+        self.unstored_bytes >= self.window_bytes
+    }
+
+    /// Returns the window bytes of the responses that wait for the disk.
+    pub(super) fn unstored_bytes(&self) -> usize {
+        self.unstored_bytes as usize
+    }
+
+    /// Returns the total bytes that the leader's responses may reach.
+    pub(super) fn window_end(&self) -> i64 {
+        self.stored_bytes + self.window_bytes
+    }
+
+    /// Begins to wait until the current logs of `replicas` are stored, which a response of
+    /// `window_bytes` has changed.
+    pub(super) fn push(&mut self, replicas: Vec<Rc<Replica>>, window_bytes: i64) {
         // Request all syncs now, so that they can share one fsync. A replica whose leader has
         // changed ends the pipeline.
         let mut waits = Vec::with_capacity(replicas.len());
@@ -60,9 +95,6 @@ impl Pipeline {
                 Err(_) => self.is_draining = true,
             }
         }
-        if waits.is_empty() {
-            return;
-        }
 
         let stored = async move {
             let mut positions = Vec::with_capacity(waits.len());
@@ -72,16 +104,32 @@ impl Pipeline {
             }
             Ok(positions)
         };
-        self.unstored.push_back(stored.boxed_local());
-        assert!(self.unstored.len() <= DEPTH_MAX);
+        self.unstored_bytes += window_bytes;
+        self.unstored.push_back(Unstored {
+            stored: stored.boxed_local(),
+            window_bytes,
+        });
     }
 
-    /// Waits until the oldest response is stored, or forever if there is none. Cancellation safe.
+    /// Waits until the oldest response is stored, or forever if there is none. Includes the later
+    /// responses that are stored too, so that one fsync causes one acknowledgement. Cancellation
+    /// safe.
     pub(super) async fn next_stored(&mut self) -> Result<Positions, FetchError> {
+        let mut positions = self.pop_when_stored().await?;
+        while let Some(later) = self.pop_when_stored().now_or_never() {
+            positions.extend(later?);
+        }
+        Ok(positions)
+    }
+
+    async fn pop_when_stored(&mut self) -> Result<Positions, FetchError> {
         let Some(oldest) = self.unstored.front_mut() else {
             return pending().await;
         };
-        let stored = oldest.await;
+        let stored = (&mut oldest.stored).await;
+
+        self.unstored_bytes -= oldest.window_bytes;
+        self.stored_bytes += oldest.window_bytes;
         self.unstored.pop_front();
         stored
     }

@@ -17,16 +17,20 @@ use tailwater_broker::Broker;
 use tailwater_partition::{Partition, PartitionError, Truncation};
 use tailwater_record::{BatchHeader, BatchRange};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, count, count_many, is_yield_due, yield_now};
+use tailwater_shards::{
+    Counter, count, count_many, is_wal_bandwidth_scarce, is_yield_due, yield_now,
+};
 
 use super::Shared;
 use super::error::{FETCH_BACKOFF, FetchError};
 use super::response::{LeaderOffsets, verify_crc};
 use super::session::Position;
 
-/// The bytes appended before yielding to other tasks. Each batch counts as [`BATCH_COST_BYTES`]
-/// extra.
-const STEP_BYTES: usize = 1 << 20;
+/// The least and the most bytes that are appended before yielding to other tasks. Each batch counts
+/// as [`BATCH_COST_BYTES`] extra. A yield lets the WAL write what has been appended so far, so a
+/// response that is split by one takes a second fsync.
+const STEP_BYTES_MIN: usize = 256 << 10;
+const STEP_BYTES_MAX: usize = 1 << 20;
 const BATCH_COST_BYTES: usize = 2 << 10;
 
 /// Whether a replica is fetched.
@@ -166,6 +170,13 @@ impl Replica {
         self.leader.set(Some(leader));
         self.follow_offsets()?;
 
+        // Writing a run of small batches directly to its segment saves disk bandwidth, but costs an
+        // fsync for each partition. Avoid that while producers wait for this replica, unless
+        // bandwidth is what they wait for.
+        let followed = self.partition.followed_leader();
+        let is_in_sync = followed.is_some_and(|followed| followed.is_in_sync);
+        let groups_batches = !is_in_sync || is_wal_bandwidth_scarce();
+
         let expiration_ms = broker.image().settings().producer_id_expiration_ms;
         for BatchRange { header, range } in batches {
             let batch = records.slice(range.clone());
@@ -183,14 +194,17 @@ impl Replica {
                 .wait_for_wal_capacity(self.partition.tp(), records.len() - range.start)
                 .await;
             self.check_current()?;
-            self.partition.expect_appends(records.len() - range.start);
+            if groups_batches {
+                self.partition.expect_appends(records.len() - range.start);
+            }
             self.partition
                 .append_as_follower(batch, header, expiration_ms)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);
             broker.count_follower_append(self.partition.tp(), range.len());
 
             *spent_bytes += range.len() + BATCH_COST_BYTES;
-            if *spent_bytes >= STEP_BYTES || is_yield_due() {
+            if *spent_bytes >= STEP_BYTES_MAX || (*spent_bytes >= STEP_BYTES_MIN && is_yield_due())
+            {
                 *spent_bytes = 0;
                 yield_now().await;
             }

@@ -102,11 +102,11 @@ pub(super) fn action_for(
     })
 }
 
-/// Like [`action_for`], for a *pipelined* fetch, which was sent before the previous responses were
+/// Like [`action_for`], for a *streaming* fetch, which was sent before the previous responses were
 /// synced. `position` is the current end of the log, which the leader has not seen. Anything but
 /// the exact continuation of the log is therefore [`FetchError::Stale`], and is left to an ordinary
 /// fetch.
-pub(super) fn pipelined_action_for(
+pub(super) fn streamed_action_for(
     position: Position,
     data: PartitionData,
 ) -> Result<Action, FetchError> {

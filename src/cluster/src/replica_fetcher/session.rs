@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tailwater_broker::fetch::ReplicaId;
 use tailwater_client::kafka_protocol::messages::fetch_request::{
     FetchPartition, FetchTopic, ForgottenTopic, ReplicaState,
@@ -32,7 +33,7 @@ pub(super) struct Position {
 }
 
 /// The fields of a request that do not depend on its partitions.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestParams {
     pub(super) replica: ReplicaId,
     pub(super) wait_max: Duration,
@@ -40,11 +41,11 @@ pub(super) struct RequestParams {
     pub(super) response_bytes_max: i32,
 }
 
-/// Returns whether `request` was built by [`FetchSession::pipelined_request`].
-pub(super) fn is_pipelined(request: &FetchRequest) -> bool {
+/// Returns whether `request` was built by [`FetchSession::streaming_request`].
+pub(super) fn is_streaming(request: &FetchRequest) -> bool {
     request
         .unknown_tagged_fields
-        .contains_key(&WireRequest::PIPELINED_TAG.into())
+        .contains_key(&WireRequest::WINDOW_END_TAG.into())
 }
 
 /// The response for one partition.
@@ -60,12 +61,9 @@ pub(super) struct Fetched<T> {
 
 /// A fetch session, with a value of type `T` for each partition.
 pub(super) struct FetchSession<T> {
-    /// The session ID for the next request, or 0 if that must be a full one. Building a request
-    /// resets it to 0, and accepting the response restores it.
+    /// The session ID for the next request, or 0 if that must be a full one. Building an ordinary
+    /// request resets it to 0, and accepting the response restores it.
     id: i32,
-    /// The session ID in the last response, or 0 if that has ended the session. A pipelined request
-    /// uses it, because an earlier request may still be in flight.
-    accepted_id: i32,
     /// The epoch of the last request.
     epoch: i32,
     partitions: BTreeMap<TopicPartition, (Position, T)>,
@@ -77,7 +75,6 @@ impl<T: Clone> FetchSession<T> {
     pub(super) fn new() -> Self {
         Self {
             id: 0,
-            accepted_id: 0,
             epoch: 0,
             partitions: BTreeMap::new(),
             unsent: BTreeSet::new(),
@@ -171,25 +168,31 @@ impl<T: Clone> FetchSession<T> {
             .with_forgotten_topics_data(forgotten)
     }
 
-    /// Builds a *pipelined* request, which asks for the records after those that all earlier
-    /// requests return. Its fetch offsets still acknowledge only stored records. A private tagged
-    /// field marks it. Returns `None` if the session has ended.
-    pub(super) fn pipelined_request(&mut self, params: RequestParams) -> Option<FetchRequest> {
-        if self.accepted_id == 0 {
+    /// Builds a *streaming* request, which asks for the records after those that all earlier
+    /// requests return, up to `window_end`. Its fetch offsets still acknowledge only stored
+    /// records. Returns `None` if the session has ended.
+    pub(super) fn streaming_request(
+        &mut self,
+        params: RequestParams,
+        window_end: i64,
+    ) -> Option<FetchRequest> {
+        if self.id == 0 {
             return None;
         }
-        self.id = self.accepted_id;
-        Some(
-            self.request(params)
-                .with_unknown_tagged_field(WireRequest::PIPELINED_TAG.into(), bytes::Bytes::new()),
-        )
+
+        // The request may get no response, so the session continues without one.
+        let request = self.request(params);
+        self.id = request.session_id;
+
+        let value = Bytes::copy_from_slice(&window_end.to_be_bytes());
+        Some(request.with_unknown_tagged_field(WireRequest::WINDOW_END_TAG.into(), value))
     }
 
     /// Matches the response to `request` with the session's partitions. Returns no partitions if
     /// the leader has lost the session.
     ///
     /// The session's partitions must not have changed since the request, with one exception: a
-    /// partition that was removed during a pipelined request is left out of the result.
+    /// partition that was removed during a streaming request is left out of the result.
     ///
     /// # Errors
     /// Fails if the whole request failed, or if the response has partitions or bytes that were not
@@ -204,7 +207,6 @@ impl<T: Clone> FetchSession<T> {
 
         // Every early return below ends the session, so that the next request is a full one.
         self.id = 0;
-        self.accepted_id = 0;
         match response.error_code {
             error_code::NONE => {}
             error_code::FETCH_SESSION_ID_NOT_FOUND | error_code::INVALID_FETCH_SESSION_EPOCH
@@ -227,7 +229,7 @@ impl<T: Clone> FetchSession<T> {
             for data in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, data.partition_index);
                 let was_removed = self.unsent.contains(&tp) && !self.partitions.contains_key(&tp);
-                if is_pipelined(request) && was_removed {
+                if is_streaming(request) && was_removed {
                     continue;
                 }
                 let is_first_mention = seen.insert(tp);
@@ -260,7 +262,6 @@ impl<T: Clone> FetchSession<T> {
         }
 
         self.id = response.session_id;
-        self.accepted_id = response.session_id;
         Ok(matched)
     }
 }

@@ -238,7 +238,12 @@ impl Isr {
         if follower.broker_epoch != fetch.broker_epoch {
             follower.broker_epoch = fetch.broker_epoch;
             follower.clear_delays();
+        } else if follower.is_in_maximal_isr() && fetch.offset < follower.end_offset {
+            // A member's log never shrinks within a leader epoch, so this fetch was delayed on an
+            // earlier connection. Recording it would hold back the high watermark.
+            return Some(follower.log_start);
         }
+
         follower.set_end_offset(fetch.offset);
         Some(std::mem::replace(&mut follower.log_start, fetch.log_start))
     }

@@ -124,6 +124,15 @@ impl Leader {
 }
 
 #[test]
+fn delayed_fetch_of_a_member_does_not_hold_back_the_high_watermark() {
+    let mut leader = Leader::settled(3, 2);
+    leader.append(&[2]);
+    leader.fetch(2, leader.log_end - 1);
+    leader.fetch(3, leader.log_end);
+    assert_eq!(leader.high_watermark, leader.log_end);
+}
+
+#[test]
 fn idle_partition_needs_no_checks() {
     assert_eq!(Leader::settled(3, 2).deadline(), None);
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_broker::fetch::{
-    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ReplicaId,
+    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, ReplicaId, ReplicaResponse,
 };
 use tailwater_broker::{BrokerError, Parts};
 use tailwater_metadata::TopicKey;
@@ -169,9 +169,7 @@ async fn handle_follower(
         broker_epoch: request.replica_epoch,
     };
 
-    // A pipelined fetch continues after the records that the session has already returned. Its
-    // fetch offsets only acknowledge what the follower has stored.
-    let is_pipelined = request.is_pipelined;
+    let window_end = request.window_end;
     let mut request = translate(shard, header.version, request);
 
     // As for a consumer, the fetch may wait only if it fits in the memory pool for waiting fetches.
@@ -183,15 +181,49 @@ async fn handle_follower(
         &session.replica_fetch,
         replica,
         request,
-        is_pipelined,
+        window_end,
         interrupt,
     );
-    let (outcome, reservation) = fetch.await;
+    let response = fetch.await;
+    reply_to_follower(shard, context, response, stages)
+}
 
-    stages.record_cross_shard_time(outcome.cross_shard_time);
+/// Waits for a further response to a follower's streaming fetch, after a reply with
+/// [`Reply::then_continue`].
+pub(crate) async fn continue_stream(
+    shard: &Shard,
+    context: &RequestContext,
+    stages: &mut Stages,
+) -> Reply {
+    let session = &context.session;
+    let interrupt = session.control.next_request();
+    let fetch = shard
+        .broker
+        .continue_replica_fetch(&session.replica_fetch, interrupt);
+    let response = fetch.await;
+    reply_to_follower(shard, context, response, stages)
+}
+
+/// Builds the reply to a follower's fetch. Without a response, nothing is sent.
+fn reply_to_follower(
+    shard: &Shard,
+    context: &RequestContext,
+    response: Option<ReplicaResponse>,
+    stages: &mut Stages,
+) -> Reply {
     stages.stamp_done();
-    let response = encode_response(shard, header, Isolation::ReadUncommitted, outcome, 0);
-    context.reply(encoded(header, response), reservation)
+    let Some(response) = response else {
+        return context.reply(Some(Encoded::default()), None);
+    };
+
+    let header = &context.header;
+    let outcome = response.outcome;
+    stages.record_cross_shard_time(outcome.cross_shard_time);
+    let frame = encode_response(shard, header, Isolation::ReadUncommitted, outcome, 0);
+    Reply {
+        then_continue: response.continues,
+        ..context.reply(encoded(header, frame), response.reservation)
+    }
 }
 
 /// Removes the partitions that the client may not read from the request, and returns their errors.

@@ -46,6 +46,7 @@ impl RequestContext {
         admission.responded(reservation);
         Reply {
             then_close: response.is_none() || self.closes_connection.get(),
+            then_continue: false,
             response: response.unwrap_or_default(),
             admission,
             slow_request: None,

@@ -171,8 +171,16 @@ impl Service for Router {
         mut in_flight: Box<InFlightRequest<Incoming>>,
     ) -> OrderedStage<'_, Incoming> {
         match in_flight.request.body {
-            // Only a large request has no body yet.
-            None => Box::pin(self.finish_large(in_flight)),
+            // A large request has no body yet.
+            None if in_flight.request.undecoded.is_some() => Box::pin(self.finish_large(in_flight)),
+            // A follower's streaming fetch has none left when it runs again.
+            None => Box::pin(async move {
+                let context = &in_flight.request.context;
+                let stages = &mut in_flight.stages;
+                in_flight.reply =
+                    handlers::fetch::continue_stream(&self.shard, context, stages).await;
+                in_flight
+            }),
             // `begin` could not submit the batches without waiting.
             Some(Request::Produce(_)) => Box::pin(async move {
                 let produce = in_flight.request.produce.as_mut();

@@ -44,8 +44,8 @@ pub struct FetchRequest {
     pub forgotten: Vec<ForgottenTopic>,
     /// The consumer's rack, empty if it has none.
     pub rack_id: StrBytes,
-    /// Whether the request has [`Self::PIPELINED_TAG`].
-    pub is_pipelined: bool,
+    /// The value of [`Self::WINDOW_END_TAG`], if this is a follower's streaming fetch.
+    pub window_end: Option<i64>,
 }
 
 /// The partitions to fetch from one topic.
@@ -134,12 +134,14 @@ impl Layout {
 }
 
 impl FetchRequest {
-    /// The tag of Tailwater's empty tagged field in a follower's fetch (version 15+). It marks the
-    /// fetch as *pipelined*: the response continues after the records that the fetch session has
-    /// already returned. The request's fetch offsets then only acknowledge what the follower has
+    /// The tag of Tailwater's tagged field that makes a follower's fetch a *streaming* one (version
+    /// 15+). Such a fetch gets any number of responses, which continue after the records that the
+    /// fetch session has already returned. Its fetch offsets only acknowledge what the follower has
     /// stored. For example, if the session has returned the offsets up to 199 and the fetch offset
-    /// is 100, the response starts at 200.
-    pub const PIPELINED_TAG: u16 = 10_002;
+    /// is 100, the next response starts at 200.
+    ///
+    /// The value is an INT64: the total bytes that the stream's responses may reach.
+    pub const WINDOW_END_TAG: u16 = 10_004;
 
     /// Decodes a Fetch request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<FetchRequest, WireError> {
@@ -183,7 +185,7 @@ impl FetchRequest {
             topics,
             forgotten,
             rack_id,
-            is_pipelined: false,
+            window_end: None,
         };
         if version >= 12 {
             request.read_tagged(&mut reader, version, body)?;
@@ -210,11 +212,10 @@ impl FetchRequest {
                     self.replica_epoch = reader.i64()?;
                     reader.skip_tagged(LengthEncoding::Compact)?;
                 }
-                _ => {
-                    // The pipelining field has no value, so it is skipped like an unknown field.
-                    self.is_pipelined |= version >= 15 && tag == u32::from(Self::PIPELINED_TAG);
-                    return Ok(false);
+                _ if version >= 15 && tag == u32::from(Self::WINDOW_END_TAG) => {
+                    self.window_end = Some(reader.i64()?);
                 }
+                _ => return Ok(false),
             }
             Ok(true)
         })

@@ -74,9 +74,7 @@ fn by_codec(version: i16, mut body: Bytes) -> FetchRequest {
         topics: topics.collect(),
         forgotten: forgotten.collect(),
         rack_id: request.rack_id,
-        is_pipelined: request
-            .unknown_tagged_fields
-            .contains_key(&FetchRequest::PIPELINED_TAG.into()),
+        window_end: None,
     }
 }
 

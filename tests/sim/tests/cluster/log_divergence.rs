@@ -301,6 +301,42 @@ pub(crate) fn leader_that_loses_a_tail_which_its_followers_have_returns_in_a_new
     cluster.check_log(&["first", "second", "third"]);
 }
 
+/// Safety rule 1: followers may be ahead of their leader's fsync, by several streamed responses.
+#[test]
+pub(crate) fn followers_ahead_of_the_leaders_fsync_expose_and_acknowledge_nothing() {
+    let selector = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+    let mut cluster = start_with(spec().with("replica.selector.class", selector), &[]);
+    cluster.stall_disk(A, None);
+
+    let mut requests = Vec::new();
+    for (value, end) in [("second", 2), ("third", 3)] {
+        requests.push(cluster.send(A, -1, value));
+        for node in [B, C] {
+            cluster.wait_for_view(node, "the record", |view| view.stored_end == end);
+        }
+    }
+
+    cluster.require_for(ms(100), "the leader's fsync is awaited", |cluster| {
+        let is_hidden = |node| cluster.view(node).high_watermark == 1;
+        [A, B, C].into_iter().all(is_hidden) && !requests.iter().any(|sent| sent.is_done())
+    });
+    let fetched = cluster.run(async |client| {
+        let from = FetchFrom {
+            rack: "rack",
+            ..FetchFrom::new(0, Isolation::ReadUncommitted)
+        };
+        client.fetch(any_epoch(B), PARTITION, from).await
+    });
+    assert_eq!(fetched.unwrap().next_offset, 1);
+
+    cluster.repair_disk(A);
+    for (sent, offset) in requests.iter().zip(1..) {
+        assert_eq!(cluster.join(sent), Ok(offset));
+    }
+    cluster.power_off_all();
+    cluster.check_log(&["first", "second", "third"]);
+}
+
 /// Safety rule 8.
 #[test]
 pub(crate) fn retention_does_not_pass_the_high_watermark() {

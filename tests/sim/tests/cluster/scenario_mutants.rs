@@ -37,6 +37,16 @@ fn rule_1_high_watermark() {
         isr::nothing_is_committed_below_min_isr,
         LACKS_COMMITTED,
     );
+    for bug in [
+        Mutant::LeaderCommitsBeforeOwnSync,
+        Mutant::FollowerPassesLeaderHighWatermark,
+    ] {
+        assert_caught(
+            bug,
+            log_divergence::followers_ahead_of_the_leaders_fsync_expose_and_acknowledge_nothing,
+            "the leader's fsync is awaited",
+        );
+    }
 }
 
 #[test]

@@ -195,9 +195,6 @@ fn check_latency_during_moves(seed: u64) {
     spec.shards = vec![1, 3, 2, 3];
     let mut cluster = SimCluster::started(seed, spec);
 
-    // A fetch that is delayed on a follower's old connection also costs up to 500 ms, until the
-    // follower repeats its position.
-    cluster.sim.network().disable_delay_tail();
     let replicas: [&[i32]; 3] = [&[A, B, C], &[B, C, A], &[C, A, B]];
     cluster.create_topic(TOPIC, &replicas.repeat(2), &[]);
     cluster.wait_until_in_sync();

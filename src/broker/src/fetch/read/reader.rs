@@ -30,10 +30,10 @@ pub(crate) enum Reader {
         /// the first read after the follower has sent that offset.
         acknowledgement: Option<FollowerFetch>,
         /// The offset after the records that earlier responses have returned. Set only for a
-        /// pipelined fetch, which the follower sends before it has synced those records. The read
+        /// streaming fetch, which the follower sends before it has synced those records. The read
         /// continues there instead of at the fetch offset.
         sent_end: Option<i64>,
-        /// Whether the replication throttle allows no records now.
+        /// Whether the replication throttle or the follower's window allows no records now.
         is_throttled: bool,
         /// Whether a new high watermark alone completes the fetch.
         wakes_on_high_watermark: bool,
@@ -82,9 +82,10 @@ impl Reader {
                     offset: request.fetch_offset,
                     log_start: request.log_start_offset,
                 }),
-                sent_end: slot.sent_end.filter(|_| replica.is_pipelined),
-                is_throttled: replica.exceeds_throttle
-                    && replica.counts_against_throttle(topic, request.partition),
+                sent_end: slot.sent_end.filter(|_| replica.is_streaming),
+                is_throttled: replica.is_window_full
+                    || (replica.exceeds_throttle
+                        && replica.counts_against_throttle(topic, request.partition)),
                 wakes_on_high_watermark: replica.wakes_on_high_watermark,
             },
             (None, Some(rack)) => Self::RackConsumer {

@@ -42,7 +42,7 @@ pub(crate) struct Slot {
     /// partition was idle or deferred. A signal, a new watch or another request clears this.
     pub(crate) is_unchanged: bool,
     /// The offset after the last records that were returned in the leader epoch of `request`. A
-    /// *pipelined* fetch continues there: a follower sends it before syncing the previous response,
+    /// *streaming* fetch continues there: a follower sends it before syncing the previous response,
     /// so its fetch offset is behind. An ordinary follower fetch that lists the partition clears
     /// this offset.
     pub(crate) sent_end: Option<i64>,
@@ -196,7 +196,7 @@ impl FetchPartitions {
     }
 
     /// Like [`Self::put`], for a follower, whose fetch offset acknowledges the records below it.
-    pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition, is_pipelined: bool) {
+    pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition, is_streaming: bool) {
         // What the session has sent is relevant only within the same leader epoch.
         let before = self
             .index_of(&request.topic, request.partition)
@@ -205,7 +205,7 @@ impl FetchPartitions {
         let has_advanced =
             before.is_some_and(|slot| slot.request.fetch_offset < request.fetch_offset);
         let sent_end = match before {
-            Some(slot) if is_pipelined => slot.sent_end,
+            Some(slot) if is_streaming => slot.sent_end,
             _ => None,
         };
 

@@ -184,6 +184,7 @@ impl Node {
 pub(crate) struct Leader(pub(crate) Stream);
 
 /// A fetch that awaits its response.
+#[derive(Clone)]
 pub(super) struct Fetch {
     header: RequestHeader,
     pub(super) request: FetchRequest,
@@ -272,6 +273,14 @@ impl Leader {
         let interruption = self.interruption().await;
         self.respond(fetch, partitions).await;
         self.acknowledge(interruption).await;
+    }
+
+    /// Waits for the follower to end its stream, and returns its next fetch.
+    pub(super) async fn fetch_after_stream(&self) -> Fetch {
+        self.acknowledge(self.interruption().await).await;
+        let fetch = self.fetch().await;
+        assert_eq!(fetch.request.window_end, None);
+        fetch
     }
 
     /// Waits for the follower to close the connection.

@@ -4,6 +4,7 @@ pub(crate) mod harness;
 
 use std::time::Duration;
 
+use tailwater_broker::fetch::window_bytes_of;
 use tailwater_metadata::error_code::{NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_LEADER_EPOCH};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
@@ -11,7 +12,7 @@ use tailwater_shards::sim::Matching;
 use tailwater_shards::{now, sleep, timeout};
 use tailwater_wire::fetch::{DivergingEpoch, FetchPartitionResponse};
 
-use self::harness::{FOLLOWER, LEADER, Leader, Node, simulate};
+use self::harness::{FOLLOWER, Fetch, LEADER, Leader, Node, simulate};
 use super::response::tests::records;
 
 const BOTH: &[i32] = &[LEADER, FOLLOWER];
@@ -53,7 +54,6 @@ fn acknowledges_records_only_when_they_are_durable() {
         node.faults
             .slow(Matching::default().on("wal"), u64::MAX, DISK_DELAY);
         let sent = now();
-        // A response with several batches would start pipelining, which has its own tests.
         leader.respond(fetch, vec![data(0, 2, &[(0, 5)])]).await;
         assert_eq!(leader.fetch().await.listed(), [(0, 2, 5)]);
         assert!(now() - sent >= DISK_DELAY);
@@ -87,6 +87,12 @@ fn truncates_repeatedly_until_the_logs_agree() {
             let fetch = leader.fetch().await;
             leader.respond(fetch, vec![data(0, 0, &[batch])]).await;
         }
+
+        // A divergence in a stream only ends the stream.
+        let fetch = leader.fetch().await;
+        leader.respond(fetch, vec![diverging(0, 2, 6)]).await;
+        leader.acknowledge(leader.interruption().await).await;
+
         for (position, (epoch, end_offset)) in [((0, 6, 3), (2, 6)), ((0, 4, 1), (1, 2))] {
             let fetch = leader.fetch().await;
             assert_eq!(fetch.listed(), [position]);
@@ -169,9 +175,10 @@ fn restarts_at_the_leaders_log_start_even_inside_a_batch() {
             ..response
         };
         let out_of_range = FetchPartitionResponse::with_error(0, OFFSET_OUT_OF_RANGE);
-        leader
-            .respond(leader.fetch().await, vec![from_eleven(out_of_range)])
-            .await;
+        let response = vec![from_eleven(out_of_range)];
+        leader.respond(leader.fetch().await, response.clone()).await;
+        let fetch = leader.fetch_after_stream().await;
+        leader.respond(fetch, response).await;
         let fetch = leader.fetch().await;
         assert_eq!(fetch.listed(), [(0, 11, -1)]);
         leader
@@ -194,7 +201,7 @@ fn fetches_a_corrupt_batch_again_and_reconnects_after_an_invalid_response() {
             ..data(0, 0, &[])
         };
         leader.respond(leader.fetch().await, vec![response]).await;
-        let fetch = leader.fetch().await;
+        let fetch = leader.fetch_after_stream().await;
         assert_eq!(fetch.listed(), [(0, 2, 5)]);
         leader.respond(fetch, vec![data(1, 0, &[(0, 0)])]).await;
         leader.closed().await;
@@ -243,7 +250,7 @@ fn replicates_huge_batches_while_a_catch_up_response_stalls() {
         sleep(DISK_DELAY).await;
         let value = vec![0; 2 << 20];
         let start = now();
-        for offset in 0..2 {
+        for offset in 0..3 {
             let record = NewRecord {
                 value: Some(&value),
                 ..NewRecord::default()
@@ -254,60 +261,89 @@ fn replicates_huge_batches_while_a_catch_up_response_stalls() {
                 ..data(0, 0, &[])
             };
             in_sync.respond(fetch, vec![huge]).await;
-            fetch = in_sync.fetch().await;
+
+            // The second fetcher has halved this one's memory, which ends its first stream.
+            fetch = if offset == 0 {
+                in_sync.fetch_after_stream().await
+            } else {
+                in_sync.fetch().await
+            };
             assert_eq!(fetch.listed(), [(0, offset + 1, 5)]);
         }
         assert!(now() - start < Duration::from_secs(5));
     });
 }
 
-/// Replicates offsets 0 to 4 to a slow disk, with pipelining.
-async fn start_pipeline(node: &mut Node) -> Leader {
+/// Opens a stream to a follower with a slow disk, and returns its first fetch.
+async fn start_stream(node: &mut Node) -> (Leader, Fetch) {
     let leader = replicate(node, &[]).await;
     let fetch = leader.fetch().await;
     node.faults
         .slow(Matching::default().on("wal"), u64::MAX, DISK_DELAY);
-    leader
-        .respond(fetch, vec![data(0, 0, &[(0, 5), (2, 5)])])
-        .await;
-    leader
+    (leader, fetch)
 }
 
 #[test]
-fn pipelined_fetches_are_limited_and_acknowledge_only_stored_records() {
+fn stream_acknowledges_only_stored_records_and_once_for_each_fsync() {
     simulate(async |node| {
-        let leader = start_pipeline(node).await;
+        let (leader, fetch) = start_stream(node).await;
+        let first_window_end = fetch.request.window_end.unwrap();
         let start = now();
-        for offset in [4, 8, 12] {
+        for offset in (0..40).step_by(2) {
+            let response = vec![data(0, 0, &[(offset, 5)])];
+            leader.respond(fetch.clone(), response).await;
+        }
+
+        // Two WAL writes may be in flight, and all later responses share the third.
+        let mut acknowledgements = 0;
+        let last = loop {
             let fetch = leader.fetch().await;
-            assert!(fetch.request.is_pipelined && fetch.listed().is_empty());
-            leader
-                .respond(fetch, vec![data(0, 0, &[(offset, 5), (offset + 2, 5)])])
-                .await;
-        }
-        assert!(now() - start < DISK_DELAY);
-        for offset in [4, 8, 12, 16] {
-            assert_eq!(leader.fetch().await.listed(), [(0, offset, 5)]);
+            let (_, offset, _) = fetch.listed()[0];
             assert!(now() - start >= DISK_DELAY && node.partition(0).stored_end() >= offset);
-        }
+            acknowledgements += 1;
+            if offset == 40 {
+                break fetch;
+            }
+        };
+        assert!(acknowledgements <= 3);
+
+        let streamed_bytes = 20 * window_bytes_of(records(&[(0, 5)]).len());
+        assert_eq!(
+            last.request.window_end,
+            Some(first_window_end + streamed_bytes)
+        );
     });
 }
 
 #[test]
-fn pipelined_response_after_a_gap_is_fetched_again() {
+fn responses_beyond_the_window_stay_in_the_socket() {
     simulate(async |node| {
-        let leader = start_pipeline(node).await;
-        let first = leader.fetch().await;
-        let second = leader.fetch().await;
-        // An ordinary fetch would take this gap below the high watermark for compaction.
-        leader.respond(first, vec![data(0, 10, &[(6, 5)])]).await;
-        leader
-            .respond_when_interrupted(second, vec![data(0, 10, &[(8, 5)])])
-            .await;
-        let fetch = leader.fetch().await;
-        assert_eq!(
-            (fetch.request.is_pipelined, fetch.listed()),
-            (false, vec![(0, 4, 5)])
-        );
+        let (leader, fetch) = start_stream(node).await;
+        node.faults.stall_until_released();
+        let response_bytes = window_bytes_of(records(&[(0, 5)]).len());
+        let responses_max = fetch.request.window_end.unwrap() / response_bytes + 1;
+        for index in 0..2 * responses_max {
+            let response = vec![data(0, 0, &[(2 * index, 5)])];
+            leader.respond(fetch.clone(), response).await;
+        }
+
+        sleep(DISK_DELAY).await;
+        assert_eq!(node.partition(0).log_end(), 2 * responses_max);
+        node.faults.release();
+        while leader.fetch().await.listed() != [(0, 4 * responses_max, 5)] {}
+    });
+}
+
+#[test]
+fn streamed_response_after_a_gap_is_fetched_again() {
+    simulate(async |node| {
+        let (leader, fetch) = start_stream(node).await;
+
+        // An ordinary fetch would take the gap below the high watermark for compaction.
+        for offset in [0, 4, 6] {
+            let response = vec![data(0, 10, &[(offset, 5)])];
+            leader.respond(fetch.clone(), response).await;
+        }
+        assert_eq!(leader.fetch_after_stream().await.listed(), [(0, 2, 5)]);
     });
 }

@@ -45,7 +45,7 @@ pub(crate) struct ConnectionControl {
     busy: Cell<bool>,
     /// Whether the running request is a long poll.
     parked: Cell<bool>,
-    /// Whether a request has been read ahead.
+    /// Whether a request has been read ahead, or is too large for that and waits in the socket.
     has_next_request: Cell<bool>,
     /// Whether the running request waits for the next request; see [`Self::next_request`].
     awaits_next_request: Cell<bool>,
@@ -185,7 +185,7 @@ impl ConnectionControl {
         }
     }
 
-    /// Records whether a request has been read ahead, and wakes a long poll that waits for that.
+    /// Records whether the next request has arrived, and wakes a long poll that waits for that.
     #[inline]
     pub(crate) fn set_has_next_request(&self, has_next_request: bool) {
         self.has_next_request.set(has_next_request);

@@ -501,6 +501,8 @@ impl Arriving {
 
         let length = self.length;
         if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {
+            // A follower's fetch ends for the next request, whatever its size.
+            control.set_has_next_request(true);
             return Poll::Pending;
         }
 

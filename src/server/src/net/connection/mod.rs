@@ -386,6 +386,12 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
+    /// Returns whether the ordered stage is free, and neither a request nor the end of the input
+    /// waits for it.
+    fn has_nothing_to_begin(&self) -> bool {
+        matches!(self.ordered, Ordered::Idle) && !self.may_begin()
+    }
+
     /// Advances one request through the ordered stage as far as possible.
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Start no request while the client is throttled. The end of the input cuts the wait short.
@@ -548,6 +554,11 @@ impl<S: Service> Connection<'_, S> {
                 self.control.responded(self.transport.given(), at);
                 pending.replied(at);
                 closes |= pending.reply.then_close;
+
+                if pending.reply.then_continue && self.has_nothing_to_begin() {
+                    pending.restart(at);
+                    self.ordered = Ordered::Waiting(pending);
+                }
             }
 
             if closes {

@@ -47,6 +47,9 @@ pub(crate) struct Reply {
     /// Whether to close the connection after sending. This is the only way to signal an error to an
     /// `acks=0` producer.
     pub(crate) then_close: bool,
+    /// Whether the request runs again for a further response, unless another request has arrived. A
+    /// follower's streaming fetch does that.
+    pub(crate) then_continue: bool,
     /// Set if the request's timings are to be recorded: it is slow, or its client ID asks for every
     /// request to be recorded.
     pub(crate) slow_request: Option<Box<SlowRequestInfo>>,
@@ -72,6 +75,15 @@ impl<R> InFlightRequest<R> {
     /// Returns whether the request may be in flight together with others.
     pub(super) fn overlaps(&self) -> bool {
         self.ordering == RequestOrdering::Pipelined
+    }
+
+    /// Prepares the request for a further response. The metrics count that as a request that has
+    /// arrived at time `at`.
+    pub(super) fn restart(&mut self, at: Instant) {
+        self.reply = Reply::default();
+        if let Some(api) = self.stages.api {
+            self.stages = Stages::new(api, at, at);
+        }
     }
 
     /// Records the request's timings once its response is sent.
